@@ -74,7 +74,7 @@ class CheckpointStoreActor(ControlledActor):
         """Store a document and return an encoded `CallResult`."""
 
         async def work(store: RedisCheckpointStore) -> bytes:
-            await store.put_document(name, data)
+            await store._put_document(name, data)
             return encode(CallResult())
 
         return await self._work(len(data), work)
@@ -409,6 +409,7 @@ class ClusterStore(RedisCheckpointStore):
 
         Returns 0 if the run was deleted by an earlier attempt whose response was lost.
         """
+        await self._check_writer(records=False)
         return await self._outcome("delete_run", check_run_id(run_id))
 
     async def renew_lease(self, owner: str, ttl_s: float) -> None:

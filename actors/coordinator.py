@@ -59,7 +59,7 @@ from agentraft_ray.actors.rpc.subscriptions import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.actors.shards import ShardWatch
 from agentraft_ray.breaker import BreakerPolicy
-from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.encryption import cipher_for
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline._step import ray_options_of
@@ -202,9 +202,8 @@ class CoordinatorActor(ControlledActor):
         self.subscriptions = Subscriptions(
             max_silent_s=self.timings.max_silent_s, clock=self.timings.clock
         )
-        cipher = EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
         self.store = ClusterStore(spec.store, self._make_peer(names.store(spec.deployment)))
-        self.store.own_cipher = cipher
+        self.store.use_cipher(cipher_for(spec.encryption_key or None))
         self.owner = Owner(self.store, spec.limits.lease_ttl_s, f"{spec.cluster}.{spec.index}.")
         self.lease = LeaseWatch(self.owner, spec.index, self.timings.others_poll_s)
         self.pipelines = LoadedPipelines(self.store)
@@ -212,7 +211,7 @@ class CoordinatorActor(ControlledActor):
         self.pools = {group: self._pool(group, workers) for group, workers in spec.groups.items()}
         self.executor = RemoteExecutor(self._pool_of, self.verifier_pool)
         self.manager: RunManager[LoadedPipeline] = RunManager(
-            RunLogs(self.store, cipher),
+            RunLogs(self.store),
             self.owner,
             lambda _: self.executor,
             self.pipelines.find,

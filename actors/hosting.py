@@ -54,7 +54,7 @@ from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
 from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, LogCorrupted, StoreUnavailable
 from agentraft_ray.telemetry import semantics
@@ -617,12 +617,7 @@ class RequestActor(ControlledActor):
     def _outputs(self, request: Request) -> LoggedOutputs:
         """Return the committed outputs of a request's run, backed by the cache and the log."""
         if self._runs is None:
-            cipher = (
-                NoCipher()
-                if self._encryption_key is None
-                else EncryptingCipher(self._encryption_key)
-            )
-            self._runs = LoggedRuns(self._opened, cipher)
+            self._runs = LoggedRuns(self._opened, cipher_for(self._encryption_key))
         compiled, cached = (
             request.definition,
             None if request.cached is None else request.cached.committed,

@@ -30,6 +30,7 @@ __all__ = [
     "ForeignKey",
     "InvalidConfig",
     "InvalidPipeline",
+    "KeyMismatch",
     "LogCorrupted",
     "LogRewound",
     "MaxRetriesExceeded",
@@ -423,6 +424,10 @@ class DurabilityUnverified(StoreError):
         wanted: The requested durability.
         found: The settings that the server reported.
     """
+
+
+class KeyMismatch(StoreError):
+    """A writer lacks the store's encryption key, or has a key although the store is plain."""
 
 
 class LogCorrupted(StoreError):

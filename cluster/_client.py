@@ -57,7 +57,7 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
 from agentraft_ray.checkpoint.base import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Budget
@@ -573,9 +573,7 @@ class ClusterClient:
         self.is_closed = False  # Set as soon as closing starts.
         self._spec = spec
         self._client = secrets.token_hex(8)
-        self._cipher: Cipher = (
-            EncryptingCipher(spec.encryption_key) if spec.encryption_key else NoCipher()
-        )
+        self._cipher = cipher_for(spec.encryption_key or None)
         self._store = self._new_store()
         self.notices = Notices()
         self._controller = self._peer(names.controller(self.name))
@@ -697,7 +695,7 @@ class ClusterClient:
 
     def _new_store(self) -> ClusterStore:
         store = ClusterStore(self._spec.store, self._peer(names.store(self.name)))
-        store.own_cipher = self._cipher
+        store.use_cipher(self._cipher)
         return store
 
     def _peer(self, name: str) -> Peer:

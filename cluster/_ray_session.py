@@ -101,8 +101,8 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
         _check_protection()
         return False
     fix = (
-        "Start one with `ray start --head`, set RAY_ADDRESS, or let Cluster.launch() start a "
-        "local one."
+        "Start one with `ray get-auth-token --generate` and `RAY_AUTH_MODE=token ray start "
+        "--head`, set RAY_ADDRESS, or let Cluster.launch() start a local one."
     )
     try:
         is_local = _is_on_loopback_alone(wanted)

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
-from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster._settings import ClusterSettings, Setting, explain, load_settings
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, Limits
@@ -62,7 +62,7 @@ def store_of(settings: ClusterSettings, *, wait_s: float | None = None) -> Redis
     if wait_s is not None:
         limits = replace(limits, store_wait_s=wait_s)
     store = open_store(store_spec_of(settings, limits))
-    store.own_cipher = cipher_of(settings)
+    store.use_cipher(cipher_of(settings))
     return store
 
 
@@ -84,7 +84,7 @@ def store_spec_of(settings: ClusterSettings, limits: Limits) -> StoreSpec:
 def cipher_of(settings: ClusterSettings) -> Cipher:
     """Return the cipher for the configured key, or raise `InvalidConfig` if it is invalid."""
     key = settings.encryption_key
-    return NoCipher() if key is None else EncryptingCipher(key.get_secret_value())
+    return cipher_for(None if key is None else key.get_secret_value())
 
 
 def limits_of(settings: ClusterSettings) -> Limits:

@@ -33,7 +33,6 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.shards import deployment_lease
 from agentraft_ray.actors.wiring import cluster_store
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.telemetry.metrics import RESTARTS, collecting
 
@@ -77,7 +76,7 @@ class ControllerActor(ControlledActor):
         self._verdicts_flowed_at_s = time.monotonic()
         self._restored = asyncio.Event()
         self._lease = deployment_lease(shared.cluster)
-        logs = RunLogs(self._store, self._store.own_cipher or NoCipher())
+        logs = RunLogs(self._store)
         self._batches = BatchAssigner(logs, self._lease, self._call)
         ttl_s = shared.limits.lease_ttl_s
         renew = partial(self._store.renew_lease, self._lease, ttl_s)

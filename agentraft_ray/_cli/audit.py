@@ -10,6 +10,7 @@ import click
 
 from agentraft_ray._cli.options import Duration, client_of, json_option, store_options
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
+from agentraft_ray._util.private_files import open_private
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint import ArchiveReport, PruneReport
@@ -170,7 +171,9 @@ async def _audit_runs(
     async with client_of(deployment) as client:
         wanted, unlisted = await _all_runs(client) if is_all else (list(run_ids), 0)
         if export is not None:
-            export.write_text(await client.export(wanted[0]))  # noqa: ASYNC240
+            text = await client.export(wanted[0])
+            with open_private(export, "w") as exported:
+                exported.write(text)
         return [await client.audit(run_id) for run_id in dict.fromkeys(wanted)], unlisted
 
 

@@ -415,12 +415,7 @@ def _configured_wrap(
     if not on_cluster:
         from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
-        key = (
-            None
-            if deployment.encryption_key is None
-            else deployment.encryption_key.get_secret_value()
-        )
-        yield partial(wrap, store=store_of(deployment), encryption_key=key)
+        yield partial(wrap, store=store_of(deployment))
         return
     from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
 

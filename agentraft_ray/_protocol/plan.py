@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._util.identity import digest, digest_of_parts
-from agentraft_ray.errors import AgentRaftError, InvalidPipeline
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidPipeline
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
@@ -166,7 +166,8 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     on_undecided: OnUndecided = "ask"
     outage_timeout_s: float = 900.0
     # Part of the fingerprint, so that a process without the redaction hook cannot resume the run.
-    redacts: bool = False
+    # Several hooks, such as those of a child and its parent, are recorded as their number.
+    redacts: bool | int = False
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
@@ -244,6 +245,15 @@ class Plan:
                 f"run {run_id}: {self.unknown_step(name)}", run_id=run_id, step=name
             )
         return index
+
+    def check_redaction(self, required: int, subject: str) -> None:
+        """Raise FingerprintMismatch if the plan has fewer redaction hooks than `subject` had."""
+        if self.policies.redacts < required:
+            raise FingerprintMismatch(
+                f"{subject} was recorded with a redaction hook that pipeline {self.spec.name!r} "
+                "lacks. Set the hook with Pipeline(redact=).",
+                changed="redact",
+            )
 
     def unknown_step(self, name: str) -> str:
         """Return the error message for an unknown step name, with the first valid names."""

@@ -273,6 +273,7 @@ def compile_pipeline(
     _check_bounds(pipeline, verifier)
     policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
+    hooks = _hooks_of(pipeline, settings)
     return CompiledPipeline(
         pipeline,
         plan,
@@ -282,20 +283,38 @@ def compile_pipeline(
         plain,
         settings.require_calibration,
         prices=settings.prices,
-        redact=_redact_of(settings),
+        redact=_HookChain(hooks) if len(hooks) > 1 else next(iter(hooks), None),
         rate_limits=settings.rate_limits,
         settings=settings,
     )
 
 
-def _redact_of(settings: RunSettings) -> Redact | None:
-    redact = import_object(settings.redact) if isinstance(settings.redact, str) else settings.redact
-    if redact is not None and (not callable(redact) or _is_async(redact)):
-        raise InvalidConfig(
-            "redact must be a synchronous function of a call's name and arguments, got "
-            f"{redact!r:.100}"
-        )
-    return cast("Redact | None", redact)
+@dataclass(frozen=True)
+class _HookChain:
+    hooks: tuple[Redact, ...]
+
+    def __call__(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        for hook in self.hooks:
+            arguments = {**hook(name, arguments)}
+        return arguments
+
+
+def _hooks_of(pipeline: Pipeline, settings: RunSettings) -> tuple[Redact, ...]:
+    """Return the pipeline's redaction hook, and then the hooks of `wrap` and of parent runs."""
+    given: Any = (
+        import_object(settings.redact) if isinstance(settings.redact, str) else settings.redact
+    )
+    hooks: list[Redact] = []
+    for hook in (pipeline.redact, *(given.hooks if isinstance(given, _HookChain) else [given])):
+        if hook is None or hook in hooks:
+            continue
+        if not callable(hook) or _is_async(hook):
+            raise InvalidConfig(
+                "redact must be a synchronous function of a call's name and arguments, got "
+                f"{hook!r:.100}"
+            )
+        hooks.append(hook)
+    return tuple(hooks)
 
 
 def _check_bounds(pipeline: Pipeline, verifier: Verifier) -> None:
@@ -414,7 +433,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         step_verifiers=own if any(own) else (),
         on_undecided=on_undecided,
         outage_timeout_s=settings.outage_timeout_s,
-        redacts=settings.redact is not None,
+        redacts=hooks if (hooks := len(_hooks_of(pipeline, settings))) > 1 else bool(hooks),
     )
     try:
         spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)

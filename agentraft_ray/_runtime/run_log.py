@@ -200,9 +200,9 @@ def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
 class RunLogs:
     """A reader and writer of the run logs in a store, which encrypts them if it has a key."""
 
-    def __init__(self, store: RunStore, cipher: Cipher) -> None:
+    def __init__(self, store: RunStore, cipher: Cipher | None = None) -> None:
         self.store = store
-        self.cipher = cipher
+        self.cipher = store.use_cipher(cipher)
 
     async def admit(
         self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""

@@ -198,7 +198,7 @@ class Exporter:
         folder = Path(self._location.url if self._is_local else tempfile.gettempdir())
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / f".{secrets.token_hex(8)}.tmp"
-        path.touch(0o666 if self._is_local else 0o600, exist_ok=False)
+        path.touch(0o600, exist_ok=False)
         self._staged.append(path)
         if self._suffix in ("", ".parquet"):
             from pyarrow import parquet  # noqa: PLC0415

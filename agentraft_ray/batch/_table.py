@@ -5,6 +5,7 @@
 | `head` | the format, the settings and counters |
 | `r<position>` | the entry of a row |
 | `k<key>` | the position of the row with this key |
+| `i<page>` | with encryption, the keys of 256 rows; see `_key_list` |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
 | `+` | the journal: the increments that `head` and the pages do not include yet |
@@ -46,9 +47,11 @@ from agentraft_ray._runtime.metering.batch_account import stored_account
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount, Counters, Increment
+from agentraft_ray.batch._key_list import PAGE_KEYS, KeyList, key_page, listed
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowOutcome, RowStatus
 from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange
-from agentraft_ray.client._batch_rows import BATCH_TABLE_PREFIX
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.client._batch_rows import BATCH_TABLE_PREFIX, BatchFields, missing_field
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
@@ -384,6 +387,7 @@ class Head(Counters):
             command line can load its pipeline.
         retention_s: How long the batch stays after its last change once it has finished, or 0.
         inputs: The files and directories that the batch has read most recently.
+        redacts: The number of redaction hooks that every pipeline of the batch must have.
         source: The location of the latest input, or "" if it was not in files.
         is_source_partial: Whether that input was allowed to lack rows.
         version: The id of the `PipelineVersion` that last ran the batch.
@@ -412,6 +416,7 @@ class Head(Counters):
     retention_s: int = 0
     inputs: tuple[str, ...] = ()
     source: str = ""
+    redacts: int = 0
     is_source_partial: bool = False
     version: str = ""
     mixed_version: str = ""
@@ -591,6 +596,9 @@ class BatchTable:
         self.name = name
         self._logs = logs
         self._stored_as = BATCH_TABLE_PREFIX + name
+        self._fields = BatchFields(logs, name)
+        self._is_encrypted = not isinstance(logs.cipher, NoCipher)
+        self._keys = KeyList(b"")
         self._lock = asyncio.Lock()
         # The state after the last transaction, from which the next one can start without a read.
         self._view: _View | None = None
@@ -608,18 +616,8 @@ class BatchTable:
 
     async def read(self, fields: Sequence[str]) -> tuple[bytes, dict[str, bytes]]:
         """Return the version of the table and the requested fields that exist."""
-        version, values = await self._logs.store.read_table(self._stored_as, fields)
-        return version, {
-            field: data if field == JOURNAL else self._decrypt(field, data)
-            for field, data in zip(fields, values, strict=True)
-            if data is not None
-        }
-
-    def _decrypt(self, field: str, data: bytes) -> bytes:
-        return self._logs.cipher.decrypt_blob(self._stored_as, field.encode(), data)
-
-    def _encrypt(self, field: str, data: bytes) -> bytes:
-        return self._logs.cipher.encrypt_blob(self._stored_as, field.encode(), data)
+        version, _, found = await self._fields.read(fields)
+        return version, found
 
     async def head(self, max_age_s: float = 0.0) -> Head:
         """Return the settings and counters, at most `max_age_s` old. Raises BatchNotFound."""
@@ -639,7 +637,7 @@ class BatchTable:
             )
         if self._view is not None and self._view.precedes(version, journal or b""):
             view = replace(self._view, head=self._view.head.copy())
-        elif (plain := self._decrypt("head", head)).startswith(_FORMAT):
+        elif (plain := self._fields.decrypt(b"", "head", head)).startswith(_FORMAT):
             view = _View(version, _decode_head(plain.removeprefix(_FORMAT)))
         else:
             raise InvalidConfig(
@@ -647,42 +645,72 @@ class BatchTable:
                 "export or delete it with that release. Under a new name, every row would run "
                 "again, including its effects."
             )
+        for position, data in zip(positions, rows, strict=True):
+            if data is None and 0 <= position < view.head.size:
+                raise missing_field(self.name, f"r{position}")
         return self._advance(view, journal or b""), {
-            position: _StoredRow(_decode_entry(self._decrypt(f"r{position}", data)), data)
+            position: _StoredRow(
+                _decode_entry(self._fields.decrypt(view.head.salt, f"r{position}", data)), data
+            )
             for position, data in zip(positions, rows, strict=True)
             if data is not None
         }
 
     def _advance(self, view: _View, journal: bytes) -> _View:
-        for increment in self._increments(journal, len(view.journal)):
+        for increment in self._increments(view.head.salt, journal, len(view.journal)):
             view.head.add(increment)
         view.journal, view.seen_at = journal, time.monotonic()
         return view
 
-    def _increments(self, journal: bytes, at: int = 0) -> list[Increment]:
+    def _increments(self, salt: bytes, journal: bytes, at: int = 0) -> list[Increment]:
         found = []
         while at < len(journal):
             start = at + _LENGTH_BYTES
             at = start + int.from_bytes(journal[at:start])
-            found.append(_decode_increment(self._decrypt(JOURNAL, journal[start:at])))
+            found.append(_decode_increment(self._fields.decrypt(salt, JOURNAL, journal[start:at])))
         return found
 
-    def _statuses_in(self, journal: bytes) -> dict[int, int]:
-        return dict(pair for part in self._increments(journal) for pair in part.statuses.items())
+    def _statuses_in(self, salt: bytes, journal: bytes) -> dict[int, int]:
+        return dict(
+            pair for part in self._increments(salt, journal) for pair in part.statuses.items()
+        )
 
     async def entries(self, positions: Sequence[int]) -> list[Entry]:
         """Return the rows at the given positions, skipping positions that do not exist."""
-        return list(
-            map(
-                _decode_entry,
-                (await self.read([f"r{position}" for position in positions]))[1].values(),
-            )
-        )
+        return list(map(_decode_entry, (await self._fields.rows(positions)).values()))
 
     async def positions_of(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the position of the row with each key. Unknown keys are omitted."""
-        _, found = await self.read([f"k{key}" for key in keys])
+        _, (salt, size), found = await self._fields.read([f"k{key}" for key in keys])
+        if self._is_encrypted and (absent := [key for key in keys if f"k{key}" not in found]):
+            known = await self._key_list(salt, size)
+            # The list may be newer than the first read, so read these fields again.
+            if expected := [f"k{key}" for key in absent if key in known]:
+                found |= (await self.read(expected))[1]
+                if removed := set(expected) - found.keys():
+                    raise missing_field(self.name, min(removed))
         return {field[1:]: _decode_position(data) for field, data in found.items()}
+
+    async def _key_list(self, salt: bytes, size: int) -> KeyList:
+        keys = self._keys = self._keys if self._keys.salt == salt else KeyList(salt)
+        while keys.size < size:
+            start = keys.size - keys.size % PAGE_KEYS
+            end = min(size, start + _PAGES_PER_READ * PAGE_KEYS)
+            _, pages = await self.read([*map(key_page, range(start, end, PAGE_KEYS))])
+            if not keys.extend(pages, end):
+                raise missing_field(self.name, key_page(keys.size))
+        return keys
+
+    async def _list_keys(self, transaction: Transaction, start: int) -> None:
+        """Add the keys of the rows from position `start` to the list of keys."""
+        _, pages = await self.read([key_page(start)])
+        for position in range(start, transaction.head.size):
+            field, key = key_page(position), listed(transaction.get(position).key)
+            page = pages.get(field, b"")
+            if len(page) < position % PAGE_KEYS * len(key):
+                raise missing_field(self.name, field)
+            pages[field] = page + key
+        transaction.writes |= pages
 
     async def scan(
         self, statuses: Collection[RowStatus] = ROW_STATUSES, start: int = 0
@@ -697,8 +725,8 @@ class BatchTable:
         )
         for at in range(0, len(firsts), _PAGES_PER_READ):
             part = firsts[at : at + _PAGES_PER_READ]
-            _, pages = await self.read([JOURNAL, *map(_page_of, part)])
-            pages = _patched(pages, self._statuses_in(pages.pop(JOURNAL, b"")))
+            salt, pages = await self._status_pages(part, JOURNAL)
+            pages = _patched(pages, self._statuses_in(salt, pages.pop(JOURNAL, b"")))
             for first in part:
                 page = pages.get(_page_of(first), b"")
                 if not codes.isdisjoint(page):
@@ -716,6 +744,17 @@ class BatchTable:
                     # Yield explicitly, because an in-memory store never does.
                     await asyncio.sleep(0)
 
+    async def _status_pages(
+        self, positions: Iterable[int], *others: str
+    ) -> tuple[bytes, dict[str, bytes]]:
+        """Return the salt, and the status pages of some rows together with other fields."""
+        firsts = {_page_of(at): at - at % _PAGE_ROWS for at in positions}
+        _, (salt, size), pages = await self._fields.read([*others, *firsts])
+        for field, first in firsts.items():
+            if len(pages.get(field, b"")) < min(_PAGE_ROWS, size - first):
+                raise missing_field(self.name, field)
+        return salt, pages
+
     # --- writing ---
 
     async def create(self, *, unread: tuple[str, ...] = ()) -> None:
@@ -725,7 +764,10 @@ class BatchTable:
         head = Head(
             secrets.token_bytes(16), time.time(), rules=secrets.token_bytes(12), unread=unread
         )
-        values = {"head": self._encrypt("head", _FORMAT + _encode(head)), _RULES: head.rules}
+        values = {
+            "head": self._fields.encrypt(head.salt, "head", _FORMAT + _encode(head)),
+            _RULES: head.rules,
+        }
         await self._logs.store.write_table(self._stored_as, b"", secrets.token_bytes(12), values)
         # Another process may have removed the name meanwhile.
         await _register(self._logs, self.name)
@@ -784,12 +826,19 @@ class BatchTable:
         )
         if replaces_head and not is_fresh:
             return False
+        if self._is_encrypted and head.size > old.size:
+            await self._list_keys(transaction, old.size)
         head.updated_at = time.time()
         checked = rows.keys() & transaction.changed if is_fresh else rows
         expected = {f"r{position}": rows[position].data for position in checked}
-        values = {field: self._encrypt(field, data) for field, data in transaction.writes.items()}
+        values = {
+            field: self._fields.encrypt(head.salt, field, data)
+            for field, data in transaction.writes.items()
+        }
         for position, entry in transaction.changed.items():
-            data = values[f"r{position}"] = self._encrypt(f"r{position}", _encode(entry))
+            data = values[f"r{position}"] = self._fields.encrypt(
+                head.salt, f"r{position}", _encode(entry)
+            )
             rows[position] = _StoredRow(entry, data)
         change = TableChange(expected | {_RULES: old.rules}, values, *head.conditions_since(old))
         new = await (self._replace_head if replaces_head else self._append)(view, head, change)
@@ -802,7 +851,7 @@ class BatchTable:
             view = await self._replace_head(view, view.head, _NO_CHANGE)
 
     async def _append(self, view: _View, head: Head, change: TableChange) -> _View | None:
-        data = self._encrypt(JOURNAL, _encode(head.increment_since(view.head)))
+        data = self._fields.encrypt(head.salt, JOURNAL, _encode(head.increment_since(view.head)))
         appended = len(data).to_bytes(_LENGTH_BYTES) + data
         is_applied, version, journal = await self._logs.store.change_table(
             self._stored_as, change._replace(appended=appended)
@@ -818,12 +867,14 @@ class BatchTable:
 
     async def _replace_head(self, view: _View, head: Head, change: TableChange) -> _View | None:
         """Write a head that includes the journal of `view`. Later increments remain."""
-        statuses = self._statuses_in(view.journal) | head.draft.statuses
+        statuses = self._statuses_in(head.salt, view.journal) | head.draft.statuses
         pages = dict.fromkeys(map(_page_of, statuses), b"")
         if pages:
-            pages = _patched(pages | (await self.read(list(pages)))[1], statuses)
+            pages = _patched(pages | (await self._status_pages(statuses))[1], statuses)
         plain, version = pages | {"head": _FORMAT + _encode(head)}, secrets.token_bytes(12)
-        values = {field: self._encrypt(field, data) for field, data in plain.items()}
+        values = {
+            field: self._fields.encrypt(head.salt, field, data) for field, data in plain.items()
+        }
         change = change._replace(
             expected={VERSION: view.version, **change.expected},
             values={**change.values, **values, VERSION: version, _RULES: head.rules},

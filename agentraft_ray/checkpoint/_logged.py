@@ -14,7 +14,7 @@ import msgspec
 from agentraft_ray._util.identity import check_run_id, digest
 from agentraft_ray.checkpoint._log_reader import read_checkpoints
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore, RunStore
-from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.errors import OutputNotEncodable
 
 __all__ = ["LoggedCheckpointStore"]
@@ -28,9 +28,6 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
 
     Manually saved checkpoints are kept apart from the run logs.
     """
-
-    own_cipher: Cipher | None = None
-    """The cipher that decrypts this store's logs and encrypts its checkpoints and documents."""
 
     async def save(self, checkpoint: Checkpoint) -> None:
         """Save a checkpoint manually.
@@ -52,8 +49,9 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
                 field="output",
             ) from None
         task_id = check_run_id(checkpoint.task_id)
+        await self.check_key()
         await self._save_text(
-            task_id, checkpoint.step_index, self._cipher.encrypt_blob(task_id, _CHECKPOINT, text)
+            task_id, checkpoint.step_index, self.cipher.encrypt_blob(task_id, _CHECKPOINT, text)
         )
 
     async def history(self, task_id: str) -> list[Checkpoint]:
@@ -68,9 +66,9 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         """
         texts = await self._saved_texts(check_run_id(task_id))
         if texts:
-            plain = [self._cipher.decrypt_blob(task_id, _CHECKPOINT, text) for text in texts]
+            plain = [self.cipher.decrypt_blob(task_id, _CHECKPOINT, text) for text in texts]
             return [Checkpoint.from_dict(json.loads(text)) for text in plain]
-        return await read_checkpoints(self, self._cipher, task_id)
+        return await read_checkpoints(self, self.cipher, task_id)
 
     async def rollback_to(self, task_id: str, step_index: int) -> None:
         """Remove the manually saved checkpoints after a step. The run's log is not changed.
@@ -79,6 +77,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
             task_id: The id of the task.
             step_index: The last step to keep. -1 removes all checkpoints.
         """
+        await self.check_key(records=False)
         await self._keep_texts(check_run_id(task_id), step_index)
 
     async def clear(self, task_id: str) -> None:
@@ -87,6 +86,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         Args:
             task_id: The id of the task.
         """
+        await self.check_key(records=False)
         await self._keep_texts(check_run_id(task_id), None)
 
     async def put_document(self, name: str, data: bytes) -> None:
@@ -96,7 +96,8 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
             name: The name of the document.
             data: The content, which replaces any previous content.
         """
-        cipher = self._cipher
+        await self.check_key()
+        cipher = self.cipher
         if isinstance(cipher, EncryptingCipher):
             stored = _ENCRYPTED + cipher.blob_name(digest(name.encode())).hex()
             name, data = (
@@ -113,7 +114,7 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         Args:
             name: The name of the document.
         """
-        cipher = self._cipher
+        cipher = self.cipher
         if isinstance(cipher, EncryptingCipher):
             for blob_name in cipher.blob_names(digest(name.encode())):
                 stored = await self._document(_ENCRYPTED + blob_name.hex())
@@ -126,17 +127,13 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         """Return the documents by name: the encrypted ones with a key, and else the plain ones."""
         found = await self._documents()
         encrypted = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
-        if isinstance(self._cipher, EncryptingCipher):
+        if isinstance(self.cipher, EncryptingCipher):
             return dict(self._decrypt_document(*item) for item in encrypted.items())
         return found
 
-    @property
-    def _cipher(self) -> Cipher:
-        return self.own_cipher or NoCipher()
-
     def _decrypt_document(self, name: str, data: bytes) -> tuple[str, bytes]:
         return msgspec.msgpack.decode(
-            self._cipher.decrypt_blob("", name.encode(), data), type=tuple[str, bytes]
+            self.cipher.decrypt_blob("", name.encode(), data), type=tuple[str, bytes]
         )
 
     @abstractmethod

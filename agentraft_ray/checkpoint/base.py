@@ -15,6 +15,8 @@ is atomic.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
@@ -26,8 +28,24 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken
+from agentraft_ray.checkpoint._key_record import (
+    KEY_FIELD,
+    KEY_TABLE,
+    KeyRecord,
+    accept_cipher,
+    check_earlier_runs,
+)
 from agentraft_ray.checkpoint._tables import VERSION, TableChange, TableReply
-from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
+from agentraft_ray.checkpoint.encryption import KEY_VARIABLE, Cipher, cipher_for
+from agentraft_ray.errors import (
+    ArchiveFileMissing,
+    ForeignKey,
+    InvalidConfig,
+    KeyMismatch,
+    OwnershipLost,
+    PayloadTooLarge,
+    StoreError,
+)
 
 __all__ = [
     "MAX_QUEUE_ENTRIES",
@@ -431,6 +449,9 @@ class CheckpointStore(ABC):
         }
 
 
+_SAMPLED_RUNS = 20  # The newest runs show whether a store without a key record is encrypted.
+
+
 class RunStore(ABC):
     """The interface of a durable store in which only a run's owner can append to its log.
 
@@ -442,6 +463,67 @@ class RunStore(ABC):
     """
 
     durability: str
+    _cipher: Cipher | None = None
+    _own_keys: KeyRecord | None = None  # The record of the ciphers that this object was given.
+    _checked: tuple[Cipher, bytes] | None = None
+
+    @property
+    def cipher(self) -> Cipher:
+        """The cipher that `use_cipher` has set, or else that of `AGENTRAFT_ENCRYPTION_KEY`."""
+        return self._cipher or cipher_for(os.environ.get(KEY_VARIABLE) or None)
+
+    def use_cipher(self, cipher: Cipher | None = None) -> Cipher:
+        """Set and return the cipher of all users of this object. Later calls may only rotate keys.
+
+        Args:
+            cipher: The cipher. Defaults to the property `cipher`.
+
+        Raises:
+            InvalidConfig: The object is already in use with another key, or without a key.
+        """
+        cipher = cipher or self.cipher
+        if cipher is not self._cipher:
+            earlier = self._own_keys.data if self._own_keys else None
+            try:
+                self._own_keys, self._cipher = accept_cipher(earlier, cipher), cipher
+            except KeyMismatch as error:
+                raise InvalidConfig(f"This store object is already in use. {error}") from None
+        return cipher
+
+    async def check_key(self, *, records: bool = True) -> bytes:
+        """Check once that this object's cipher may write to the store.
+
+        Args:
+            records: Whether to record the encryption of a new store, or a rotated key.
+
+        Returns:
+            A secret for keyed names that must stay the same when keys are rotated.
+
+        Raises:
+            KeyMismatch: The store has another key, or differs in whether it is encrypted.
+        """
+        cipher = self.use_cipher()
+        while self._checked is None or self._checked[0] is not cipher:
+            version, [stored] = await self.read_table(KEY_TABLE, [KEY_FIELD])
+            if stored is None:
+                check_earlier_runs(await self._newest_first_records(), cipher)
+            data, secret = accept_cipher(stored, cipher)
+            if data != stored and not records:
+                return secret
+            if data == stored or await self.write_table(
+                KEY_TABLE, version, os.urandom(12), {KEY_FIELD: data}
+            ):
+                self._checked = cipher, secret
+        return self._checked[1]
+
+    async def _newest_first_records(self) -> dict[str, bytes]:
+        found = {}
+        for part in ("unfinished", "finished"):
+            for place in await self.list_runs(part, _SAMPLED_RUNS):
+                with contextlib.suppress(ArchiveFileMissing, ForeignKey):
+                    for data in await self.read(place.run_id, 0, 1):
+                        found[place.run_id] = data
+        return found
 
     @abstractmethod
     async def open(self) -> None:

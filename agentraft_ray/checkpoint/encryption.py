@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Cipher", "EncryptingCipher", "NoCipher"]
 
+KEY_VARIABLE = "AGENTRAFT_ENCRYPTION_KEY"
+
 _MARK = 0xC1
 _RECORD_MARK = 0xC0
 _MARKS = (bytes((_MARK,)), bytes((_RECORD_MARK,)))
@@ -122,7 +124,7 @@ class NoCipher:
             data: The record as it was stored.
             head: The head hash of the preceding records, or None to skip that check.
         """
-        if data[:1] in _MARKS:
+        if is_encrypted(data):
             raise _corrupted(run_id, index, _KEYLESS)
         return data
 
@@ -168,16 +170,18 @@ class EncryptingCipher:
     a run succeeded, or which blobs or tasks of a deployment are equal.
 
     Args:
-        key: A 32-byte key or its base64 text, or a list of keys with the newest first. The first
-            key encrypts and all keys decrypt. To rotate keys, put the new key first and drop the
-            old one when no run needs it.
+        key: A 32-byte key or its base64 text, or a list of keys with the newest first. Text may
+            list keys with commas. The first key encrypts and all keys decrypt. To rotate keys, put
+            the new key first and drop the old one when no run or batch needs it.
 
     Raises:
         InvalidConfig: A key is not 32 bytes long, or the package `cryptography` is missing.
     """
 
     def __init__(self, key: bytes | str | Sequence[bytes | str]) -> None:
-        given = [key] if isinstance(key, (bytes, str)) else list(key)
+        if isinstance(key, bytes):
+            key = [key] if len(key) == _KEY_BYTES else key.split(b",")
+        given = key.split(",") if isinstance(key, str) else key
         if not given:
             raise InvalidConfig(
                 "Encryption needs at least one key of 32 bytes. Generate one with `openssl rand "
@@ -307,6 +311,16 @@ class EncryptingCipher:
             index,
             "cannot be decrypted. It was modified or moved, or the key is wrong.",
         )
+
+
+def cipher_for(key: bytes | str | None) -> Cipher:
+    """Return the cipher for a key, or `NoCipher` for None."""
+    return NoCipher() if key is None else EncryptingCipher(key)
+
+
+def is_encrypted(stored: bytes) -> bool:
+    """Return True if a stored record or msgpack value is encrypted."""
+    return stored[:1] in _MARKS
 
 
 def _record_context(run_id: str, index: int) -> bytes:

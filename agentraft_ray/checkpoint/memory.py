@@ -570,6 +570,12 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def open(self) -> None:
         """Do nothing, because there is no server to connect to."""
 
+    async def check_key(self, *, records: bool = True) -> bytes:
+        """Return the secret for keyed names. `use_cipher` has already checked every writer."""
+        self.use_cipher()
+        assert self._own_keys is not None
+        return self._own_keys.secret
+
     async def close(self) -> None:
         """Do nothing. The runs are kept for the lifetime of this object."""
 

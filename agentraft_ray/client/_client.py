@@ -42,7 +42,7 @@ from agentraft_ray.checkpoint.base import (
     RunStore,
     prune,
 )
-from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
+from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.client import _audit as auditing
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
@@ -101,7 +101,8 @@ class Client:
 
     Args:
         store: The store. The caller must open and close it.
-        cipher: The cipher with which the store's logs are encrypted, if any.
+        cipher: The store's cipher. Defaults to that of the store object, and else to the key in
+            `AGENTRAFT_ENCRYPTION_KEY`.
         lease_ttl_s: The duration of the lease under which this process claims runs, in seconds.
     """
 
@@ -113,7 +114,7 @@ class Client:
         lease_ttl_s: float = Limits.lease_ttl_s,
     ) -> None:
         self.store = store
-        self.logs = RunLogs(store, cipher or NoCipher())
+        self.logs = RunLogs(store, cipher)
         self.lease_ttl_s = lease_ttl_s
         self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)

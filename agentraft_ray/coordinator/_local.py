@@ -35,6 +35,7 @@ from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_
 from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._util.in_evaluation import in_evaluation, reject_in_evaluation
+from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import background_result
@@ -589,6 +590,8 @@ class LocalConnection:
             async with state.lock:  # Runs that start together must share one manager and one lease.
                 if state.host is None:
                     await self._client.store.open()
+                    if not isinstance(self._client.store, LoggedCheckpointStore):
+                        await self._client.store.check_key()  # Built-in stores check each write.
                     if self._recorder is not None:
                         await self._recorder.record(self._client.store)
                     state.host = self._new_host()

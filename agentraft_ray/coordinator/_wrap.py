@@ -32,7 +32,6 @@ from agentraft_ray._runtime.step_runner import StepRunner
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.breaker import CircuitBreaker
-from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
@@ -208,10 +207,10 @@ def wrap(
             verifiers abstain or a step repeats a rejected output. Approving the output later
             resumes the run in both cases.
         encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are
-            encrypted (AES-GCM).
-        redact: A function `(name, arguments) -> arguments`, or its import path, that masks the
-            arguments of a call before they are recorded. The call itself receives the real
-            arguments. If the function raises, all arguments of that call are masked.
+            encrypted (AES-GCM). Defaults to the key of the store object, and else to
+            `AGENTRAFT_ENCRYPTION_KEY`. A store's first writer decides whether it is encrypted.
+        redact: A redaction hook or its import path, which applies after the pipeline's own hook.
+            Prefer `Pipeline(redact=)`, which every process that loads the pipeline receives.
         limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` and
             `AGENTRAFT_ARCHIVE_RETENTION_S` replace the defaults of these fields.
         notify: Apprise URLs to notify when runs wait and when batches pause or end. Defaults to
@@ -287,7 +286,6 @@ def wrap(
         plain,
     )
     _warn_about_missing(compiled.own_verifiers)
-    cipher: Cipher = NoCipher() if encryption_key is None else EncryptingCipher(encryption_key)
     limits = (
         _limits_with_store(limits, store)
         if isinstance(store, RunStore)
@@ -296,6 +294,14 @@ def wrap(
     notifications = settings_for(notify)
     run_store, mirror = _open_store(store, durability, limits, archive)
     owns_store = not isinstance(store, RunStore)
+    cipher = run_store.use_cipher(
+        None if encryption_key is None else EncryptingCipher(encryption_key)
+    )
+    if mirror is not None and not isinstance(cipher, NoCipher):
+        raise InvalidConfig(
+            f"The custom checkpoint store {type(store).__name__} would receive plain outputs. Use "
+            "a built-in store, or unset encryption_key and AGENTRAFT_ENCRYPTION_KEY."
+        )
 
     def host(
         reference: Pipeline | str, compiled: CompiledPipeline, *, owns_store: bool
@@ -375,8 +381,6 @@ def pipeline_factory(
     """
     _check_placement(compiled.pipeline)
     store, cipher = client.store, client.logs.cipher
-    if isinstance(store, LoggedCheckpointStore):
-        store.own_cipher = cipher
     breakers = LocalBreakers(compiled.policy, compiled.plain)
 
     def child(pipeline: Pipeline) -> Coordinator:

@@ -311,7 +311,7 @@ class TrialInterceptor:
         name, arguments, is_redacted = (
             call.details.name,
             call.details.arguments,
-            self.clean.state.plan.policies.redacts,
+            bool(self.clean.state.plan.policies.redacts),
         )
         for _, record in self.clean.effects:
             if record.output is not None and is_same_effect(
@@ -444,6 +444,7 @@ def without_verifiers(pipeline: Pipeline) -> Pipeline:
         [dataclasses.replace(step, verifier=None) for step in pipeline.block],
         pipeline.name,
         on_undecided=pipeline.on_undecided,
+        redact=pipeline.redact,
     )
     bare.repeats = pipeline.repeats
     return bare

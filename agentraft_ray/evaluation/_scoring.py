@@ -381,7 +381,7 @@ class Judge:
 
     def _is_same(self, recorded: CallRecorded, effect: CallRecorded) -> bool:
         assert effect.details is not None
-        is_redacted = self._compiled.plan.policies.redacts
+        is_redacted = bool(self._compiled.plan.policies.redacts)
         return is_same_effect(
             recorded,
             effect.details.name,

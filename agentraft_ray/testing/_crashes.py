@@ -98,9 +98,9 @@ class CrashingHost:
                 return self._process.result()
 
     async def _run_once(self, store: _Store, task: Task, answer: Reviewer | None) -> RunResult:
+        store.use_cipher(NoCipher())
         async with self._make_coordinator(store) as coordinator:
-            # `wrap` sets the cipher of the store that it is given.
-            if not isinstance(store.own_cipher, NoCipher):
+            if coordinator.client.store is not store:
                 raise InvalidConfig(
                     "the coordinator must use the given store, unencrypted. Call wrap(..., "
                     "store=store) without encryption_key."

@@ -111,7 +111,7 @@ async def test_approve_and_cancel_require_the_key() -> None:
 
 async def test_documents_and_manual_checkpoints_are_encrypted() -> None:
     store = InMemoryCheckpointStore(limits=QUICK)
-    store.own_cipher = EncryptingCipher(KEY)
+    store.use_cipher(EncryptingCipher(KEY))
     after = Checkpoint("by-hand", 1, "second", "the merger", 1)
     await store.save(after)
     await store.put_document("definition:new", b"the merger")
@@ -124,7 +124,7 @@ async def test_documents_and_manual_checkpoints_are_encrypted() -> None:
     left = repr((store.table.documents, store._saved))
     assert "merger" not in left
     assert "definition:new" not in left
-    store.own_cipher = EncryptingCipher([bytes(32), KEY])  # Rotate to a new key.
+    store.use_cipher(EncryptingCipher([bytes(32), KEY]))  # Rotate to a new key.
     assert await store.document("definition:new") == b"the merger"
 
 
@@ -132,7 +132,7 @@ async def test_plain_data_is_not_accepted_when_a_key_is_set() -> None:
     store = InMemoryCheckpointStore(limits=QUICK)
     await store.save(Checkpoint("by-hand", 0, "first", "written without a key", 1))
     await store.put_document("definition:old", b"plain")
-    store.own_cipher = EncryptingCipher(KEY)
+    store.use_cipher(EncryptingCipher(KEY))
     assert await store.document("definition:old") is None
     assert await store.documents() == {}
     with pytest.raises(LogCorrupted, match="is not encrypted"):

@@ -612,7 +612,7 @@ async def test_timed_out_thread_cannot_start_effect() -> None:
 async def test_calls_of_encrypted_run_are_unreadable_without_key() -> None:
     tools = Tools()
     store = tools.store
-    store.own_cipher = EncryptingCipher(bytes(32))
+    store.use_cipher(EncryptingCipher(bytes(32)))
 
     async def agent(ctx: StepContext) -> str:
         await ctx.call(tools.fetch, "x", name="fetch")  # long enough for a blob

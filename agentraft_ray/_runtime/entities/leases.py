@@ -85,7 +85,7 @@ class EntityLeases:
         machine = self._machine_of(own.run_id)
         if machine is None or not machine.waits_for(own.call):
             return LeaseReply()
-        tables, is_unchanged = tables_of(self._logs, own.request.keys), True
+        tables, is_unchanged = await tables_of(self._logs, own.request.keys), True
         for index, table in enumerate(tables):
             reply = await self._try_one(table, hold_id, own)
             if not reply.is_granted:
@@ -156,7 +156,7 @@ class EntityLeases:
                     entity.latest.clear()
                 entity.latest.add(own.effect)
 
-        for table in tables_of(self._logs, own.request.keys):
+        for table in await tables_of(self._logs, own.request.keys):
             if hold_id not in (await table.update(mark)).holds:
                 return LeaseReply()
         return LeaseReply(True)
@@ -174,7 +174,7 @@ class EntityLeases:
             if is_unknown and own.request.is_named:
                 entity.holds[hold_id] = msgspec.structs.replace(own, stage="unknown")
 
-        for table in tables_of(self._logs, own.request.keys):
+        for table in await tables_of(self._logs, own.request.keys):
             await table.release(end)
         self._queue_of(own).released.set()
         return LeaseReply()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hmac
 import re
 from collections.abc import Callable, Iterable
 from typing import Literal
@@ -95,12 +96,13 @@ class EntityTable:
         )
 
 
-def tables_of(logs: RunLogs, keys: Iterable[bytes]) -> list[EntityTable]:
+async def tables_of(logs: RunLogs, keys: Iterable[bytes]) -> list[EntityTable]:
     """Return the tables of some entities, in the order in which all processes acquire them.
 
-    An entity has one table per encryption key, so leases also hold while a key is being rotated.
+    The names do not change when encryption keys are rotated, so no lease is overlooked.
     """
-    names = {name[:12].hex() for key in keys for name in logs.cipher.blob_names(key)}
+    secret = await logs.store.check_key()
+    names = {hmac.digest(secret, key, "sha256")[:12].hex() for key in keys}
     return [EntityTable(logs, name) for name in sorted(names)]
 
 
@@ -113,7 +115,7 @@ async def release_unknown(logs: RunLogs, wait: str, by: str) -> None:
 
 async def _release_hold(logs: RunLogs, named: EntityTable, hold_id: str, by: str) -> None:
     hold = (await named.read()).holds.get(hold_id)
-    tables = [] if hold is None else tables_of(logs, hold.request.keys)
+    tables = [] if hold is None else await tables_of(logs, hold.request.keys)
     # The named table comes last, because a repeated call finds the other tables through it.
     for table in (*(table for table in tables if table.name != named.name), named):
         await table.release(lambda entity: entity.holds.pop(hold_id, None), by)

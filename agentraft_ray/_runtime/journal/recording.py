@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._protocol.records import Payload
+from agentraft_ray._runtime.journal.masked_values import REDACTED, MaskedValues
 from agentraft_ray._runtime.sanitize import plain_text
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output, encode_output
@@ -21,7 +22,6 @@ from agentraft_ray.errors import OutputNotEncodable
 from agentraft_ray.trace import BlockedAction, Redact, TracedCall, TraceKind
 
 __all__ = [
-    "REDACTED",
     "ArgumentEncoder",
     "ErrorResult",
     "ToolReport",
@@ -39,8 +39,6 @@ __all__ = [
 
 _log = logging.getLogger("agentraft_ray")
 
-REDACTED = "[redacted]"
-"""The value of every argument of a call for which the redaction hook failed."""
 
 _MAX_DEPTH = 20  # the depth of the search for parts of a value that cannot be encoded
 # Shorter strings are stored twice, because a reference to them would save no space.
@@ -143,6 +141,13 @@ class ArgumentEncoder:
             "The redaction hook %s for call %r, so all its arguments are masked.", problem, name
         )
         return dict.fromkeys(arguments, REDACTED)
+
+    def hidden(self, name: str, arguments: Callable[[], Mapping[str, Any]]) -> MaskedValues:
+        """Return the values that the hook removes from the arguments of the call `name`."""
+        if self._redact is None:
+            return MaskedValues({}, {})
+        real = arguments()
+        return MaskedValues(decode_output(_encode(dict(real))), self.masked(name, real))
 
     def encode(self, name: str, arguments: Mapping[str, Any]) -> Payload | None:
         """Return the masked arguments as a payload, or None if there are none."""

@@ -10,7 +10,6 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import CLARIFICATION
@@ -422,23 +421,17 @@ class StepJournal:
         refusal of that call.
         """
         self._check_unrestricted("ask a question")
-        if approves is not None:
-            question = msgspec.structs.replace(question, cause="approval")
         scope = parent.child(
             b"question", question.text.encode(), key, *map(str.encode, question.options)
         )
-
-        def arguments() -> dict[str, str]:
-            if approves is None:
-                return {"question": question.text}
-            return {
-                "question": approval_text(
-                    approves.name,
-                    self.execution.arguments.masked(approves.name, approves.arguments()),
-                )
-            }
-
-        trace = TraceSpec("question", "ask", arguments) if known is None else None
+        text = question.text
+        if approves is not None:  # The real arguments have already determined the question's id.
+            real = approves.arguments()
+            shown = self.execution.arguments.masked(approves.name, real)
+            text = approval_text(approves.name, shown)
+            asked = question.text if shown is real else plain_text(text, len(text))
+            question = replace(question, cause="approval", text=asked)
+        trace = TraceSpec("question", "ask", lambda: {"question": text}) if known is None else None
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
         kind = (

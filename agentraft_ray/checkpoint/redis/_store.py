@@ -17,6 +17,7 @@ from typing import Any, Self, TypeVar
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import check_run_id, check_run_ids
+from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint._tables import TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
@@ -388,6 +389,11 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     # --- Writing ---
 
+    async def _check_writer(self, *, records: bool = True) -> None:
+        # An object without a cipher, such as the store actor's, only passes on opaque bytes.
+        if self._cipher is not None:
+            await self.check_key(records=records)
+
     async def admit(
         self,
         run_id: str,
@@ -415,6 +421,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if not admissions:
             return []
         run_ids = [check_run_id(new.run_id) for new in admissions]
+        try:
+            await self._check_writer()
+        except StoreError as error:
+            return [copy(error) for _ in admissions]
         state = await self._calls.loop_state()
         nonces = secrets.token_bytes(8 * len(admissions))
         items = [
@@ -487,6 +497,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         state = await self._calls.loop_state()
         claimed = {_claimed_from(entry) for entry in entries if entry.claim is not None} - {""}
         try:
+            await self._check_writer()
             live = await self._live_owners(list(claimed)) if claimed else claimed
             # On a Redis Cluster the index is in another slot. Readers skip an entry without a wait.
             await self._change_waits([wait for entry in entries for wait in entry.listed], ())
@@ -536,6 +547,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             run_id: The id of the run.
             command: The command to add.
         """
+        await self._check_writer()
         state = await self._calls.loop_state()
         fields = (command.id.encode(), command.body, secrets.token_bytes(8))
         reply = await state.writer.submit(
@@ -583,6 +595,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def delete_run(self, run_id: str) -> int:
         """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
+        await self._check_writer(records=False)
         state, keys = await self._calls.loop_state(), self.keys.run(check_run_id(run_id))
         reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
         pointer, is_last = None, False
@@ -1033,6 +1046,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             name: The name of the table, which must be a valid run id.
             change: The conditions and the writes.
         """
+        if name != KEY_TABLE:
+            await self._check_writer()
         state = await self._calls.loop_state()
         fields = [change.consumed, change.appended, b"%d" % change.ttl_s]
         for values in (change.expected, change.values):
@@ -1049,6 +1064,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def delete_table(self, name: str) -> None:
         """Delete a table if it exists."""
+        await self._check_writer(records=False)
         key = self.keys.table(check_run_id(name))
         await self._calls.read(lambda client: client.unlink(key), key)
 
