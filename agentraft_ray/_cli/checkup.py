@@ -29,7 +29,7 @@ from agentraft_ray.checkpoint.redis._client import connect
 from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import READ_WAIT_S, store_of
-from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig
+from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, KeyMismatch
 
 __all__ = ["Check", "checkup"]
 
@@ -105,6 +105,7 @@ async def _store(settings: ClusterSettings) -> list[Check]:
         started = time.perf_counter()
         await store.open()
         opened_ms = (time.perf_counter() - started) * 1e3
+        await store.check_key(records=False)
         found = [
             Check(
                 what="store",
@@ -128,6 +129,8 @@ async def _store(settings: ClusterSettings) -> list[Check]:
         ]
     except AgentRaftError as error:
         fix = "start the server, or choose another with --store, AGENTRAFT_STORE or REDIS_URL"
+        if isinstance(error, KeyMismatch):
+            fix = "make AGENTRAFT_ENCRYPTION_KEY match the store"
         if isinstance(error, InvalidConfig):
             fix = "set a valid store with --store, AGENTRAFT_STORE or REDIS_URL"
         return [Check(what="store", state="missing", found=str(error), fix=fix)]
@@ -224,7 +227,8 @@ async def _speed(store: RedisCheckpointStore) -> Check:
     taken = []
     for _ in range(10):
         started = time.perf_counter()
-        await store.put_document("doctor", b"")
+        # `put_document` would decide whether a new store is encrypted.
+        await store._put_document("doctor", b"")
         taken.append((time.perf_counter() - started) * 1e3)
     median = sorted(taken)[len(taken) // 2]
     if median <= _SLOW_FSYNC_MS:

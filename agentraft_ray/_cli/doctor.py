@@ -124,6 +124,7 @@ def bench(
 async def _measure(
     deployment: ClusterSettings, runs: int, steps: int, concurrencies: tuple[int, ...]
 ) -> dict[str, Any]:
+    from agentraft_ray.checkpoint._key_record import KEY_TABLE  # noqa: PLC0415
     from agentraft_ray.checkpoint.redis._url import redact  # noqa: PLC0415
     from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
@@ -139,6 +140,7 @@ async def _measure(
             await _load(store, runs if concurrency > 1 else max(1, runs // 10), steps, concurrency)
             for concurrency in concurrencies
         ]
+        await store.delete_table(KEY_TABLE)  # The next measurement may use another key.
     finally:
         await store.close()
     return {

@@ -30,6 +30,8 @@ from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._table import BatchSettings, BatchTable, Transaction, checked_settings
 from agentraft_ray.checkpoint.base import CheckpointStore
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.coordinator._coordinator import Coordinator
@@ -571,6 +573,18 @@ def _continued(job: Job, result: JobResult) -> Job:
     return msgspec.structs.replace(job, start=result.start) if isinstance(job, TrialJob) else job
 
 
+def _check_encryption(source: Client, target: Client) -> None:
+    if isinstance(source.logs.cipher, NoCipher) or isinstance(
+        target.store, InMemoryCheckpointStore
+    ):
+        return
+    if isinstance(target.logs.cipher, NoCipher):
+        raise InvalidConfig(
+            "The store of an evaluation must be encrypted if its source is, because it receives "
+            "copies of the runs. Use an encrypted store, or store='memory'."
+        )
+
+
 def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
     """Return a digest of the settings that stored results depend on."""
     names = [
@@ -698,12 +712,15 @@ class _Driver:
     async def _stored_runs(self, source: Client | None) -> list[CleanJob]:
         jobs, coordinator = [], self._jobs.coordinator
         if source is not None:
+            _check_encryption(source, coordinator.client)
             await source.store.open()
         for run_id in map(check_run_id, self._campaign.runs):
             reading = read_recording(
                 (source or coordinator.client).logs, run_id, is_simulated=False
             )
             recording = await (coordinator.connection.call(reading) if source is None else reading)
+            redacts = recording.state.plan.policies.redacts
+            self._compiled.plan.check_redaction(redacts, f"Run {run_id!r}")
             status = (
                 "waiting" if recording.state.finished is None else recording.state.finished.outcome
             )

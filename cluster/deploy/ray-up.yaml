@@ -31,7 +31,7 @@ docker:
     - --env=RAY_TLS_SERVER_KEY=/home/ray/node.key
 
 # Ray's authentication token. Create it once:
-#   python -c 'import secrets; print(secrets.token_hex(32))' > ~/.ray/auth_token
+#   umask 077; python -c 'import secrets; print(secrets.token_hex(32))' > ~/.ray/auth_token
 # Also create a certificate authority. Every node receives its key, so use it for nothing else:
 #   openssl req -x509 -newkey rsa:3072 -noenc -days 3650 -subj /CN=authority -keyout ~/authority.key -out ~/authority.crt
 file_mounts:

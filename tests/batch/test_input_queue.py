@@ -9,11 +9,9 @@ from contextlib import suppress
 import pytest
 
 from agentraft_ray import Pipeline, Step, wrap
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._input_queue import InputQueue
 from agentraft_ray.batch._table import BatchTable
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.errors import InvalidConfig
 
 ECHO = Pipeline([Step("echo", lambda ctx: ctx.task.goal)])
@@ -27,8 +25,8 @@ async def test_rows_are_encrypted_and_only_a_closed_queue_is_read(is_complete: b
         if not is_complete:
             raise LookupError
 
-    async with wrap(ECHO, store="memory") as coordinator:
-        logs = RunLogs(coordinator.client.store, EncryptingCipher(bytes(32)))
+    async with wrap(ECHO, store="memory", encryption_key=bytes(32)) as coordinator:
+        logs = coordinator.client.logs
         table, queue = BatchTable(logs, "rows"), InputQueue(logs, "writer")
         await table.create()
         await table.change_head(lambda head: setattr(head, "unread", ("whole",)))

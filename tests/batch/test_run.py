@@ -27,6 +27,7 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from tests.batch.shop import Reply, Shop, batch_of, coordinator_of, tickets, until
+from tests.storage.keyless import without_key
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -294,7 +295,7 @@ async def test_client_opens_lists_and_deletes_an_encrypted_batch() -> None:
         await batch_of(coordinator, [{"id": "secret-id"}], goal="secret goal").run()
     assert "secret" not in repr((store._tables, list(store.table.runs)))
     with pytest.raises(LogCorrupted, match="is encrypted"):
-        await AsyncBatch(Client(store), "tickets").status()
+        await AsyncBatch(Client(without_key(store)), "tickets").status()
     client = Client(store, EncryptingCipher(key))
     [status] = await list_batches(client)
     batch = AsyncBatch(client, status.name)

@@ -26,6 +26,7 @@ from agentraft_ray.checkpoint.base import AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import LogCorrupted
+from tests.storage.keyless import without_key
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -105,7 +106,7 @@ async def test_approve_and_cancel_require_the_key() -> None:
     runner = coordinator(store)
     assert (await runner.resume("memo-1")).waiting_for == ("approval:publish",)
     with pytest.raises(LogCorrupted, match="Pass the encryption key"):
-        await Client(store).cancel("memo-1")
+        await Client(without_key(store)).cancel("memo-1")
     assert await Client(store, EncryptingCipher(KEY)).cancel("memo-1")
 
 
@@ -132,6 +133,7 @@ async def test_plain_data_is_not_accepted_when_a_key_is_set() -> None:
     store = InMemoryCheckpointStore(limits=QUICK)
     await store.save(Checkpoint("by-hand", 0, "first", "written without a key", 1))
     await store.put_document("definition:old", b"plain")
+    store = without_key(store)
     store.use_cipher(EncryptingCipher(KEY))
     assert await store.document("definition:old") is None
     assert await store.documents() == {}

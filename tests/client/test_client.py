@@ -36,6 +36,7 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from agentraft_ray.verifier import CallableVerifier
+from tests.storage.keyless import without_key
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -152,7 +153,7 @@ async def test_unreadable_run_is_listed_with_its_error(
     store: InMemoryCheckpointStore,
 ) -> None:
     await chain(store, encryption_key=bytes(32)).run(Task("secret", id="secret"))
-    [run] = (await Client(store).page()).runs
+    [run] = (await Client(without_key(store)).page()).runs
     assert (run.run_id, run.status, run.pipeline) == ("secret", "succeeded", "")
     assert run.error is not None
     assert "Pass the encryption key" in run.error
@@ -512,7 +513,8 @@ async def test_audit_detects_modified_blob(
 async def test_exported_log_is_audited_without_store(store: InMemoryCheckpointStore) -> None:
     key = bytes(range(32))
     await chain(store).run(Task("t", id="plain"))
-    await chain(store, encryption_key=key).run(Task("t", id="sealed"))
+    encrypted = InMemoryCheckpointStore(limits=store.limits)
+    await chain(encrypted, encryption_key=key).run(Task("t", id="sealed"))
     plain = await Client(store).export("plain")
     assert (await audit_file(plain)).is_sound
     head, *lines = plain.splitlines()
@@ -520,7 +522,7 @@ async def test_exported_log_is_audited_without_store(store: InMemoryCheckpointSt
     assert "but the metadata has" in shortened.problems[0]
     swapped = await audit_file("\n".join([head, lines[0], lines[2], lines[1], *lines[3:]]))
     assert swapped.problems
-    sealed = await Client(store, EncryptingCipher(key)).export("sealed")
+    sealed = await Client(encrypted).export("sealed")
     assert (await audit_file(sealed, EncryptingCipher(key))).is_sound
     assert "Pass the encryption key" in (await audit_file(sealed)).problems[0]
     for text in (

@@ -262,6 +262,10 @@ class StepCall:
         except spec.passthrough:
             raise
         except Exception as error:  # noqa: BLE001 - user code may raise anything
+            # The text of a provider's error decides whether it is an outage, so it must stay.
+            if (trace := spec.trace) is not None and trace.kind != "model":
+                with tolerating_errors(trace.name):
+                    self.execution.arguments.hidden(trace.name, trace.arguments).scrub_error(error)
             output, outcome = None, self.failed(error)
         finally:
             current_scope.reset(token)

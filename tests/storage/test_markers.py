@@ -1,0 +1,28 @@
+"""Searches of the store's files and of exports for the markers of `scenario`."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.storage.scenario import markers_in, use_everything, world_in
+
+pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
+
+
+async def test_plain_store_has_every_marker_except_the_redacted_one(tmp_path: Path) -> None:
+    async with world_in(tmp_path) as world:
+        names = await use_everything(world)
+    assert markers_in(world.directory, names | {"card"}) == names
+    assert markers_in(world.directory / "archive", {"goal", "blob"}) == {"goal", "blob"}
+    assert markers_in(world.exports, {"card", "row", "hint"}) == {"row", "hint"}
+    assert {path.stat().st_mode & 0o777 for path in world.exports.glob("rows.*")} == {0o600}
+
+
+async def test_encrypted_store_has_no_marker(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", "A" * 43 + "=")
+    async with world_in(tmp_path) as world:
+        names = await use_everything(world)
+    assert markers_in(world.directory, names | {"card"}) == set()
+    assert markers_in(world.exports, {"card", "row"}) == {"row"}

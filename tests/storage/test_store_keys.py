@@ -1,0 +1,114 @@
+"""Tests of the record of a store's encryption."""
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterator
+from uuid import uuid4
+
+import pytest
+import redis
+
+from agentraft_ray import Checkpoint, Pipeline, Step, Task, wrap
+from agentraft_ray._cli.checkup import _speed
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint._key_record import KEY_TABLE
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.encryption import cipher_for
+from agentraft_ray.checkpoint.redis import RedisCheckpointStore
+from agentraft_ray.client import Client
+from agentraft_ray.errors import InvalidConfig, KeyMismatch
+from agentraft_ray.evaluation import evaluate
+
+OLD, NEW = "A" * 43 + "=", "Q" * 43 + "="
+ECHO = Pipeline([Step("echo", lambda ctx: "Hello.")])
+Open = Callable[[str | None], RedisCheckpointStore]
+
+
+@pytest.fixture(scope="module")
+def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with EmbeddedServer(tmp_path_factory.mktemp("keys")) as url:
+        yield url
+
+
+@pytest.fixture
+async def with_key(url: str) -> AsyncIterator[Open]:
+    prefix, stores = uuid4().hex, []
+
+    def with_key(key: str | None) -> RedisCheckpointStore:
+        stores.append(RedisCheckpointStore(url, prefix=prefix))
+        stores[-1].use_cipher(cipher_for(key))
+        return stores[-1]
+
+    yield with_key
+    for store in stores:
+        await store.close()
+
+
+async def error_of_run(store: RedisCheckpointStore, run_id: str) -> str:
+    async with wrap(ECHO, store=store) as coordinator:
+        return (await coordinator.run(Task("Greet", id=run_id))).error or ""
+
+
+@pytest.mark.parametrize("has_record", [True, False])
+@pytest.mark.parametrize(
+    ("first", "second", "message"),
+    [
+        (OLD, None, "Pass the encryption key"),
+        (OLD, NEW, "another key"),
+        (None, OLD, "not encrypted"),
+    ],
+)
+async def test_other_writer_is_rejected(
+    url: str, with_key: Open, first: str | None, second: str | None, message: str, has_record: bool
+) -> None:
+    store, other = with_key(first), with_key(second)
+    assert not await error_of_run(store, "first")
+    if not has_record:  # Release 0.2 wrote none.
+        await store.delete_table(KEY_TABLE)
+    await store.close()
+    with redis.Redis.from_url(url) as server:
+        before = {key: server.dump(key) for key in server.scan_iter()}
+        assert message in await error_of_run(other, "second")
+        async with wrap(ECHO, store=other) as coordinator:
+            for write in (
+                coordinator.batch([Task("Greet")], name="rows").aio.run,
+                lambda: other.save(Checkpoint("manual", 0, "step", "text", 1)),
+                lambda: other.put_document("name", b"text"),
+                lambda: other.delete_run("first"),
+            ):
+                with pytest.raises(KeyMismatch, match=message):
+                    await write()
+        assert {key: server.dump(key) for key in server.scan_iter()} == before
+    assert not await error_of_run(with_key(first), "third")
+
+
+async def test_one_of_the_first_writers_wins(with_key: Open) -> None:
+    writes = [with_key(key).put_document("name", b"") for key in (OLD, NEW, None)]
+    outcomes = await asyncio.gather(*writes, return_exceptions=True)
+    assert [type(error) for error in outcomes if error] == [KeyMismatch] * 2
+
+
+async def test_readers_and_the_doctor_do_not_decide(with_key: Open) -> None:
+    await Client(with_key(None)).page()
+    await _speed(with_key(None))
+    assert not await error_of_run(with_key(OLD), "run")
+
+
+async def test_rotation_keeps_the_names_of_leases(with_key: Open) -> None:
+    stages = (OLD, f"{OLD},{NEW}", f"{NEW},{OLD}", f"{OLD},{NEW}", NEW)
+    assert len({await with_key(keys).check_key() for keys in stages}) == 1
+    assert "another key" in await error_of_run(with_key(OLD), "run")
+
+
+async def test_evaluation_does_not_copy_encrypted_runs_to_a_plain_store(with_key: Open) -> None:
+    async with wrap(ECHO, store="memory", encryption_key=OLD) as source:
+        await source.run(Task("Greet", id="run"))
+        with pytest.raises(InvalidConfig, match="encrypted"):
+            await evaluate(ECHO, runs=["run"], source=source.client, store=with_key(None))
+
+
+def test_store_object_has_one_cipher() -> None:
+    store = InMemoryCheckpointStore()
+    cipher = wrap(ECHO, store=store, encryption_key=OLD).client.logs.cipher
+    assert wrap(ECHO, store=store).client.logs.cipher is cipher
+    with pytest.raises(InvalidConfig, match="another key"):
+        wrap(ECHO, store=store, encryption_key=NEW)
