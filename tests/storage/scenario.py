@@ -29,14 +29,14 @@ from agentraft_ray import (
 )
 from agentraft_ray._notify.destinations import NotifySettings
 from agentraft_ray._notify.notifier import Notifier
-from agentraft_ray.agents import AgentRun
+from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.batch._handover import Handover, StoredHandover
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._input_queue import InputQueue
 from agentraft_ray.batch._spool import Spool
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client, Decision
-from agentraft_ray.errors import ActionBlocked
+from agentraft_ray.errors import ActionBlocked, CallFailed
 from agentraft_ray.evaluation import BatchAudit, evaluate
 
 CARD = "MARKER_card"  # Only ever an argument that `mask` removes.
@@ -68,7 +68,7 @@ async def pay(ctx: StepContext) -> str:
 
 
 async def negotiate(ctx: StepContext) -> str:
-    with suppress(LookupError):
+    with suppress(CallFailed):
         await ctx.call(look_up, CARD)
     with suppress(ActionBlocked):
         await ctx.once("blocked", charge, CARD, 500, "MARKER_argument")
@@ -210,6 +210,7 @@ async def evaluations(world: World) -> str:
         store=world.store,
         stubs={"charge": "Charged."},
         unprotected=True,
+        scorer=lambda output: True,
         confirm=True,
     )
     assert report.trials

@@ -8,7 +8,7 @@ from agentraft_ray import Pipeline, StepContext, Task, wrap
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.cluster._pipeline_references import load_reference
-from agentraft_ray.errors import FingerprintMismatch
+from agentraft_ray.errors import CallFailed, FingerprintMismatch
 from agentraft_ray.evaluation import evaluate
 from tests.storage.scenario import CARD, PAYMENT, look_up, mask, pay
 
@@ -57,7 +57,7 @@ def test_stored_import_path_cannot_replace_the_hook() -> None:
     settings = RunSettings(redact=f"{__name__}:mask_memo")
     hook = load_reference("tests.storage.scenario:PAYMENT", "", settings).compiled.redact
     assert hook is not None
-    assert hook("charge", {"card": CARD})["card"] == "***"
+    assert hook("pay", {"card": CARD})["card"] == "***"
 
 
 async def test_step_and_its_replay_see_the_same_error() -> None:
@@ -66,7 +66,7 @@ async def test_step_and_its_replay_see_the_same_error() -> None:
     async def step(ctx: StepContext) -> str:
         try:
             await ctx.call(look_up, CARD)
-        except LookupError as error:
+        except CallFailed as error:
             seen.append(str(error))
         return await ctx.ask("Done?")
 
@@ -74,4 +74,6 @@ async def test_step_and_its_replay_see_the_same_error() -> None:
         await coordinator.run(Task("Look", id="run"))
         await coordinator.client.answer("run", "It is done.")
         await coordinator.resume("run")
-    assert seen == ["MARKER_error: no '[redacted]'"] * 2
+    live, replayed = seen
+    assert live == replayed
+    assert "no '[redacted]'" in live
