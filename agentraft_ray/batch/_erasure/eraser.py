@@ -49,6 +49,7 @@ async def erase(
             "The target must be exactly one run, batch, row of a batch, or evaluation."
         )
     graph = RunGraph(logs)
+    await logs.store.check_key(records=False)
     name = logs.cipher.blob_names(digest(msgpack.encode(target)))[0].hex()
     intent = StoredValue(logs, f"erasure-{name}", "scope", ErasureScope)
     stored = await intent.read()

@@ -19,6 +19,7 @@ from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import CHILD_RUN_ID
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names, key_of
+from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted
 
 
@@ -133,7 +134,7 @@ class RunGraph:
         if run_id := target.run_id:
             is_known = run_id in self._links or run_id in self.task_ids
             is_known = is_known or any(job_prefix(run_id) in jobs for jobs in self._jobs.values())
-            if is_known or await self._logs.store.meta(run_id) or await self._has_row(run_id):
+            if is_known or await self._is_stored(run_id):
                 scope.runs |= {run_id, _row_of(run_id) or run_id}
         elif not (name := target.batch):
             scope.jobs |= {job for job in self._jobs if evaluation_of(job) == target.evaluation}
@@ -143,6 +144,12 @@ class RunGraph:
             scope.jobs.add(name)
         elif name in {*await batch_names(self._logs), *map(batch_of, self._links)}:
             scope.batches.add(name)
+
+    async def _is_stored(self, run_id: str) -> bool:
+        store = self._logs.store
+        if await store.meta(run_id) or await self._has_row(run_id):
+            return True
+        return isinstance(store, CheckpointStore) and bool(await store.history(run_id))
 
     async def _has_row(self, run_id: str) -> bool:
         name, _, key = _row_of(run_id).partition(".")

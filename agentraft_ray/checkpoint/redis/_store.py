@@ -664,6 +664,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def erase_runs(self, run_ids: Sequence[str]) -> None:
         """Replace runs in any state with permanent tombstones, which fence their owners."""
+        await self._check_writer(records=False)
         writer = (await self._calls.loop_state()).writer
         for start in range(0, len(run_ids), _CHUNK):
             chunk = check_run_ids(list(run_ids[start : start + _CHUNK]))
