@@ -213,7 +213,7 @@ async def evaluations(world: World) -> str:
         scorer=lambda output: True,
         confirm=True,
     )
-    assert report.trials
+    assert report.evaluation.trials
     for suffix in ("json", "html"):
         report.save(world.exports / f"evaluation.{suffix}")
     return "evaluation"
