@@ -42,7 +42,7 @@ from agentraft_ray.checkpoint.base import (
     RunMeta,
     RunStore,
 )
-from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
+from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.client import _audit as auditing
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
@@ -102,7 +102,8 @@ class Client:
 
     Args:
         store: The store. The caller must open and close it.
-        cipher: The cipher with which the store's logs are encrypted, if any.
+        cipher: The store's cipher. Defaults to that of the store object, and else to the key in
+            `AGENTRAFT_ENCRYPTION_KEY`.
         lease_ttl_s: The duration of the lease under which this process claims runs, in seconds.
     """
 
@@ -114,7 +115,7 @@ class Client:
         lease_ttl_s: float = Limits.lease_ttl_s,
     ) -> None:
         self.store = store
-        self.logs = RunLogs(store, cipher or NoCipher())
+        self.logs = RunLogs(store, cipher)
         self.lease_ttl_s = lease_ttl_s
         self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)
@@ -775,8 +776,8 @@ class Client:
         # Batches are built on the client, so they cannot be imported earlier.
         from agentraft_ray.batch._erasure import eraser, scope  # noqa: PLC0415
 
-        target = scope.Target(run_id, batch, None if row is None else str(row), evaluation)
-        return await eraser.erase(self, target, dry_run=dry_run)
+        target = scope.ErasureTarget(run_id, batch, None if row is None else str(row), evaluation)
+        return await eraser.erase(self.logs, self.cancel, target, dry_run=dry_run)
 
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive now, instead of waiting until they fill a file.

@@ -18,12 +18,12 @@ from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import CHILD_RUN_ID
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
-from agentraft_ray.batch._input import key_of
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names, key_of
+from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted
 
 
-class Target(NamedTuple):
+class ErasureTarget(NamedTuple):
     """The arguments of `Client.erase`."""
 
     run_id: str | None
@@ -32,7 +32,7 @@ class Target(NamedTuple):
     evaluation: str | None
 
 
-class Scope(msgspec.Struct):
+class ErasureScope(msgspec.Struct):
     """The data to erase. `jobs` has the batches of evaluations, and `remaining` other copies."""
 
     runs: set[str] = set()
@@ -129,12 +129,12 @@ class RunGraph:
             if fork_id not in self.task_ids:
                 self._join(root, fork_id)
 
-    async def select(self, target: Target, scope: Scope) -> None:
+    async def select(self, target: ErasureTarget, scope: ErasureScope) -> None:
         """Add the target to a scope, if the store has any trace of it."""
         if run_id := target.run_id:
             is_known = run_id in self._links or run_id in self.task_ids
             is_known = is_known or any(job_prefix(run_id) in jobs for jobs in self._jobs.values())
-            if is_known or await self._logs.store.meta(run_id) or await self._has_row(run_id):
+            if is_known or await self._is_stored(run_id):
                 scope.runs |= {run_id, _row_of(run_id) or run_id}
         elif not (name := target.batch):
             scope.jobs |= {job for job in self._jobs if evaluation_of(job) == target.evaluation}
@@ -144,6 +144,12 @@ class RunGraph:
             scope.jobs.add(name)
         elif name in {*await batch_names(self._logs), *map(batch_of, self._links)}:
             scope.batches.add(name)
+
+    async def _is_stored(self, run_id: str) -> bool:
+        store = self._logs.store
+        if await store.meta(run_id) or await self._has_row(run_id):
+            return True
+        return isinstance(store, CheckpointStore) and bool(await store.history(run_id))
 
     async def _has_row(self, run_id: str) -> bool:
         name, _, key = _row_of(run_id).partition(".")
@@ -166,7 +172,7 @@ class RunGraph:
                 found.add(run_id)
         return found
 
-    async def complete(self, scope: Scope) -> None:
+    async def complete(self, scope: ErasureScope) -> None:
         """Add everything that is linked to a scope."""
         for name in scope.batches:
             with contextlib.suppress(BatchNotFound):
@@ -186,7 +192,7 @@ class RunGraph:
             prefixes = set(map(job_prefix, scope.runs))
             scope.jobs |= {name for name, jobs in self._jobs.items() if jobs & prefixes}
 
-    async def _add_rows(self, table: BatchTable, keys: set[str], scope: Scope) -> None:
+    async def _add_rows(self, table: BatchTable, keys: set[str], scope: ErasureScope) -> None:
         with contextlib.suppress(BatchNotFound):
             for entry in await table.entries([*(await table.positions_of([*keys])).values()]):
                 scope.runs |= table.run_ids(entry)
