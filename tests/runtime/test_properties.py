@@ -217,7 +217,7 @@ def test_random_verdicts_end_or_pause_run_with_valid_log(
                 break
             for wait in result.waits:
                 if wait.kind == "approval":
-                    await coordinator.approve("r", wait.detail.split(" ")[0])
+                    await coordinator.approve("r", wait.detail.split(" ")[0], overrule=True)
             async with asyncio.timeout(20):
                 result = await coordinator.resume("r")
         state = await RunLogs(store, NoCipher()).fold("r")
