@@ -264,6 +264,9 @@ class Connection:
         setattr(self, name, value)
         return value
 
+    async def check_key(self) -> bytes:
+        return await self._real.check_key()  # A real store has cached this since its first write.
+
     def append_now(self, entries: Sequence[AppendEntry]) -> None:
         return None
 
