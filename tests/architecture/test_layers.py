@@ -49,7 +49,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "values": frozenset({"errors", "taxonomy", "util"}),
     "limits": frozenset({"errors", "taxonomy"}),
     "config": _LEAVES | {"breaker", "checkpoint", "verifier"},
-    "pipeline": frozenset({"errors", "util", "taxonomy", "limits"}),
+    "pipeline": frozenset({"errors", "util", "taxonomy", "limits", "trace"}),
     "keys": _LEAVES,
     "protocol": _LEAVES,
     "providers": _LEAVES,
