@@ -195,9 +195,8 @@ class Limits:
             skipping it.
         retention_s: How long finished runs stay in the store. Like the next two fields, it is
             recorded when a run or batch is submitted.
-        archive_retention_s: How long finished runs are kept if the store has an archive. 0 means a
-            year for an archive that `archive=` names, and `retention_s` for the default archive of
-            an embedded store.
+        archive_retention_s: How long finished runs are kept if the store has an archive. 0 means
+            `retention_s`, but at least a year for an archive that `archive=` names.
         idempotency_ttl_s: How long the id of a finished run stays reserved. It is never shorter
             than the retention.
         store_wait_s: How long to keep retrying when the store is unavailable.

@@ -274,8 +274,8 @@ class ClusterSettings(LayeredSettings):
         ge=0,
         le=MAX_RETENTION_S,
         description=(
-            "Seconds for which archived runs are kept. 0 means a year, or retention_s for the "
-            "default archive."
+            "Seconds for which archived runs are kept. 0 means retention_s, but at least a year "
+            "for a named archive."
         ),
     )
     idempotency_ttl_s: int = Field(

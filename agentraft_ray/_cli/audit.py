@@ -125,8 +125,9 @@ def prune(older_than: float, dry_run: bool, printer: Printer, deployment: Cluste
             )
         if report.kept:
             printer.line(
-                f"{count(report.kept, 'run')} kept for a batch, a parent or a fork. Delete the "
-                "batch, or finish the related runs, first."
+                f"{count(report.kept, 'run')} kept for a batch, a parent or a fork. To free their "
+                "memory, run `agentraft archive`. To remove them, finish the related runs, or run "
+                "`agentraft erase --batch NAME`."
             )
 
 

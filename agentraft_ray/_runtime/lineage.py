@@ -26,7 +26,7 @@ from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
 from agentraft_ray._runtime.traces import CallReader
-from agentraft_ray.checkpoint._holds import lineage_table, watch_lineage
+from agentraft_ray.checkpoint._holds import join_lineage, lineage_table, watch_lineage
 from agentraft_ray.errors import RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import FREE
 
@@ -159,6 +159,8 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
     root_task = await _root_task(logs, state.task.parent) if reads_logs else None
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
+        if reads_logs and not lineage.origins and await _adopt_old_fork(logs, state):
+            continue
         if lineage.excludes(state.task):
             replaced_by = CORRECTED
         if not lineage.origins or not reads_logs:
@@ -184,6 +186,23 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             root_task,
         )
     raise table.contention()
+
+
+async def _adopt_old_fork(logs: RunLogs, state: RunState) -> bool:
+    """Add a fork of release 0.2, which had no tables, to its lineage. Return False otherwise."""
+    root, run_id = state.keys_of, state.run_id
+    life = (await logs.store.lifetimes([run_id])).get(run_id) if root else None
+    if life is None or not life.retention.is_unrecorded:
+        return False
+    origin, _ = (await logs.first_record(run_id)).forked_from or (root, 0)
+    table = _Table.of(logs, state)
+    if not (lineage := await table.read()).origins:
+        await join_lineage(logs.store, root, run_id)
+        if origin != root:
+            lineage.add(root, origin)
+        lineage.add(origin, run_id)
+        await table.write(lineage)
+    return True
 
 
 async def _root_task(logs: RunLogs, parent: str) -> TaskRecord | None:

@@ -10,15 +10,18 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
 from agentraft_ray._util.identity import digest, is_batch_run
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._retention import OWN_ROW, Lifetime
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableChange
 from agentraft_ray.checkpoint.base import PruneReport, RunStore
+from agentraft_ray.errors import StoreError, StoreUnavailable
 
 __all__ = ["join_lineage", "lineage_table", "prune", "sweep", "watch_lineage"]
 
 _PAGE = 500
 _LINEAGE = "lineage:"  # The prefix of a scheduled name that is not a run id.
 _RECHECK_SHARE, _MIN_RECHECK_S, _MAX_RECHECK_S = 0.05, 1.0, 24 * 3600.0
+_not_deleted = ThrottledWarning()
 
 
 def lineage_table(root: str) -> str:
@@ -59,7 +62,17 @@ async def _sweep_page(store: RunStore) -> bool:
         if run_id in needed or _is_live(life):
             log_s = life.retention.log_s
             delays[run_id] = max(log_s - (life.age_s or 0), _recheck_s(log_s))
-    await asyncio.gather(*(store.delete_run(run_id) for run_id in runs if delays[run_id] is None))
+
+    async def delete(run_id: str) -> None:
+        try:
+            await store.delete_run(run_id)
+        except StoreUnavailable:
+            raise
+        except StoreError as error:  # A retried or damaged run must not block the schedule.
+            _not_deleted.log("The expired run %s was not deleted: %s", run_id, error)
+            delays[run_id] = _recheck_s(runs[run_id].retention.log_s)
+
+    await asyncio.gather(*(delete(run_id) for run_id in runs if delays[run_id] is None))
     roots = [name.removeprefix(_LINEAGE) for name in names if name.startswith(_LINEAGE)]
     in_batch = await _with_row(store, roots)
     for root, members in (await _members(store, roots)).items():

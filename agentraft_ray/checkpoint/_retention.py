@@ -39,13 +39,18 @@ class Retention(NamedTuple):
         log_ms, id_ms, *holders = data.decode().split()
         return cls(int(log_ms) / 1000, int(id_ms) / 1000, tuple(holders))
 
+    @property
+    def is_unrecorded(self) -> bool:
+        """Whether the periods are those of `UNRECORDED`."""
+        return self.log_s == MAX_RETENTION_S
+
     def held_by(self, holder: str) -> Retention:
         """Return the retention of a derived run that `holder` needs."""
         return self._replace(holders=tuple(sorted({*self.holders} - {OWN_ROW} | {holder})))
 
 
 UNRECORDED = Retention(MAX_RETENTION_S, MAX_RETENTION_S)
-"""The retention of a run that release 0.2 has submitted."""
+"""The retention of a run that release 0.2 has left unfinished."""
 
 
 class Lifetime(NamedTuple):

@@ -22,6 +22,7 @@ from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
     Awaitable,
+    Callable,
     Collection,
     Container,
     Iterable,
@@ -888,6 +889,14 @@ class RunStore(ABC):
     @abstractmethod
     async def count_finished(self) -> dict[RunPart, int]:
         """Count the "finished", "failed" and "cancelled" runs without reading their logs."""
+
+    async def index_old_waits(self, read: Callable[[str], Awaitable[Sequence[str] | None]]) -> None:
+        """Add the runs that release 0.2 left unfinished to the index of waits, once.
+
+        Args:
+            read: Returns the entries of a run, or None if its log cannot be read.
+        """
+        return  # Only the Redis store can hold such runs.
 
     async def count_unlisted(self) -> int:
         """Count the finished runs that lists omit because their archive files are missing."""

@@ -12,7 +12,7 @@ from typing import get_args
 from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue
-from agentraft_ray._runtime.wait_index import cursor_of, list_names, location_of
+from agentraft_ray._runtime.wait_index import cursor_of, index_entries, list_names, location_of
 from agentraft_ray._util.identity import digest
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_items import ReviewEntry, ReviewItem, review_entry, review_item
@@ -78,6 +78,7 @@ class ReviewInbox:
 
     def __init__(self, logs: RunLogs) -> None:
         self._logs = logs
+        self._has_old_waits = False
 
     async def page(
         self, wanted: ReviewFilter = _ALL, *, limit: int = 25, after: str | None = None
@@ -94,6 +95,9 @@ class ReviewInbox:
         if not set(wanted.causes) <= set(CAUSES):
             raise InvalidConfig(f"causes must be among {CAUSES}, got {wanted.causes!r:.100}.")
         store, cipher = self._logs.store, self._logs.cipher
+        if not self._has_old_waits:
+            await store.index_old_waits(self._index_entries)
+            self._has_old_waits = True
         lists = {
             name: cause
             for cause in wanted.causes or CAUSES
@@ -125,21 +129,35 @@ class ReviewInbox:
             await store.unlist_waits(ended)
         return ReviewPage(tuple(entries), counts, cursors[-1] if len(names) > limit else None)
 
-    async def _at(self, cursor: str) -> list[ReviewEntry] | None:
-        """Return the undecided waits of an index entry, or None if they cannot be read yet."""
-        run_id, position = location_of(cursor)
+    async def _read(self, run_id: str) -> RunDecisions | None:
         try:
-            run = await RunDecisions.read(self._logs, run_id)
-        except (RunNotFound, RunExpired):
-            return []
-        except StoreUnavailable:
+            return await RunDecisions.read(self._logs, run_id)
+        except (RunNotFound, RunExpired, StoreUnavailable):
             raise
         except AgentRaftError as error:  # A damaged run must not hide the others.
             _log.warning(
                 "The review inbox omits run %s: %s", run_id, error, extra={"run_id": run_id}
             )
             return None
-        if run.state.index <= position:  # An entry is written before its record.
+
+    async def _index_entries(self, run_id: str) -> tuple[str, ...] | None:
+        try:
+            run = await self._read(run_id)
+        except (RunNotFound, RunExpired):
+            return ()
+        if run is None:
+            return None
+        entries = [wait.entry(run.state) for wait in run.undecided()]
+        return index_entries(self._logs.cipher, run_id, entries)
+
+    async def _at(self, cursor: str) -> list[ReviewEntry] | None:
+        """Return the undecided waits of an index entry, or None if they cannot be read yet."""
+        run_id, position = location_of(cursor)
+        try:
+            run = await self._read(run_id)
+        except (RunNotFound, RunExpired):
+            return []
+        if run is None or run.state.index <= position:  # An entry is written before its record.
             return None
         return [
             await review_entry(self._logs, run.state, wait)

@@ -211,8 +211,8 @@ def wrap(
             `AGENTRAFT_ENCRYPTION_KEY`. A store's first writer decides whether it is encrypted.
         redact: A redaction hook or its import path, which applies after the pipeline's own hook.
             Prefer `Pipeline(redact=)`, which every process that loads the pipeline receives.
-        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S` and
-            `AGENTRAFT_ARCHIVE_RETENTION_S` replace the defaults of these fields.
+        limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S`,
+            `AGENTRAFT_ARCHIVE_RETENTION_S` and `AGENTRAFT_IDEMPOTENCY_TTL_S` replace the defaults.
         notify: Apprise URLs to notify when runs wait and when batches pause or end. Defaults to
             `AGENTRAFT_NOTIFY`. Requires the extra `notify`.
         cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has
@@ -534,7 +534,8 @@ def _check_placement(pipeline: Pipeline) -> None:
 
 def _with_retention(limits: Limits) -> Limits:
     """Apply the retention environment variables to the fields that `limits` leaves unset."""
-    for name in {"retention_s", "archive_retention_s"} - changed_limits(limits).keys():
+    names = {"retention_s", "archive_retention_s", "idempotency_ttl_s"}
+    for name in names - changed_limits(limits).keys():
         variable = f"AGENTRAFT_{name.upper()}"
         if text := os.environ.get(variable):
             if not text.isdecimal() or int(text) < 1:

@@ -69,6 +69,7 @@ Confirm = Callable[[Sequence[str]], bool]
 """A function that receives the names of undeclared tools, and returns whether they may run."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
+_MIN_JOBS_RETENTION_S = 3600  # The batch of jobs must not expire between its rounds.
 _JOB_FORMAT = 3  # Increase this when stored jobs can no longer be resumed.
 _TRIALS_PER_JOB = 8
 # The job size if the trials only run rule-based verifiers, which are fast and free.
@@ -490,7 +491,9 @@ class _Jobs:
         call = self.coordinator.connection.call
         reading = (source or self.coordinator.client).store.lifetimes(list(self._campaign.runs))
         runs = await (call(reading) if source is None else reading)
-        periods = (Retention(run.retention.log_s, run.retention.id_s) for run in runs.values())
+        # A batch keeps its inputs for the second period, which is usually much longer.
+        kept_s = (run.retention.log_s for run in runs.values() if run.has_log)
+        periods = (Retention(log_s, max(log_s, _MIN_JOBS_RETENTION_S)) for log_s in kept_s)
         await call(self._table().create(retention=min(periods, default=None)))
 
     async def finish(self) -> None:

@@ -228,6 +228,7 @@ class ArchiveSchedule:
         if time.monotonic() >= self._clean_at:
             self._clean_at = time.monotonic() + _CLEANUP_S
             await self._archiver.delete_expired()
+            await self._with_lock(self._archiver.purge_held)
 
     def _has_changed(self, survey: Survey) -> bool:
         """Return True if the backlog of runs to archive should be measured again.
@@ -239,16 +240,22 @@ class ArchiveSchedule:
         return has_changed
 
     async def _write(self, older_than_s: float) -> None:
+        async def archive() -> None:
+            await self._archiver.archive(older_than_s, self._is_active)
+            self._written_at = time.monotonic()
+
+        self._measured = (0, 0.0)
+        await self._with_lock(archive)
+
+    async def _with_lock(self, write: Callable[[], Awaitable[None]]) -> None:
         atexit.unregister(_finish_all)
         # This handler is registered last, so that it runs before an embedded server stops.
         atexit.register(_finish_all)
         self._not_writing.clear()
-        self._measured = (0, 0.0)
         try:
             async with self._archiver.lock() as is_held:
                 if is_held:
-                    await self._archiver.archive(older_than_s, self._is_active)
-                    self._written_at = time.monotonic()
+                    await write()
         finally:
             self._not_writing.set()
 

@@ -67,9 +67,8 @@ def archive_settings(
     """
     if archive and archive != "off":
         require_extra("An archive of finished runs", "archive")
-        return ArchiveSettings(
-            open_location(archive), True, True, limits.archive_retention_s or _NAMED_RETENTION_S
-        )
+        retention_s = limits.archive_retention_s or max(_NAMED_RETENTION_S, limits.retention_s)
+        return ArchiveSettings(open_location(archive), True, True, retention_s)
     location = _default_location(data_directory)
     if archive != "off" and limits.archive_retention_s:
         if location is None:

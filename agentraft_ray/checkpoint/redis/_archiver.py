@@ -41,6 +41,7 @@ from agentraft_ray.checkpoint.redis._group_commit import Write
 from agentraft_ray.checkpoint.redis._scripts import Keys, Op, frame, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
+from agentraft_ray.limits import MAX_RETENTION_S
 
 __all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas"]
 
@@ -402,6 +403,36 @@ class Archiver:
                     "wrote them.",
                     entry.url,
                 )
+
+    async def purge_held(self) -> None:
+        """Remove deleted runs from the files of held runs, which never expire.
+
+        The caller holds the lock, because an erasure may rewrite the same files.
+        """
+        survey, archived = await self._catalog.survey(), self._archived
+        withdrawn = {
+            file.name: set(file.withdrawn)
+            for file, _ in survey.published()
+            if file.withdrawn and expiry_of(file.name) > survey.now_s + MAX_RETENTION_S / 2
+        }
+        for files, name, is_own in await archived.all_files() if withdrawn else ():
+            if is_own and name in withdrawn:
+                with contextlib.suppress(FileNotFoundError):  # Its last run was just deleted.
+                    await self._purge(files, name, withdrawn[name])
+
+    async def _purge(self, files: ArchiveFiles, name: str, withdrawn: set[str]) -> None:
+        index = await self._archived.run(files.index, name)
+        run_ids = [row.run_id for row in index.rows if row.record_count and row.run_id in withdrawn]
+        if deleted := {
+            run_id
+            for run_id, meta in zip(run_ids, await self._metas(run_ids), strict=True)
+            if meta is None or (isinstance(meta, RunMeta) and meta.expired)
+        }:
+            await self._archived.run(files.erase, name, deleted)
+            self._archived.clear_caches()
+            # A concurrent deletion of the last run may have preceded the write.
+            if all(file.name != name for file in (await self._catalog.survey()).files):
+                await self._archived.run(files.delete, name)
 
     async def _is_referenced(self, file: CatalogFile) -> bool:
         """Return True if a run's metadata on the server may still point to this archive file.

@@ -6,11 +6,14 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray.archive import open_dataset
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._archive.files import expiry_of
+from agentraft_ray.checkpoint._holds import lineage_table, sweep
 from agentraft_ray.errors import PlanRejected
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing.store_conformance import create_run, get_meta, until
@@ -154,6 +157,8 @@ async def test_evaluation_inherits_the_retention_of_its_runs() -> None:
         store.retention = SETTINGS[3650]
         await evaluate(PIPELINE, runs=["source"], store=store, name="check", mode="detect")
         assert len(await stored_runs(store)) > 1
+        jobs = await store.lifetimes(list(await stored_runs(store, "eval-")))
+        assert {job.retention[:2] for job in jobs.values()} == {(DAY_S, DAY_S)}
         await pass_a_month(store)
         assert not await stored_runs(store)
 
@@ -170,3 +175,113 @@ async def test_sweep_does_not_block_the_archive_of_a_full_server(
         finally:
             client.config_set("maxmemory", 0)
     assert not await store.due_sweeps(1)
+
+
+def as_release_02(server: TestServer, store: RedisCheckpointStore, *run_ids: str) -> None:
+    """Remove the data that release 0.2 did not write."""
+    with server.client() as client:
+        for run_id in run_ids:
+            keys = store.keys.run(run_id)
+            client.hdel(keys.meta, "retention")
+            client.delete(store.keys.waits, store.keys.table(lineage_table(run_id)))
+            if stone := client.get(keys.tombstone):
+                fields = msgspec.msgpack.decode(stone, type=list[msgspec.Raw])
+                client.set(keys.tombstone, msgspec.msgpack.encode(fields[:5]), keepttl=True)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_fork_of_release_02_shares_effects_with_its_origin(
+    server: TestServer, open_store: Open, order: int
+) -> None:
+    paid: list[int] = []
+
+    async def pay(ctx: StepContext) -> str:
+        await ctx.ask("Pay?")
+        await ctx.once("pay", paid.append, 1)
+        return "paid"
+
+    async with wrap(Pipeline([Step("pay", pay)]), store=(store := open_store(600))) as coordinator:
+        await coordinator.run(Task("Pay", id="origin"))
+        await coordinator.resume(fork := await coordinator.fork("origin", "pay"))
+        as_release_02(server, store, "origin", fork)
+        for run_id in ("origin", fork)[::order]:
+            await coordinator.answer(run_id, "yes")
+            assert (await coordinator.resume(run_id)).success or run_id == "origin"
+    assert paid == [1]
+
+
+async def test_inbox_lists_waits_of_release_02(server: TestServer, open_store: Open) -> None:
+    pipeline = Pipeline([Step("write", write, needs_approval=True)])
+    async with wrap(pipeline, store=(store := open_store(600))) as coordinator:
+        await coordinator.run(Task("Write", id="old"))
+        as_release_02(server, store, "old")
+        await coordinator.run(Task("Write", id="new"))
+        inbox = coordinator.client.reviews
+        assert [entry.wait.run_id async for entry in inbox.entries()] == ["old", "new"]
+        await coordinator.approve("old", "write")
+        assert (await inbox.page()).counts["approval"] == 1
+
+
+@pytest.mark.parametrize("is_archived", [True, False])
+@pytest.mark.parametrize("days", [1, 3650])
+async def test_fork_of_a_finished_run_of_release_02_expires(
+    server: TestServer, open_store: Open, days: int, is_archived: bool
+) -> None:
+    async with wrap(PIPELINE, store=(store := open_store(days * DAY_S))) as coordinator:
+        await coordinator.run(Task("Write", id="old"))
+        as_release_02(server, store, "old")
+        if is_archived:
+            await store.archive_finished()
+        store.retention = SETTINGS[7]
+        fork = await coordinator.fork("old", "write")
+        assert round((await store.lifetimes([fork]))[fork].retention.log_s / DAY_S) == max(days, 7)
+
+
+def test_named_archive_does_not_shorten_the_retention(tmp_path: Path) -> None:
+    store = RedisCheckpointStore(limits=Limits(retention_s=3650 * DAY_S), archive=tmp_path)
+    assert store.retention.log_s == 3650 * DAY_S
+
+
+def test_wrap_reads_the_lifetime_of_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AGENTRAFT_IDEMPOTENCY_TTL_S", str(90 * DAY_S))
+    assert wrap(PIPELINE, store="memory").client.store.retention.id_s == 90 * DAY_S
+
+
+async def test_waiting_parent_does_not_keep_other_runs_in_a_file(
+    open_store: Open, tmp_path: Path
+) -> None:
+    store = open_store(600)
+    async with wrap(Pipeline([Step("delegate", delegate)]), store=store) as coordinator:
+        for run_id in ("waits", "ends"):
+            await coordinator.run(Task("Write", id=run_id))
+        assert (await store.archive_finished()).files == 1
+        await coordinator.cancel("ends")
+        assert (await coordinator.client.prune()).runs == 2
+        await store.archive_finished()
+        [kept] = [row for row in open_dataset(tmp_path).to_table().to_pylist() if row["records"]]
+        assert kept["parent"] == "waits"
+        assert (await coordinator.client.audit(kept["run_id"])).is_sound
+
+
+@pytest.mark.parametrize("obstacle", ["retry", "damage"])
+async def test_sweep_postpones_a_run_that_it_cannot_delete(
+    server: TestServer, open_store: Open, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    store = open_store(600)
+    store.retention = store.retention._replace(log_s=0).held_by("gone")
+    run, delete_run = await create_run(store), store.delete_run
+    await run.write(b"end", status="finished", outcome="failed")
+    await store.schedule_sweeps({run.run_id: 0})
+
+    async def interfere(run_id: str) -> int:
+        if obstacle == "retry":
+            await run.write(b"retry", claim=run.token, reopens=True)
+        else:
+            client.set(store.keys.run(run_id).blobs, "foreign")
+        return await delete_run(run_id)
+
+    monkeypatch.setattr(store, "delete_run", interfere)
+    with server.client() as client:
+        due = client.zscore(store.keys.sweeps, run.run_id)
+        await sweep(store)
+        assert client.zscore(store.keys.sweeps, run.run_id) > due

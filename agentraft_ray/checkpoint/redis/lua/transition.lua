@@ -29,6 +29,7 @@
 --   is the schedule of sweeps.
 -- - HOLD: the new retention of an unfinished run. It has the keys of META.
 -- - LIFETIME: no fields, and the keys of META. Returns {has log, age in ms or -1, retention}, or 0.
+--   For a run that release 0.2 has finished, it adds the milliseconds until the log expires.
 --
 -- KEYS: the keys of each item in order, followed by the index keys. An item has all six `RunKeys`,
 -- except that META and a non-wide APPEND have the first three, and PUT has the documents key.
@@ -457,7 +458,10 @@ local function lifetime()
   if m.err then return failed(m.err, KEYS[at]) end
   if not stone then return m[1] and {1, -1, m[2] or ''} or 0 end
   local has_log = (m[1] or stone.pointer) and 1 or 0
-  if not stone.life then return {has_log, -1, ''} end
+  if not stone.life then
+    local left_ms = stone.pointer and stone.ends - ms_from_now(0) or call('PTTL', KEYS[at])
+    return {has_log, -1, '', left_ms}
+  end
   return {has_log, math.max(0, ms_from_now(0) - stone.life[2]), stone.life[1]}
 end
 
