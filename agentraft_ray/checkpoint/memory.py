@@ -69,7 +69,8 @@ class RunRow:
     label: bytes = b""
     committed: int = 0
     inbox: dict[str, bytes] = field(default_factory=dict)
-    command_ids: set[str] = field(default_factory=set)
+    # The result of pushing each known id again. It is True if a failover has lost the first push.
+    command_ids: dict[str, bool] = field(default_factory=dict)
 
     def meta(self) -> RunMeta:
         """Return the run's metadata."""
@@ -242,7 +243,7 @@ class LogTable:
         )
         for command_id in entry.taken:
             row.inbox.pop(command_id, None)
-            row.command_ids.add(command_id)
+            row.command_ids.setdefault(command_id, True)
         for wait in entry.listed:
             self.waits[self._span(wait)] = [wait]
         self.unlist_waits(entry.unlisted)
@@ -439,10 +440,10 @@ class LogTable:
         """
         row = self._row(run_id)
         if row is None or row.status == "finished" or command.id in row.command_ids:
-            return False
+            return row is not None and row.command_ids.get(command.id, False)
         if len(row.inbox) >= MAX_INBOX:
             raise inbox_full(run_id, MAX_INBOX)
-        row.command_ids.add(command.id)
+        row.command_ids[command.id] = False
         row.inbox[command.id] = command.body
         self.notify(row.token.owner, run_id)
         return True

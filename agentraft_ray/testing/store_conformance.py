@@ -1064,7 +1064,7 @@ class StoreConformance:
             )
             await writer.write(b"took", taken=("c3", "c1", "unknown"))
             # A failover may lose a command that the owner has read, and its sender repeats it.
-            await store.push_command(writer.run_id, Command("unknown", b""))
+            assert await store.push_command(writer.run_id, Command("unknown", b""))
             assert await store.inbox(writer.run_id) == sent[2:]
             assert not await store.push_command(writer.run_id, sent[0]), (
                 "a consumed command must not be queued again"

@@ -76,7 +76,8 @@ class _CheckedTable(LogTable):
 
     def push_command(self, run_id: str, command: Command) -> bool:
         is_pushed = super().push_command(run_id, command)
-        self.world.operators.pushed(run_id, command, is_pushed)
+        is_queued = is_pushed and command.id in self.runs[run_id].inbox
+        self.world.operators.pushed(run_id, command, is_queued)
         return is_pushed
 
 
@@ -203,7 +204,7 @@ class FlakyStore:
                 records=list(row.records),
                 blobs=dict(row.blobs),
                 inbox=dict(row.inbox),
-                command_ids=set(row.command_ids),
+                command_ids=dict(row.command_ids),
             )
             for run, row in self.table.runs.items()
         }
