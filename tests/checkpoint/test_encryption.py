@@ -179,6 +179,8 @@ async def test_encrypted_run_from_first_release_can_resume() -> None:
 
 async def test_lineage_of_a_fork_is_encrypted() -> None:
     store = await waiting()
-    await coordinator(store).fork("memo-1", "publish")
-    assert store._tables
+    fork_id = await coordinator(store).fork("memo-1", "publish")
+    [table] = store._tables.values()
+    # Sweeps have no key, so they read the ids of forks, which the server knows anyway.
+    assert table.pop("+").split() == [fork_id.encode()]
     assert "memo-1" not in repr(store._tables)
