@@ -7,6 +7,7 @@ that produced it. The plan's digest is the pipeline's fingerprint. A repeated bl
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Literal, NamedTuple
@@ -166,8 +167,8 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     on_undecided: OnUndecided = "ask"
     outage_timeout_s: float = 900.0
     # Part of the fingerprint, so that a process without the redaction hook cannot resume the run.
-    # Several hooks, such as those of a child and its parent, are recorded as their number.
-    redacts: bool | int = False
+    # It holds the names of the hooks. Release 0.2 recorded only True.
+    redacts: bool | tuple[str, ...] = False
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
@@ -246,12 +247,17 @@ class Plan:
             )
         return index
 
-    def check_redaction(self, required: int, subject: str) -> None:
-        """Raise FingerprintMismatch if the plan has fewer redaction hooks than `subject` had."""
-        if self.policies.redacts < required:
+    def check_redaction(self, required: bool | tuple[str, ...], subject: str) -> None:
+        """Raise FingerprintMismatch if the plan lacks a redaction hook that `subject` had."""
+        own = self.policies.redacts
+        needed, given = (
+            Counter(() if isinstance(names, bool) else names) for names in (required, own)
+        )
+        if (missing := needed - given) or (required and not own):
             raise FingerprintMismatch(
                 f"{subject} was recorded with a redaction hook that pipeline {self.spec.name!r} "
-                "lacks. Set the hook with Pipeline(redact=).",
+                f"lacks ({', '.join(missing) or 'unnamed'}). Set the hook with Pipeline(redact=). "
+                "To replace a hook, give the new function the same name.",
                 changed="redact",
             )
 

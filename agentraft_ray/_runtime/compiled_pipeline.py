@@ -46,6 +46,7 @@ from agentraft_ray.limits import (
     RetryPolicy,
 )
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
+from agentraft_ray.pipeline._step import function_name
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.trace import Redact
@@ -299,6 +300,12 @@ class _HookChain:
         return arguments
 
 
+def _hook_name(hook: Redact) -> str:
+    """Return a hook's name without its module, which differs when a script is imported."""
+    function = hook.func if isinstance(hook, partial) else hook
+    return function_name(function)
+
+
 def _hooks_of(pipeline: Pipeline, settings: RunSettings) -> tuple[Redact, ...]:
     """Return the pipeline's redaction hook, and then the hooks of `wrap` and of parent runs."""
     given: Any = (
@@ -433,7 +440,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         step_verifiers=own if any(own) else (),
         on_undecided=on_undecided,
         outage_timeout_s=settings.outage_timeout_s,
-        redacts=hooks if (hooks := len(_hooks_of(pipeline, settings))) > 1 else bool(hooks),
+        redacts=tuple(map(_hook_name, _hooks_of(pipeline, settings))) or False,
     )
     try:
         spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)

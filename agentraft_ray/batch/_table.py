@@ -399,7 +399,7 @@ class Head(Counters):
             command line can load its pipeline.
         retention_s: How long the batch stays after its last change once it has finished, or 0.
         inputs: The files and directories that the batch has read most recently.
-        redacts: The number of redaction hooks that every pipeline of the batch must have.
+        redacts: The names of the redaction hooks that every pipeline of the batch must have.
         source: The location of the latest input, or "" if it was not in files.
         is_source_partial: Whether that input was allowed to lack rows.
         version: The id of the `PipelineVersion` that last ran the batch.
@@ -429,7 +429,7 @@ class Head(Counters):
     inputs: tuple[str, ...] = ()
     erased: int = 0
     source: str = ""
-    redacts: int = 0
+    redacts: bool | tuple[str, ...] = False
     is_source_partial: bool = False
     version: str = ""
     mixed_version: str = ""
@@ -791,9 +791,12 @@ class BatchTable:
         """Create the batch unless it exists. Its retention defaults to that of the store object."""
         retention = retention or self._logs.store.retention
         if (await self._logs.store.read_table(f"erased.{self.name}", []))[0]:
+            if (await self._logs.store.read_table(self._stored_as, []))[0]:
+                return
             raise InvalidConfig(
-                f"Batch {self.name!r} was erased, and its name cannot be used again. Under a new "
-                "name, every row runs again, including its effects."
+                f"Batch {self.name!r} or one of its rows was erased, so its name cannot be used "
+                "again. Under a new name every row runs again, including its effects, so remove "
+                "the erased rows from the input."
             )
         # Register the name first, so that a crash cannot leave an unlisted batch.
         await _register(self._logs, self.name)

@@ -32,10 +32,13 @@ from agentraft_ray import (
 )
 from agentraft_ray._runtime import forking
 from agentraft_ray._util.locations import _Directory
+from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
+from agentraft_ray.checkpoint._archive.files import open_dataset
+from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog
 from agentraft_ray.client import Client
-from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
+from agentraft_ray.errors import InvalidConfig, KeyMismatch, RunExpired, RunNotFound
 from agentraft_ray.evaluation import BatchAudit, VoteAudit, evaluate
 
 GONE, KEPT = "Erasable", "Neighbour"
@@ -220,7 +223,9 @@ async def test_evaluations_are_erased(store: Any, is_pruned: bool) -> None:
             )
         if is_pruned:
             assert (await client.prune()).evaluations == ("both", "other")
-        assert (await client.erase("a")).evaluations == ("both",)
+        report = await client.erase("a")
+        assert report.evaluations == ("both",)
+        assert ("--evaluation other" in str(report.remaining)) == is_pruned
         assert markers(store) == {KEPT}
         await client.erase(evaluation="other")
         assert markers(store) == (set() if is_pruned else {KEPT})
@@ -351,3 +356,107 @@ async def test_command_needs_confirmation(embedded: Any, monkeypatch: pytest.Mon
     assert markers(embedded) == {GONE, KEPT}
     assert json.loads(erase(b"y\n", "--json"))["run_ids"] == ["a"]
     assert markers(embedded) == {KEPT}
+
+
+@pytest.mark.parametrize("is_deleted_first", [False, True])
+async def test_erased_row_does_not_run_in_a_new_batch(is_deleted_first: bool) -> None:
+    async with on(store := InMemoryCheckpointStore()) as coordinator:
+        batch = coordinator.batch(ROWS, name="rows", id_column="id").aio
+        await batch.run()
+        if is_deleted_first:
+            await store.delete_table(BATCH_TABLE_PREFIX + "rows")  # The batch expires.
+        await coordinator.client.erase(batch="rows", row=GONE)
+        if not is_deleted_first:
+            await batch.delete()
+        with pytest.raises(InvalidConfig, match="was erased"):
+            await batch.run(allow=["expired_name"])
+        assert markers(store) == {KEPT}
+
+
+@pytest.mark.parametrize("how", ["retry", "fork"])
+@pytest.mark.parametrize("failing", ["parent", "child"])
+async def test_effect_of_an_erased_child_is_not_repeated(how: str, failing: str) -> None:
+    paid: list[int] = []
+
+    async def pay(ctx: StepContext) -> str:
+        await ctx.once("pay", lambda: paid.append(1))
+        if failing == "child":
+            raise NonRetryableError("The child fails.")
+        return "It is paid."
+
+    async def parent(ctx: StepContext) -> str:
+        await ctx.run(child, Task("Pay"))
+        raise NonRetryableError("The parent fails.")
+
+    child, store = Pipeline([pay], "child"), InMemoryCheckpointStore()
+    async with on(store, Pipeline([parent])) as coordinator:
+        await coordinator.run(Task("Delegate", id="a"))
+        for run_id in set(store.table.runs) - {"a"}:
+            await coordinator.client.erase(run_id)
+        await (coordinator.retry("a") if how == "retry" else coordinator.fork("a", "parent"))
+    assert paid == [1]
+
+
+@pytest.mark.parametrize("row_ids", [[], ["f" * 24 + "-0"]], ids=["starting", "release 0.2"])
+async def test_evaluation_without_links_is_named(row_ids: list[str]) -> None:
+    store, jobs = InMemoryCheckpointStore(), Pipeline([greet], "evaluation of plain")
+    async with on(store) as coordinator, on(store, jobs) as evaluator:
+        await run_both(coordinator)
+        client, name = coordinator.client, "eval-nightly-0123abcd"
+        await BatchTable(client.logs, name).create()
+        for row_id in row_ids:
+            await evaluator.batch([Task(GONE, id=row_id)], name=name).aio.run()
+        assert "nightly" in "".join((await client.erase("a")).remaining)
+
+
+@pytest.mark.slow
+async def test_erasure_is_completed_after_a_key_rotation(embedded: Any) -> None:
+    old, new = bytes(range(32)), bytes(range(1, 33))
+    stores = [RedisCheckpointStore.embedded(embedded.directory) for _ in range(3)]
+    async with on(stores[0], encryption_key=old) as coordinator:
+        await run_both(coordinator)
+        await coordinator.batch(ROWS, name="rows").aio.run()
+        await coordinator.client.erase(batch="rows")
+        await coordinator.client.fork("a", "reply", new_id="fork", new_keys=True)
+        with patch.object(stores[0], "erase_files", side_effect=Crash), suppress(Crash):
+            await coordinator.client.erase("a")
+    async with on(stores[1], encryption_key=[new, old]) as coordinator:
+        assert (await coordinator.client.erase("a")).run_ids == ("a", "fork")
+    async with on(stores[2], encryption_key=new) as coordinator:
+        with pytest.raises(RunExpired, match="erased"):
+            await coordinator.run(Task(GONE, id="a"))
+        with pytest.raises(InvalidConfig, match="was erased"):
+            await coordinator.batch(ROWS, name="rows").aio.run()
+        await coordinator.batch(ROWS, name="later").aio.run()
+        assert (await coordinator.client.erase("b")).run_ids == ("b",)
+        with pytest.raises(KeyMismatch, match="NEW,OLD"):
+            await coordinator.client.erase(batch="rows")
+    for store in stores:
+        await store.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_racing", [False, True])
+async def test_s3_archive_is_rewritten(embedded: Any, s3: str, is_racing: bool) -> None:
+    writer, eraser = (RedisCheckpointStore.embedded(embedded.directory, archive=s3) for _ in "12")
+    write, erasures = writer._archiver._write, []
+
+    async def write_late(group: Any) -> Any:
+        erasures.append(asyncio.create_task(Client(eraser).erase("a")))
+        while await eraser.read("a"):
+            await asyncio.sleep(0.01)
+        return await write(group)
+
+    async with on(writer, NESTED) as coordinator:
+        await run_both(coordinator)
+        log = await writer.read("b")
+        with patch.object(writer._archiver, "_write", write_late if is_racing else write):
+            await coordinator.client.archive()
+        await asyncio.gather(*erasures or [Client(eraser).erase("a")])
+        assert (await writer.read("a"), await writer.read("b")) == ([], log)
+    text = str(open_dataset(s3).to_table().to_pylist())
+    assert KEPT in text
+    assert GONE not in text
+    assert GONE not in markers(embedded)
+    await writer.close()
+    await eraser.close()

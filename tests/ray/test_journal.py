@@ -20,7 +20,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.errors import ActionBlocked
+from agentraft_ray.errors import ActionBlocked, RunExpired
 from agentraft_ray.verifier import GroundingVerifier
 
 pytestmark = pytest.mark.ray
@@ -175,3 +175,24 @@ async def test_effect_that_replaces_a_child_needs_an_answer(cluster: Cluster) ->
         assert "performed 'refund'" in (await coordinator.resume(fork)).waiting_for[0]
         await coordinator.answer(fork, "continue")
         assert (await coordinator.resume(fork)).success
+
+
+async def test_run_is_erased_on_a_live_cluster(cluster: Cluster) -> None:
+    def is_stored() -> bool:
+        return any(b"Erasable" in path.read_bytes() for path in directory.rglob("*.aof"))
+
+    pipeline = Pipeline([Step("reply", lambda ctx: "It is done.", needs_approval=True)])
+    async with wrap(pipeline, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        store: Any = coordinator.client.store
+        directory = store.directory
+        for is_finished in (False, True):
+            task = Task("Erasable", id=f"erasable-{is_finished}")
+            run_id = (await coordinator.run(task)).run_id
+            if is_finished:
+                await coordinator.client.approve(run_id, "reply")
+                assert (await coordinator.resume(run_id)).success
+            assert is_stored()
+            await coordinator.client.erase(run_id)
+            with pytest.raises(RunExpired, match="erased"):
+                await coordinator.run(task)
+            assert not is_stored()

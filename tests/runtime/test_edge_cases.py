@@ -856,3 +856,8 @@ async def test_run_sync_inside_event_loop_leaks_no_coroutine() -> None:
         warnings.simplefilter("error")
         with pytest.raises(InvalidConfig, match="await coordinator.run"):
             wrap(Pipeline([lambda ctx: 1])).run_sync(Task("t"))
+
+
+def test_custom_store_is_rejected_with_an_encryption_key() -> None:
+    with pytest.raises(InvalidConfig, match="would receive plain outputs"):
+        wrap(Pipeline([Step("step", str)]), store=CustomStore(), encryption_key=bytes(range(32)))

@@ -1,27 +1,29 @@
 """Tests that work which derives from a run or batch keeps its redaction hook."""
 
+from functools import partial
 from typing import Any
 
 import pytest
+from pydantic import BaseModel
 
-from agentraft_ray import Pipeline, StepContext, Task, wrap
+from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.cluster._pipeline_references import load_reference
 from agentraft_ray.errors import CallFailed, FingerprintMismatch
-from agentraft_ray.evaluation import evaluate
+from agentraft_ray.evaluation import VoteAudit, evaluate
 from tests.storage.scenario import CARD, PAYMENT, look_up, mask, pay
-
-BARE = Pipeline([pay], "payment")
 
 
 def mask_memo(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
     return {**arguments, "memo": "***"}
 
 
-async def test_writer_without_the_hook_is_rejected() -> None:
+@pytest.mark.parametrize("hook", [None, mask_memo])
+async def test_writer_without_the_hook_is_rejected(hook: Any) -> None:
+    other = Pipeline([pay], "payment", redact=hook)
     store, rows = InMemoryCheckpointStore(), [Task("Pay", id="a"), Task("Pay", id="b")]
-    async with wrap(PAYMENT, store=store) as first, wrap(BARE, store=store) as second:
+    async with wrap(PAYMENT, store=store) as first, wrap(other, store=store) as second:
         await first.run(Task("Pay", id="run"))
         await first.batch(rows[:1], name="rows").aio.run()
         before = set(store.table.runs)
@@ -29,13 +31,14 @@ async def test_writer_without_the_hook_is_rejected() -> None:
             lambda: second.fork("run", "pay"),
             lambda: second.batch(rows, name="rows").aio.run(allow=["mixed_versions"]),
             lambda: second.batch(name="rows").aio.process(rows, allow=["mixed_versions"]),
-            lambda: first.batch(name="rows").aio.fork("pay", pipeline=BARE),
+            lambda: first.batch(name="rows").aio.fork("pay", pipeline=other),
+            lambda: VoteAudit(first.client, "rows").draw(second),
         ):
             with pytest.raises(FingerprintMismatch, match="redact"):
                 await write()
         assert set(store.table.runs) == before
         with pytest.raises(FingerprintMismatch, match="redact"):
-            await evaluate(BARE, runs=["run"], source=first.client, confirm=True)
+            await evaluate(other, runs=["run"], source=first.client, confirm=True)
 
 
 async def test_child_applies_its_own_hook_and_that_of_its_parent() -> None:
@@ -77,3 +80,100 @@ async def test_step_and_its_replay_see_the_same_error() -> None:
     live, replayed = seen
     assert live == replayed
     assert "no '[redacted]'" in live
+
+
+async def test_hook_is_identified_by_its_name() -> None:
+    def edited(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        return {}
+
+    def on(hook: Any) -> Any:
+        return wrap(Pipeline([Step("pay", pay, needs_approval=True)], redact=hook), store=store)
+
+    store = InMemoryCheckpointStore()
+    async with on(mask) as first, on(edited) as second:
+        await first.run(Task("Pay", id="run"))
+        await first.client.approve("run", "pay")
+        with pytest.raises(FingerprintMismatch, match="redact"):
+            await second.resume("run")
+    edited.__name__ = "mask"
+    async with on(partial(edited)) as third:
+        assert (await third.resume("run")).success
+
+
+class Payment(BaseModel):
+    card: str
+    expiry: str
+
+
+def validate(text: str) -> None:
+    Payment.model_validate({"card": text})
+
+
+def wrap_validation(text: str) -> None:
+    try:
+        validate(text)
+    except ValueError as error:
+        raise ValueError(f"The payment is invalid: {error}") from error
+
+
+def validate_long(text: str) -> None:
+    validate("A long text. " * 9 + text + " and more")
+
+
+def raise_object(text: str) -> None:
+    raise ValueError(Payment(card=text, expiry=""))
+
+
+def raise_number(text: str) -> None:
+    raise ValueError(int(text[-16:]))
+
+
+def raise_part(text: str) -> None:
+    raise ValueError(f"The card {text[-16:]} is blocked.")
+
+
+def raise_bytes(text: str) -> None:
+    raise ValueError({text: text.encode()})
+
+
+def raise_in_handler(text: str) -> None:
+    try:
+        int(text)
+    except ValueError:
+        raise ValueError("The card is invalid.")  # noqa: B904
+
+
+@pytest.mark.parametrize(
+    "tool",
+    [
+        validate,
+        validate_long,
+        wrap_validation,
+        raise_object,
+        raise_number,
+        raise_part,
+        raise_bytes,
+        raise_in_handler,
+    ],
+)
+async def test_error_does_not_quote_a_masked_value(tool: Any) -> None:
+    number, seen, store = "4111222233334444", [], InMemoryCheckpointStore()
+
+    def hook(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        return {key: value.replace(number, "***") for key, value in arguments.items()}
+
+    async def step(ctx: StepContext) -> None:
+        try:
+            await ctx.call(tool, f"Pay with {number}")
+        except CallFailed as error:
+            seen.append((str(error), isinstance(error.__cause__, ValueError)))
+            await ctx.ask("Fail?")
+        await ctx.call(tool, f"Try again with {number}")
+
+    pipeline = Pipeline([Step("step", step, max_retries=0)], redact=hook)
+    async with wrap(pipeline, store=store) as coordinator:
+        await coordinator.run(Task("Pay", id="run"))
+        await coordinator.client.answer("run", "Yes.")
+        await coordinator.resume("run")
+    assert number[-10:] not in repr(vars(store.table))
+    assert set(seen) == {(seen[0][0], True)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -246,7 +247,7 @@ class StepCall:
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
         spec, interceptor, substitute = self.spec, self.execution.interceptor, None
-        has_run = False
+        has_run, handled = False, sys.exception()
         self.scope.restart()
         token = current_scope.set(self.scope)
         try:
@@ -262,11 +263,13 @@ class StepCall:
         except spec.passthrough:
             raise
         except Exception as error:  # noqa: BLE001 - user code may raise anything
+            failure = error
             # The text of a provider's error decides whether it is an outage, so it must stay.
             if (trace := spec.trace) is not None and trace.kind != "model":
                 with tolerating_errors(trace.name):
-                    self.execution.arguments.hidden(trace.name, trace.arguments).scrub_error(error)
-            output, outcome = None, self.failed(error)
+                    hidden = self.execution.arguments.hidden(trace.name, trace.arguments)
+                    failure = hidden.scrub_error(error, handled)
+            output, outcome = None, self.failed(failure)
         finally:
             current_scope.reset(token)
         if substitute is None or outcome.error is not None:

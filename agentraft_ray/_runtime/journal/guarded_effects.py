@@ -491,12 +491,12 @@ class GuardedEffectCall(EffectCall):
         try:
             result = await bridge.call(partial(read.function, *read.args, **read.kwargs), None)
         except Exception as error:
-            self._hidden().scrub_error(error)
+            shown = self._hidden().scrub_error(error)
             record(
                 None,
                 ErrorInfo(
                     CallFailed.__name__,
-                    plain_text(brief(error)),
+                    plain_text(brief(shown)),
                     {"call": name, "kind": type(error).__name__},
                 ),
             )

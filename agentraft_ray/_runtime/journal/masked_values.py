@@ -5,15 +5,21 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping
+from datetime import date
+from numbers import Number
 from typing import Any
+from uuid import UUID
 
-from agentraft_ray._runtime.journal.failures import explicit_causes
+from agentraft_ray._runtime.journal.failures import rewritten
 
 REDACTED = "[redacted]"
 """The replacement of a masked value in a text, and of all arguments if the hook fails."""
 
 _MIN_CHARS = 3  # Shorter values would match unrelated text.
 _MAX_DEPTH = 16
+_STATUS_CHARS = 3  # Status codes must stay, because they decide whether an effect was performed.
+_WORD = re.compile(r"\w[\w.@+-]{4,}\w")
+_SHORTENED_BY_PYDANTIC = re.compile(r"(?<=input_value=).{1,30}\.\.\..{1,30}(?=, input_type=)")
 
 
 class MaskedValues:
@@ -32,24 +38,60 @@ class MaskedValues:
 
     def scrub(self, text: str) -> str:
         """Return a text without the masked values."""
-        return text if self._pattern is None else self._pattern.sub(REDACTED, text)
+        if self._pattern is None:
+            return text
+        return self._pattern.sub(REDACTED, _SHORTENED_BY_PYDANTIC.sub(REDACTED, text))
 
-    def scrub_error(self, error: BaseException) -> None:
-        """Change an exception in place, so that the step and its replays see the same text."""
-        for cause in explicit_causes(error) if self._pattern else ():
-            cause.args = self._scrubbed(cause.args)
-            vars(cause).update(self._scrubbed(vars(cause)))
-            for name in ("strerror", "filename", "filename2") if isinstance(cause, OSError) else ():
-                if (value := getattr(cause, name)) is not None:
-                    setattr(cause, name, self._scrubbed(value))
+    def scrub_error(self, error: Exception, handled: BaseException | None = None) -> Exception:
+        """Return an exception without the masked values, for both the step and its replays.
+
+        The exception and its causes are changed in place, or copied if that is not sufficient.
+
+        Args:
+            error: The exception of the call.
+            handled: The exception that the caller was handling, which stays unchanged.
+        """
+        seen: dict[int, BaseException | None] = {id(handled): handled}
+
+        def visit(link: Any, depth: int) -> Any:
+            if id(link) in seen or not isinstance(link, Exception) or not depth:
+                return seen.get(id(link), link)
+            seen[id(link)], is_suppressed = link, link.__suppress_context__
+            cause, context = visit(link.__cause__, depth - 1), visit(link.__context__, depth - 1)
+            result = link
+            if isinstance(link, ExceptionGroup):
+                members = tuple(visit(member, depth - 1) for member in link.exceptions)
+                result = link if members == link.exceptions else link.derive(members)
+            self._scrub_in_place(result)
+            seen[id(link)] = result = rewritten(result, self._scrubbed)
+            object.__setattr__(result, "__cause__", cause)
+            object.__setattr__(result, "__context__", context)
+            object.__setattr__(result, "__suppress_context__", is_suppressed)
+            return result.with_traceback(link.__traceback__)
+
+        return visit(error, _MAX_DEPTH) if self._pattern else error
+
+    def _scrub_in_place(self, error: Exception) -> None:
+        object.__setattr__(error, "args", self._scrubbed(error.args))  # The class may be frozen.
+        vars(error).update({name: self._scrubbed(value) for name, value in vars(error).items()})
+        for name in ("strerror", "filename", "filename2") if isinstance(error, OSError) else ():
+            if (value := getattr(error, name)) is not None:
+                setattr(error, name, self._scrubbed(value))
 
     def _scrubbed(self, value: Any, depth: int = _MAX_DEPTH) -> Any:
         if type(value) is dict and depth:
-            return {key: self._scrubbed(item, depth - 1) for key, item in value.items()}
+            return {self._whole(key): self._scrubbed(value[key], depth - 1) for key in value}
         if type(value) in (list, tuple) and depth:
             return type(value)(self._scrubbed(item, depth - 1) for item in value)
-        # Numbers stay, because status codes decide whether an effect was performed.
-        return self.scrub(value) if type(value) is str else value
+        if type(value) is bytes:
+            text = self.scrub(value.decode(errors="surrogateescape"))
+            return text.encode(errors="surrogateescape")
+        return self.scrub(value) if type(value) is str else self._whole(value)
+
+    def _whole(self, value: object) -> object:
+        """Replace a scalar only if all of it is a masked value."""
+        text = str(value) if isinstance(value, str | Number | date | UUID) else ""
+        return REDACTED if len(text) > _STATUS_CHARS and self.scrub(text) == REDACTED else value
 
 
 def _leaves(value: object, depth: int = _MAX_DEPTH) -> Iterator[str]:
@@ -57,4 +99,6 @@ def _leaves(value: object, depth: int = _MAX_DEPTH) -> Iterator[str]:
         for item in (value.values() if isinstance(value, Mapping) else value) if depth else ():
             yield from _leaves(item, depth - 1)
     elif value is not None and not isinstance(value, bool):
-        yield str(value)
+        yield (text := str(value))
+        # A hook may mask only an identifier within a text.
+        yield from (word for word in _WORD.findall(text) if re.search(r"[\d@]", word))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hmac
 from collections.abc import Awaitable, Callable
 from functools import partial
 
@@ -11,7 +12,7 @@ from msgspec import msgpack
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue
 from agentraft_ray._runtime.wait_index import location_of
-from agentraft_ray._util.identity import check_run_ids, digest
+from agentraft_ray._util.identity import check_run_ids
 from agentraft_ray.batch._erasure.scope import ErasureScope, ErasureTarget, RunGraph, evaluation_of
 from agentraft_ray.batch._handover_record import HandoverRecord
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Transaction
@@ -23,6 +24,8 @@ from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
     InvalidConfig,
+    KeyMismatch,
+    LogCorrupted,
     RunNotFound,
     StoreError,
 )
@@ -33,7 +36,7 @@ _DONE_TTL_S = 24 * 3600  # How long a completed erasure can be repeated if its t
 _MAX_LISTED = 10
 _ALWAYS_REMAINING = (
     "The ids of the runs and the names of the batches, which stay reserved.",
-    "Exports, reports, case files, and evaluations of input files or in other stores.",
+    "Exports, reports, case files, and evaluations in other stores.",
     "Backups, earlier versions of S3 objects, and the memory of running processes.",
     "Data sent to models, tools, logs, telemetry or your own checkpoint store.",
 )
@@ -49,10 +52,16 @@ async def erase(
             "The target must be exactly one run, batch, row of a batch, or evaluation."
         )
     graph = RunGraph(logs)
-    await logs.store.check_key(records=False)
-    name = logs.cipher.blob_names(digest(msgpack.encode(target)))[0].hex()
+    secret = await logs.store.check_key(records=False)
+    name = hmac.digest(secret, msgpack.encode(target), "sha256").hex()
     intent = StoredValue(logs, f"erasure-{name}", "scope", ErasureScope)
-    stored = await intent.read()
+    try:
+        stored = await intent.read()
+    except LogCorrupted as error:
+        raise KeyMismatch(
+            "The record of an earlier erasure of this target needs another key. Pass the earlier "
+            "keys too, separated by commas: NEW,OLD."
+        ) from error
     scope = stored or ErasureScope()
     await graph.read()
     await graph.select(target, scope)
@@ -77,12 +86,17 @@ async def erase(
     files = await logs.store.erase_files(scope.runs, dry_run=dry_run)
     if not dry_run:
         await intent.change(lambda _: ErasureScope(), ttl_s=_DONE_TTL_S)
+    unlinked = [
+        f"Any copies in the evaluation {name}, whose tasks are not all known runs. To erase it, "
+        f"run `agentraft erase --evaluation {name}`."
+        for name in ([] if target.evaluation else await graph.unlinked_evaluations(scope))
+    ]
     return EraseReport(
         run_ids=tuple(sorted(scope.runs)),
         rows=sum(map(len, scope.rows().values())),
         batches=tuple(sorted(scope.batches)),
         evaluations=tuple(sorted(set(map(evaluation_of, scope.jobs)))),
-        remaining=(*files, *sorted(scope.remaining), *_ALWAYS_REMAINING),
+        remaining=(*files, *unlinked, *sorted(scope.remaining), *_ALWAYS_REMAINING),
         dry_run=dry_run,
     )
 
@@ -135,7 +149,8 @@ async def _is_executing(store: RunStore, meta: RunMeta) -> bool:
 
 async def _erase_batches(logs: RunLogs, scope: ErasureScope) -> None:
     """Erase rows before their runs, because a batch can replace a missing run with a new run."""
-    for name in scope.batches:
+    # A new batch of the same name would have another salt, and would run the erased rows again.
+    for name in {*scope.batches, *scope.rows()}:
         await BatchTable(logs, name).retire_name()
     for name in scope.batches | scope.jobs:
         await HandoverRecord(logs, name).delete()

@@ -192,6 +192,20 @@ class RunGraph:
             prefixes = set(map(job_prefix, scope.runs))
             scope.jobs |= {name for name, jobs in self._jobs.items() if jobs & prefixes}
 
+    async def unlinked_evaluations(self, scope: ErasureScope) -> list[str]:
+        """Return the evaluations outside a scope that may still have copies of its data.
+
+        They have read an input file, come from release 0.2, or have not stored all jobs yet.
+        """
+        known, found = set(map(job_prefix, self.task_ids)), set()
+        for name in self._jobs.keys() - scope.jobs:
+            is_linked = bool(self._jobs[name]) and self._jobs[name] <= known
+            with contextlib.suppress(BatchNotFound, LogCorrupted, InvalidConfig):
+                is_linked &= not (await BatchTable(self._logs, name).head()).unread
+            if not is_linked:
+                found.add(evaluation_of(name))
+        return sorted(found)
+
     async def _add_rows(self, table: BatchTable, keys: set[str], scope: ErasureScope) -> None:
         with contextlib.suppress(BatchNotFound):
             for entry in await table.entries([*(await table.positions_of([*keys])).values()]):
@@ -205,7 +219,13 @@ async def _stored_jobs(logs: RunLogs, unreadable: set[str]) -> AsyncIterator[tup
     for name in await batch_names(logs):
         table = BatchTable(logs, name)
         try:
-            if name.startswith("eval-") and (await table.head()).pipeline.startswith(JOBS_PIPELINE):
+            if not name.startswith("eval-"):
+                continue
+            # A batch that is just starting has no pipeline yet.
+            if not (pipeline := (await table.head()).pipeline) or pipeline.startswith(
+                JOBS_PIPELINE
+            ):
+                yield name, set()
                 async for entries in table.scan():
                     yield name, {(entry.id or "").partition("-")[0] for entry in entries}
         except BatchNotFound:
