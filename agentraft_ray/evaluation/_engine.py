@@ -30,14 +30,20 @@ from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._table import BatchSettings, BatchTable, Transaction, checked_settings
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint.base import CheckpointStore
+from agentraft_ray.checkpoint.base import ERASED, CheckpointStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._wrap import ClusterPort, wrap
-from agentraft_ray.errors import AgentRaftError, BatchNotFound, FingerprintMismatch, InvalidConfig
+from agentraft_ray.errors import (
+    AgentRaftError,
+    BatchNotFound,
+    FingerprintMismatch,
+    InvalidConfig,
+    RunExpired,
+)
 from agentraft_ray.evaluation._code import changed_code, module_digests, notebook_digests
 from agentraft_ray.evaluation._faults import Fault
 from agentraft_ray.evaluation._injection import Safety
@@ -662,10 +668,12 @@ class _Driver:
         await self._jobs.resume()
         if planned:
             await self._jobs.create(source)
+        await self._check_erased(source)
         # Run the first job alone. It shows early which tools are needed, and whether the scorer
         # works.
         assessed = await self._jobs.run_all(planned[:1])
         assessed += await self._jobs.run_all(planned[1:])
+        await self._check_erased(source)
         results = await self._jobs.run_all(self._trial_jobs(planned, assessed))
         trials = sorted(
             (trial for result in results if result is not None for trial in result.trials),
@@ -758,6 +766,24 @@ class _Driver:
             else:
                 self._recorded_tools |= recording.tools
         return jobs
+
+    async def _check_erased(self, source: Client | None) -> None:
+        """Reject runs that were erased after being read. An erasure finds only stored jobs."""
+        coordinator, run_ids = self._jobs.coordinator, list(self._campaign.runs)
+        if not run_ids:
+            return
+        reading = (source or coordinator.client).store.metas(run_ids)
+        metas = await (coordinator.connection.call(reading) if source is None else reading)
+        for run_id, meta in zip(run_ids, metas, strict=True):
+            if isinstance(meta, Exception):
+                raise meta
+            if meta is not None and meta.outcome == ERASED:
+                raise RunExpired(
+                    f"Run {run_id!r} was erased during the evaluation, which may have a copy. Run "
+                    f"`agentraft erase --evaluation {self._campaign.name}`.",
+                    run_id=run_id,
+                    outcome=ERASED,
+                )
 
     def _trial_jobs(
         self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]

@@ -39,7 +39,7 @@ from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, KeyMismatch, RunExpired, RunNotFound
-from agentraft_ray.evaluation import BatchAudit, VoteAudit, evaluate
+from agentraft_ray.evaluation import BatchAudit, VoteAudit, _engine, evaluate
 
 GONE, KEPT = "Erasable", "Neighbour"
 ROWS = [{"id": name, "goal": name} for name in (GONE, KEPT)]
@@ -460,3 +460,36 @@ async def test_s3_archive_is_rewritten(embedded: Any, s3: str, is_racing: bool) 
     assert GONE not in markers(embedded)
     await writer.close()
     await eraser.close()
+
+
+async def test_evaluation_in_an_earlier_format_is_named_and_erased() -> None:
+    store, jobs = InMemoryCheckpointStore(), Pipeline([greet], "evaluation of plain")
+    async with on(store) as coordinator, on(store, jobs) as evaluator:
+        with patch("agentraft_ray.batch._table._FORMAT", b""):
+            await evaluator.batch([GONE], name="eval-nightly-0123abcd").aio.run()
+        for run_id in list(store.table.runs):
+            await store.delete_run(run_id)
+        await run_both(coordinator)
+        assert "--evaluation nightly" in str((await coordinator.client.erase("a")).remaining)
+        await coordinator.client.erase(evaluation="nightly")
+        assert markers(store) == {KEPT}
+
+
+@pytest.mark.slow
+async def test_evaluation_that_starts_during_an_erasure_fails() -> None:
+    read = _engine.read_recording
+
+    async def read_early(*args: Any, **options: Any) -> Any:
+        recording = await read(*args, **options)
+        await Client(store).erase("a")
+        return recording
+
+    async with on(store := InMemoryCheckpointStore()) as coordinator:
+        await run_both(coordinator)
+        with (
+            patch.object(_engine, "read_recording", read_early),
+            pytest.raises(RunExpired, match="erase --evaluation late"),
+        ):
+            await evaluate(PLAIN, runs=["a"], name="late", store=store, verifier=RulesVerifier())
+        await coordinator.client.erase(evaluation="late")
+        assert markers(store) == {KEPT}

@@ -1,13 +1,17 @@
 """Tests that work which derives from a run or batch keeps its redaction hook."""
 
+from email.message import Message
 from functools import partial
 from typing import Any
+from urllib.error import HTTPError
 
 import pytest
 from pydantic import BaseModel
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray._runtime.journal.failures import unavailable_service
+from agentraft_ray._runtime.journal.masked_values import MaskedValues
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.cluster._pipeline_references import load_reference
 from agentraft_ray.errors import CallFailed, FingerprintMismatch
@@ -177,3 +181,31 @@ async def test_error_does_not_quote_a_masked_value(tool: Any) -> None:
         await coordinator.resume("run")
     assert number[-10:] not in repr(vars(store.table))
     assert set(seen) == {(seen[0][0], True)}
+
+
+def test_masking_keeps_the_status_of_an_http_error() -> None:
+    error = HTTPError("https://bank.example", 429, "Slow down", Message(), None)
+    outage = unavailable_service(error)
+    assert outage is not None
+    assert unavailable_service(MaskedValues({"amount": 429}, {}).scrub_error(error)) == outage
+
+
+@pytest.mark.parametrize("arguments", [(CARD, "many"), ([CARD], 1), (CARD,), (CARD, 1)])
+async def test_invalid_effect_and_failing_rule_do_not_quote_a_masked_value(arguments: Any) -> None:
+    guard, store = Guard(), InMemoryCheckpointStore()
+
+    @guard.effect
+    async def charge(card: str, amount: int) -> str:
+        return "It is paid."
+
+    @guard.before(charge)
+    def is_valid(card: str) -> None:
+        validate(card)
+
+    async def step(ctx: StepContext) -> str:
+        return await charge(*arguments)
+
+    pipeline = Pipeline([Step("step", step, max_retries=0)], redact=mask)
+    async with wrap(pipeline, store=store) as coordinator:
+        assert not (await coordinator.run(Task("Pay"))).success
+    assert CARD not in repr(vars(store.table))

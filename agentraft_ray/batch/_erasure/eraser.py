@@ -75,7 +75,7 @@ async def erase(
     size = -1
     # Another process may have derived a run or an evaluation in the meantime.
     while size != (size := len(scope.runs) + len(scope.jobs)):
-        await _check_batches(logs, scope)
+        await _check_batches(logs, graph, scope)
         unfinished = await _check_runs(logs.store, graph, scope)
         if not dry_run:
             await intent.change(lambda _: scope)
@@ -89,7 +89,7 @@ async def erase(
     unlinked = [
         f"Any copies in the evaluation {name}, whose tasks are not all known runs. To erase it, "
         f"run `agentraft erase --evaluation {name}`."
-        for name in ([] if target.evaluation else await graph.unlinked_evaluations(scope))
+        for name in ([] if target.evaluation else graph.unlinked_evaluations(scope))
     ]
     return EraseReport(
         run_ids=tuple(sorted(scope.runs)),
@@ -101,9 +101,9 @@ async def erase(
     )
 
 
-async def _check_batches(logs: RunLogs, scope: ErasureScope) -> None:
+async def _check_batches(logs: RunLogs, graph: RunGraph, scope: ErasureScope) -> None:
     """Reject running batches, whose drivers hold rows in memory, and note the input files."""
-    for name in {*scope.batches, *scope.jobs, *scope.rows()}:
+    for name in {*scope.batches, *(scope.jobs - graph.unreadable), *scope.rows()}:
         with contextlib.suppress(BatchNotFound):
             head = await BatchTable(logs, name).head()
             if await HandoverRecord(logs, name).is_driven(head):
@@ -133,8 +133,8 @@ async def _check_runs(store: RunStore, graph: RunGraph, scope: ErasureScope) -> 
     for text, names in {
         "The parent runs, which hold the tasks and outputs of their children": parents,
         "Any runs that were linked only by these missing logs": lost,
-        "Any copies in these runs and batches, which are damaged or need another key": (
-            graph.unreadable - scope.runs
+        "Any copies in these runs and batches, which have another format or key, or are damaged": (
+            graph.unreadable - scope.runs - scope.jobs
         ),
     }.items():
         if names:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection
 from typing import NamedTuple
@@ -21,6 +22,8 @@ from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names, key_of
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted
+
+_JOBS_NAME = re.compile(r"eval-.+-[0-9a-f]{8}")
 
 
 class ErasureTarget(NamedTuple):
@@ -192,19 +195,14 @@ class RunGraph:
             prefixes = set(map(job_prefix, scope.runs))
             scope.jobs |= {name for name, jobs in self._jobs.items() if jobs & prefixes}
 
-    async def unlinked_evaluations(self, scope: ErasureScope) -> list[str]:
+    def unlinked_evaluations(self, scope: ErasureScope) -> list[str]:
         """Return the evaluations outside a scope that may still have copies of its data.
 
-        They have read an input file, come from release 0.2, or have not stored all jobs yet.
+        They have read an input file, come from release 0.2, or have stored no job yet.
         """
-        known, found = set(map(job_prefix, self.task_ids)), set()
-        for name in self._jobs.keys() - scope.jobs:
-            is_linked = bool(self._jobs[name]) and self._jobs[name] <= known
-            with contextlib.suppress(BatchNotFound, LogCorrupted, InvalidConfig):
-                is_linked &= not (await BatchTable(self._logs, name).head()).unread
-            if not is_linked:
-                found.add(evaluation_of(name))
-        return sorted(found)
+        known = set(map(job_prefix, self.task_ids))
+        names = {name for name, jobs in self._jobs.items() if not jobs or jobs - known}
+        return sorted(set(map(evaluation_of, names - scope.jobs)))
 
     async def _add_rows(self, table: BatchTable, keys: set[str], scope: ErasureScope) -> None:
         with contextlib.suppress(BatchNotFound):
@@ -216,11 +214,9 @@ class RunGraph:
 
 async def _stored_jobs(logs: RunLogs, unreadable: set[str]) -> AsyncIterator[tuple[str, set[str]]]:
     """Yield the names of the batches of evaluations, with the `job_prefix` values of their rows."""
-    for name in await batch_names(logs):
+    for name in filter(_JOBS_NAME.fullmatch, await batch_names(logs)):
         table = BatchTable(logs, name)
         try:
-            if not name.startswith("eval-"):
-                continue
             # A batch that is just starting has no pipeline yet.
             if not (pipeline := (await table.head()).pipeline) or pipeline.startswith(
                 JOBS_PIPELINE
@@ -232,6 +228,7 @@ async def _stored_jobs(logs: RunLogs, unreadable: set[str]) -> AsyncIterator[tup
             continue
         except (LogCorrupted, InvalidConfig):
             unreadable.add(name)
+            yield name, set()
 
 
 async def evaluations_with(logs: RunLogs, run_ids: Collection[str]) -> tuple[str, ...]:
