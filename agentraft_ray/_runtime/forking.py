@@ -37,8 +37,22 @@ from agentraft_ray._runtime.lineage import add_fork, add_successor, inherited
 from agentraft_ray._runtime.run_log import RunLogs, blobs_of, changed_between, is_partial
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
-from agentraft_ray.checkpoint.base import Admission, AnswerKind, AppendEntry, NewRun, RunMeta
-from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunIdConflict, StoreError
+from agentraft_ray.checkpoint._holds import join_lineage
+from agentraft_ray.checkpoint.base import (
+    ERASED,
+    Admission,
+    AnswerKind,
+    AppendEntry,
+    NewRun,
+    RunMeta,
+)
+from agentraft_ray.errors import (
+    FingerprintMismatch,
+    LogCorrupted,
+    RunExpired,
+    RunIdConflict,
+    StoreError,
+)
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, tracing
 
@@ -321,6 +335,7 @@ async def fork(
     await logs.admitted(run_id)
     origin, records = await _read(logs, run_id)
     plan = plan or origin.plan
+    plan.check_redaction(origin.plan.policies.redacts, f"Run {run_id!r}")
     index = plan.index_of(step)
     if index is None:
         raise FingerprintMismatch(plan.unknown_step(step), run_id=run_id, changed=step)
@@ -349,6 +364,11 @@ async def fork(
         state = await _interrupted_fork(logs, state, meta)
     elif span is not None:
         span.end()
+    # An erasure finds every fork that was created before the origin's tombstone.
+    if (await logs.meta(run_id)).outcome == ERASED:
+        await logs.store.erase_runs([new_id])
+        await logs.store.erase_files([new_id], dry_run=False)
+        raise RunExpired(f"run {run_id!r} was erased.", run_id=run_id, outcome=ERASED)
     if state.keys_of:
         await add_fork(logs, origin, new_id)
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
@@ -380,8 +400,21 @@ async def _admit(logs: RunLogs, admitted: RunAdmitted) -> tuple[RunState, Admiss
     first = logs.cipher.encrypt(admitted.run, 0, encode_record(admitted))
     state.apply(admitted, first)
     label = encode_label(logs.cipher, state)
+    origin = admitted.forked_from[0] if admitted.forked_from else admitted.keys_of
+    retention = (await logs.retentions.of({admitted.run: origin}))[admitted.run]
+    # A fork with new keys starts its own lineage, but may still share its origin's child runs.
+    await join_lineage(logs.store, admitted.keys_of or origin, admitted.run)
     [answer] = await logs.store.admit_many(
-        [NewRun(admitted.run, logs.admission_of(state), first, state.head, label=label)]
+        [
+            NewRun(
+                admitted.run,
+                logs.admission_of(state),
+                first,
+                state.head,
+                label=label,
+                retention=retention,
+            )
+        ]
     )
     if isinstance(answer, StoreError):
         raise answer

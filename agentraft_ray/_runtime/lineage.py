@@ -26,7 +26,7 @@ from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
 from agentraft_ray._runtime.traces import CallReader
-from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._holds import lineage_table, watch_lineage
 from agentraft_ray.errors import RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import FREE
 
@@ -69,8 +69,7 @@ class _Table:
 
     def __init__(self, logs: RunLogs, run_id: str, keys_of: str, admitted_at: float) -> None:
         self.root = keys_of or run_id
-        name = f"lineage-{digest(self.root.encode()).hex()}"
-        self._value = StoredValue(logs, name, "lineage", _Lineage)
+        self._value = StoredValue(logs, lineage_table(self.root), "lineage", _Lineage)
         self._admitted_at = 0.0 if keys_of else admitted_at
 
     @classmethod
@@ -108,6 +107,11 @@ async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
     raise table.contention()
 
 
+async def forks_of(logs: RunLogs, root: str, admitted_at: float) -> list[str]:
+    """Return the forks in the lineage of a run. `admitted_at` is 0 if it is unknown."""
+    return list((await _Table(logs, root, "", admitted_at).read()).origins)
+
+
 async def add_successor(
     logs: RunLogs, root: str, origin: str, run_id: str, *, is_read: bool
 ) -> None:
@@ -137,6 +141,7 @@ async def require_task(
         lineage = await table.read()
         if lineage.task == wanted or (if_restricted and lineage.task is None):
             return
+        await watch_lineage(logs.store, root)
         lineage.task, lineage.term = wanted, lineage.term + 1
         if await table.write(lineage):
             return
@@ -160,6 +165,8 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             return LedgerView(lineage.term, replaced_by, root_task=root_task)
         active = await _active_run(logs, lineage)
         if active == run_id and lineage.holder != run_id:
+            if run_id == table.root:  # Its forks will need the effects that it starts now.
+                await logs.store.hold_run(run_id)
             lineage.term, lineage.holder = lineage.term + 1, run_id
             for other in lineage.unread.keys() - {run_id}:
                 lineage.unread[other].add(run_id)

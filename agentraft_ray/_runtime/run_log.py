@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -24,6 +25,7 @@ from agentraft_ray._protocol.records import (
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
+from agentraft_ray._runtime.inherited_retention import InheritedRetention
 from agentraft_ray._runtime.labels import encode_label
 from agentraft_ray._runtime.outputs import TASK_INPUTS
 from agentraft_ray._runtime.wait_index import index_entries
@@ -31,6 +33,7 @@ from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
 from agentraft_ray._values.codec import decode_output, encode_output, legacy_encoding
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
 from agentraft_ray.checkpoint.base import (
+    ERASED,
     Admission,
     Answer,
     AnswerKind,
@@ -200,9 +203,24 @@ def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
 class RunLogs:
     """A reader and writer of the run logs in a store, which encrypts them if it has a key."""
 
-    def __init__(self, store: RunStore, cipher: Cipher) -> None:
+    def __init__(self, store: RunStore, cipher: Cipher | None = None) -> None:
         self.store = store
-        self.cipher = cipher
+        self.cipher = store.use_cipher(cipher)
+        self.retentions = InheritedRetention(store)
+
+    async def admit_many(
+        self, pending: Sequence[PendingSubmission]
+    ) -> list[Admission | StoreError]:
+        """Create runs with the retention that each inherits, and return the store's replies."""
+        try:
+            found = await self.retentions.of(
+                {one.new.run_id: one.state.task.parent for one in pending}
+            )
+        except StoreError as error:
+            return [copy.copy(error) for _ in pending]
+        return await self.store.admit_many(
+            [msgspec.structs.replace(one.new, retention=found[one.new.run_id]) for one in pending]
+        )
 
     async def admit(
         self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
@@ -215,7 +233,7 @@ class RunLogs:
             RunExpired: The run existed, but its log has expired.
         """
         admission = PendingSubmission(self, run_id, task, plan, owner, current_trace(), tracing())
-        [answer] = await self.store.admit_many([admission.new])
+        [answer] = await self.admit_many([admission])
         await admission.settle(answer)
         return admission
 
@@ -252,6 +270,9 @@ class RunLogs:
             LogCorrupted: The log is encrypted with another key.
             StoreError: The store cannot be read.
         """
+        if meta.outcome == ERASED:
+            message = f"run {run_id!r} was erased, and its id cannot be used again."
+            raise RunExpired(message, run_id=run_id, outcome=ERASED)
         is_same_task = meta.admission in self.cipher.blob_names(digest_of_task(task))
         if meta.expired:
             if is_same_task:

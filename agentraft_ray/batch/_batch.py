@@ -304,8 +304,12 @@ class AsyncBatch:
 
         async def make(table: BatchTable) -> BatchPlan:
             version = PipelineVersion.of(planned.runner.compiled) if planned.runner else None
-            async with self._planner(table, planned, version, may_stream=False) as (planner, _):
-                return await planner.plan()
+            async with self._planner(table, planned, version, may_stream=False, is_dry=True) as (
+                planner,
+                _,
+            ):
+                plan = await planner.plan()
+            return replace_field(plan, stops=plan.stops | await _reuse(table, planned.allow))
 
         return await self._call(make)
 
@@ -317,6 +321,7 @@ class AsyncBatch:
         version: PipelineVersion | None,
         *,
         may_stream: bool,
+        is_dry: bool = False,
     ) -> AsyncIterator[tuple[Planner, RowReader | None]]:
         """Yield a planner that has its input, and the reader of the rows that the user passed."""
         runner, filters, source = command.runner, command.filters, self._source
@@ -328,6 +333,7 @@ class AsyncBatch:
                 )
             source = None
         head = await _head_of(table, may_be_new=source is not None and filters is None)
+        reject(self.name, {} if head.salt or is_dry else await _reuse(table, command.allow))
         if runner is not None:  # Reject invalid settings before any row is changed.
             self._configure(replace(head), runner)
             await runner.connection.check_code()
@@ -531,7 +537,7 @@ class AsyncBatch:
                 part, await table.entries([position for _, position in part]), strict=True
             ):
                 is_replaced = entry.redo and entry.correction and entry.correction.task
-                is_own = given.content == entry.content and not is_replaced
+                is_own = entry.is_erased or (given.content == entry.content and not is_replaced)
                 row = await self._row(table, entry) if is_own else _not_run(given, entry)
                 if row.status == "pending" and head.pause is not None:
                     row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
@@ -624,13 +630,14 @@ class AsyncBatch:
         runner, stored = self._require_runner(), await _head_of(table, may_be_new=True)
         await runner.connection.check_code()
         if not stored.salt:
+            reject(self.name, await _reuse(table, allow))
             await table.create()
         await version.store(table)
         async with contextlib.AsyncExitStack() as stack:
             owner = await stack.enter_async_context(
                 Owner(self._client.store, self._client.lease_ttl_s, "batch-")
             )
-            is_driven = await self._is_driven(stored)
+            is_driven = await self._handover.is_driven(stored)
 
             def start(head: Head) -> None:
                 self._configure(head, runner)
@@ -685,14 +692,13 @@ class AsyncBatch:
         return settings
 
     def _configure(self, head: Head, runner: CoordinatorPort) -> None:
+        runner.compiled.plan.check_redaction(head.redacts, f"Batch {self.name!r}")
+        head.redacts = int(runner.compiled.plan.policies.redacts)
         settings = self._settings_over(head)
         if settings.canary != head.settings.canary:
             head.canary_started, head.canary_marks = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
-        head.fingerprint, head.retention_s = (
-            runner.compiled.plan.fingerprint,
-            self._client.store.history_s,
-        )
+        head.fingerprint = runner.compiled.plan.fingerprint
         head.definition = msgpack.encode(importable_part(runner.compiled))
         head.columns = merged(
             head.columns if head.ended or head.counts["running"] else {},
@@ -726,7 +732,7 @@ class AsyncBatch:
         if refreshes:
             await self._refresh(table)
         head = await table.head()
-        is_driven = await self._is_driven(head)
+        is_driven = await self._handover.is_driven(head)
         if not is_driven and not head.is_finished:
             head = await table.head()  # The driver may have finished since the first read.
         status = _status_of(self.name, head, is_driven=is_driven)
@@ -734,12 +740,6 @@ class AsyncBatch:
             return status
         unread = "" if head.is_read else _UNREAD.format(head.size)
         return replace_field(status, reason=await self._handover.error() or unread)
-
-    async def _is_driven(self, head: Head) -> bool:
-        for owner in reversed(head.drivers):
-            if await self._client.store.lease_alive(owner):
-                return True
-        return await self._handover.is_live()
 
     async def _refresh(
         self, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE
@@ -1166,7 +1166,7 @@ class AsyncBatch:
         async def cancel(table: BatchTable) -> int:
             head = await table.head()
             if all(value is None for value in filters.values()):
-                if not head.is_read or await self._is_driven(head):
+                if not head.is_read or await self._handover.is_driven(head):
                     await table.change_head(
                         lambda head: pause(head, "manual", "The batch was cancelled.")
                     )
@@ -1292,6 +1292,9 @@ class AsyncBatch:
         """
 
         async def delete(table: BatchTable) -> None:
+            if await table.has_expired():
+                await table.delete()
+                return
             status = await self._status(table, refreshes=True)
             if status.state == "running" or status.running or status.waiting:
                 raise InvalidConfig(
@@ -1302,6 +1305,16 @@ class AsyncBatch:
             await table.delete()
 
         await self._call(delete)
+
+
+async def _reuse(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:
+    """Return the reason to stop if a new batch would take the name of an expired batch."""
+    if "expired_name" in allow or not await table.has_expired():
+        return {}
+    return {
+        "expired_name": "An earlier batch with this name has expired, so its rows would run "
+        "again, including their effects. Run only the new rows under another name"
+    }
 
 
 async def _head_of(table: BatchTable, *, may_be_new: bool) -> Head:
@@ -1413,6 +1426,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         input_changed=head.changed,
         stale=head.stale(head.version),
         outdated=head.outdated,
+        erased=head.erased,
         cost=head.cost.cost().view(),
         budget_tokens=head.settings.budget_tokens,
         budget_usd=head.settings.budget_usd,

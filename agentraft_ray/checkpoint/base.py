@@ -15,9 +15,19 @@ is atomic.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Collection,
+    Container,
+    Iterable,
+    Mapping,
+    Sequence,
+)
 from dataclasses import asdict, dataclass, field
 from enum import Enum
 from operator import attrgetter
@@ -26,8 +36,25 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken
+from agentraft_ray.checkpoint._key_record import (
+    KEY_FIELD,
+    KEY_TABLE,
+    KeyRecord,
+    accept_cipher,
+    check_earlier_runs,
+)
+from agentraft_ray.checkpoint._retention import UNRECORDED, Lifetime, Retention
 from agentraft_ray.checkpoint._tables import VERSION, TableChange, TableReply
-from agentraft_ray.errors import InvalidConfig, OwnershipLost, PayloadTooLarge, StoreError
+from agentraft_ray.checkpoint.encryption import KEY_VARIABLE, Cipher, cipher_for
+from agentraft_ray.errors import (
+    ArchiveFileMissing,
+    ForeignKey,
+    InvalidConfig,
+    KeyMismatch,
+    OwnershipLost,
+    PayloadTooLarge,
+    StoreError,
+)
 
 __all__ = [
     "MAX_QUEUE_ENTRIES",
@@ -50,13 +77,15 @@ __all__ = [
     "RunStore",
     "check_document",
     "check_entries",
-    "prune",
     "revoked",
 ]
 
 MAX_INBOX = 1_000  # The maximum number of unread commands for one run.
 MAX_DOCUMENT_BYTES = 1024 * 1024  # The limit for a breaker snapshot or a pipeline definition.
 LEASE_REVOKED_S = 24 * 3600  # How long a revoked owner cannot renew its lease.
+
+ERASED = "erased"  # The outcome in the tombstone of an erased run.
+_SCAN_RUNS = 64
 
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
@@ -156,6 +185,8 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
             append together with the new run to save a write. The returned `meta` shows whether the
             store did so.
         label: Opaque data for run lists. See `RunStore.list_labels`.
+        retention: The retention to record, or None for `RunStore.retention`. If it has holders,
+            the store also schedules a sweep of the run after `log_s`.
     """
 
     run_id: str
@@ -166,6 +197,7 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nonce: bytes = b""
     claim: AppendEntry | None = None
     label: bytes = b""
+    retention: Retention | None = None
 
     @property
     def records(self) -> tuple[bytes, ...]:
@@ -431,6 +463,9 @@ class CheckpointStore(ABC):
         }
 
 
+_SAMPLED_RUNS = 20  # The newest runs show whether a store without a key record is encrypted.
+
+
 class RunStore(ABC):
     """The interface of a durable store in which only a run's owner can append to its log.
 
@@ -442,6 +477,69 @@ class RunStore(ABC):
     """
 
     durability: str
+    retention: Retention = UNRECORDED
+    """The retention of the runs and batches that are submitted through this object."""
+    _cipher: Cipher | None = None
+    _own_keys: KeyRecord | None = None  # The record of the ciphers that this object was given.
+    _checked: tuple[Cipher, bytes] | None = None
+
+    @property
+    def cipher(self) -> Cipher:
+        """The cipher that `use_cipher` has set, or else that of `AGENTRAFT_ENCRYPTION_KEY`."""
+        return self._cipher or cipher_for(os.environ.get(KEY_VARIABLE) or None)
+
+    def use_cipher(self, cipher: Cipher | None = None) -> Cipher:
+        """Set and return the cipher of all users of this object. Later calls may only rotate keys.
+
+        Args:
+            cipher: The cipher. Defaults to the property `cipher`.
+
+        Raises:
+            InvalidConfig: The object is already in use with another key, or without a key.
+        """
+        cipher = cipher or self.cipher
+        if cipher is not self._cipher:
+            earlier = self._own_keys.data if self._own_keys else None
+            try:
+                self._own_keys, self._cipher = accept_cipher(earlier, cipher), cipher
+            except KeyMismatch as error:
+                raise InvalidConfig(f"This store object is already in use. {error}") from None
+        return cipher
+
+    async def check_key(self, *, records: bool = True) -> bytes:
+        """Check once that this object's cipher may write to the store.
+
+        Args:
+            records: Whether to record the encryption of a new store, or a rotated key.
+
+        Returns:
+            A secret for keyed names that must stay the same when keys are rotated.
+
+        Raises:
+            KeyMismatch: The store has another key, or differs in whether it is encrypted.
+        """
+        cipher = self.use_cipher()
+        while self._checked is None or self._checked[0] is not cipher:
+            version, [stored] = await self.read_table(KEY_TABLE, [KEY_FIELD])
+            if stored is None:
+                check_earlier_runs(await self._newest_first_records(), cipher)
+            data, secret = accept_cipher(stored, cipher)
+            if data != stored and not records:
+                return secret
+            if data == stored or await self.write_table(
+                KEY_TABLE, version, os.urandom(12), {KEY_FIELD: data}
+            ):
+                self._checked = cipher, secret
+        return self._checked[1]
+
+    async def _newest_first_records(self) -> dict[str, bytes]:
+        found = {}
+        for part in ("unfinished", "finished"):
+            for place in await self.list_runs(part, _SAMPLED_RUNS):
+                with contextlib.suppress(ArchiveFileMissing, ForeignKey):
+                    for data in await self.read(place.run_id, 0, 1):
+                        found[place.run_id] = data
+        return found
 
     @abstractmethod
     async def open(self) -> None:
@@ -484,8 +582,8 @@ class RunStore(ABC):
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         """Create several runs independently of each other.
 
-        The default implementation ignores `claim`, `label` and `nonce`. A store that may receive
-        the same request twice must override it.
+        The default implementation ignores `claim`, `label`, `nonce` and `retention`. A store that
+        expires runs or may receive the same request twice must override it.
 
         Args:
             admissions: The runs to create.
@@ -809,6 +907,30 @@ class RunStore(ABC):
             StoreError: The run is not finished.
         """
 
+    @abstractmethod
+    async def erase_runs(self, run_ids: Sequence[str]) -> None:
+        """Replace runs in any state with permanent tombstones, which fence their owners."""
+
+    async def erase_files(self, run_ids: Collection[str], *, dry_run: bool) -> list[str]:
+        """Remove erased data from the store's files, and describe the files that it cannot change.
+
+        Args:
+            run_ids: The erased runs.
+            dry_run: Whether to only describe the files.
+        """
+        return []
+
+    async def first_records(self, known: Container[str]) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield the id and first record of each stored log. Runs in `known` may be omitted."""
+        listed = (*await self.open_runs(), *await self.finished_runs())
+        run_ids = [run_id for run_id in listed if run_id not in known]
+        for start in range(0, len(run_ids), _SCAN_RUNS):
+            chunk = run_ids[start : start + _SCAN_RUNS]
+            logs = await asyncio.gather(*(self.read(run_id, 0, 1) for run_id in chunk))
+            for run_id, records in zip(chunk, logs, strict=True):
+                if records:
+                    yield run_id, records[0]
+
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive, and delete expired archive files.
 
@@ -855,10 +977,21 @@ class RunStore(ABC):
             ForeignKey: The documents key holds a value of an unexpected type.
         """
 
-    @property
-    def history_s(self) -> int:
-        """How many seconds the store keeps any data about a finished run, or 0 for forever."""
-        return 0
+    @abstractmethod
+    async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
+        """Return the recorded retention and the age of each run that has a log or a tombstone."""
+
+    @abstractmethod
+    async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:
+        """Durably set the seconds after which each name is due. None removes the name."""
+
+    @abstractmethod
+    async def hold_run(self, run_id: str) -> None:
+        """Make an unfinished run one of its own holders, and schedule its sweep."""
+
+    @abstractmethod
+    async def due_sweeps(self, count: int) -> list[str]:
+        """Return up to `count` scheduled names that are due."""
 
     @abstractmethod
     async def read_table(
@@ -907,6 +1040,15 @@ class RunStore(ABC):
         """
         change = TableChange({VERSION: expected}, {**values, VERSION: version}, ttl_s=ttl_s)
         return (await self.change_table(name, change)).version == version
+
+    @abstractmethod
+    async def table_fields(self, name: str, prefix: str) -> list[str]:
+        """Return the names of a table's fields that have a prefix.
+
+        Args:
+            name: The name of the table.
+            prefix: The start of the names, which consists of letters and dots.
+        """
 
     @abstractmethod
     async def delete_table(self, name: str) -> None:
@@ -991,34 +1133,13 @@ class PruneReport:
         freed_bytes: The total size of their records and blobs.
         run_ids: Their ids.
         dry_run: Whether the runs were only counted.
+        kept: The number of selected runs that a batch, a parent or a lineage still needs.
+        evaluations: The evaluations that still hold text of the runs. `Client.prune` sets this.
     """
 
     runs: int
     freed_bytes: int
     run_ids: tuple[str, ...]
     dry_run: bool
-
-
-async def prune(store: RunStore, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-    """Delete the logs of finished runs.
-
-    A pruned run keeps a small summary (its tombstone), so that its id is not accidentally run
-    again.
-
-    Args:
-        store: The store to prune.
-        older_than_s: Delete only runs that finished at least this many seconds ago.
-        dry_run: Only count the runs, and delete nothing.
-
-    Raises:
-        StoreUnavailable: The store cannot be reached.
-    """
-    freed_bytes = 0
-    run_ids: list[str] = []
-    for run_id in await store.finished_runs(older_than_s):
-        meta = await store.meta(run_id)
-        if meta is None or meta.expired or meta.status != "finished":
-            continue
-        freed_bytes += meta.size_bytes if dry_run else await store.delete_run(run_id)
-        run_ids.append(run_id)
-    return PruneReport(len(run_ids), freed_bytes, tuple(run_ids), dry_run)
+    kept: int = 0
+    evaluations: tuple[str, ...] = ()

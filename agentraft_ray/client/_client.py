@@ -1,7 +1,7 @@
 """`Client`, which reads the runs in a store and sends decisions to them.
 
 A client executes no steps, and works from any process. It sends decisions through each run's inbox.
-It writes to a log only to fork, retry or prune a run, or to cancel a run that has no owner.
+It writes to a log only to fork, retry, prune or erase a run, or to cancel a run that has no owner.
 """
 
 from __future__ import annotations
@@ -34,20 +34,21 @@ from agentraft_ray._runtime.run_log import RunLogs, is_partial
 from agentraft_ray._runtime.traces import ActionCache, CallReader
 from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
     Command,
     PruneReport,
     RunMeta,
     RunStore,
-    prune,
 )
-from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
+from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.client import _audit as auditing
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision
+from agentraft_ray.client._erase_report import EraseReport
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._review_items import CandidateView
@@ -101,7 +102,8 @@ class Client:
 
     Args:
         store: The store. The caller must open and close it.
-        cipher: The cipher with which the store's logs are encrypted, if any.
+        cipher: The store's cipher. Defaults to that of the store object, and else to the key in
+            `AGENTRAFT_ENCRYPTION_KEY`.
         lease_ttl_s: The duration of the lease under which this process claims runs, in seconds.
     """
 
@@ -113,7 +115,7 @@ class Client:
         lease_ttl_s: float = Limits.lease_ttl_s,
     ) -> None:
         self.store = store
-        self.logs = RunLogs(store, cipher or NoCipher())
+        self.logs = RunLogs(store, cipher)
         self.lease_ttl_s = lease_ttl_s
         self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)
@@ -747,6 +749,36 @@ class Client:
                     raise
         return wanted
 
+    async def erase(
+        self,
+        run_id: str | None = None,
+        *,
+        batch: str | None = None,
+        row: str | None = None,
+        evaluation: str | None = None,
+        dry_run: bool = False,
+    ) -> EraseReport:
+        """Permanently erase a run, row, batch or evaluation, with all data derived from it.
+
+        This reads the first record of every run. If the call is interrupted, repeat it.
+
+        Args:
+            run_id: A run, which is erased with its origin, forks, children and batch row.
+            batch: The name of a batch.
+            row: The `BatchRow.id` of the only row of `batch` to erase.
+            evaluation: The name of an evaluation. The runs that it has evaluated remain.
+            dry_run: Whether to only report what would be erased.
+
+        Raises:
+            RunNotFound: The store has no such target.
+            InvalidConfig: An affected run or batch is executing. Waiting runs are cancelled.
+        """
+        # Batches are built on the client, so they cannot be imported earlier.
+        from agentraft_ray.batch._erasure import eraser, scope  # noqa: PLC0415
+
+        target = scope.ErasureTarget(run_id, batch, None if row is None else str(row), evaluation)
+        return await eraser.erase(self.logs, self.cancel, target, dry_run=dry_run)
+
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive now, instead of waiting until they fill a file.
 
@@ -755,13 +787,18 @@ class Client:
         return await self.store.archive_finished(older_than_s)
 
     async def prune(self, *, older_than_s: float = 0, dry_run: bool = False) -> PruneReport:
-        """Delete the logs of finished runs. Their ids stay reserved.
+        """Delete the logs of finished runs that no batch, parent or fork needs.
+
+        Their ids stay reserved.
 
         Args:
             older_than_s: The minimum time since a run finished, in seconds.
             dry_run: Whether to only report what would be deleted.
         """
-        return await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
+        from agentraft_ray.batch._erasure.scope import evaluations_with  # noqa: PLC0415
+
+        report = await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
+        return replace(report, evaluations=await evaluations_with(self.logs, report.run_ids))
 
     async def _current(self, run_id: str) -> RunFold:
         fold = await self._folds.current(run_id)

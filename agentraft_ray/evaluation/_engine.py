@@ -23,13 +23,16 @@ from agentraft_ray._runtime.definitions import step_modules
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
-from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process
+from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process, job_prefix
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._table import BatchSettings, BatchTable, Transaction, checked_settings
+from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import CheckpointStore
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.coordinator._coordinator import Coordinator
@@ -479,6 +482,17 @@ class _Jobs:
             if status.failed:
                 await self._batch().retry()
 
+    async def create(self, source: Client | None) -> None:
+        """Create the batch of jobs with the shortest retention of the stored runs that it copies.
+
+        An evaluation performs no effects, so it may reuse an expired name.
+        """
+        call = self.coordinator.connection.call
+        reading = (source or self.coordinator.client).store.lifetimes(list(self._campaign.runs))
+        runs = await (call(reading) if source is None else reading)
+        periods = (Retention(run.retention.log_s, run.retention.id_s) for run in runs.values())
+        await call(self._table().create(retention=min(periods, default=None)))
+
     async def finish(self) -> None:
         """Keep later evaluations from reusing the results, except to reproduce a trial."""
 
@@ -539,7 +553,7 @@ class _Jobs:
                     if isinstance(job, TrialJob) and job.only
                     else digest_of_parts(data).hex()[:24]
                 )
-                indexes[row_id := f"{key}-{number}"] = index
+                indexes[row_id := f"{job_prefix(job.task_id)}-{key}-{number}"] = index
                 yield Task(f"Evaluate task {job.task_id}", {"job": data}, row_id)
 
         batch = self._batch(rows())
@@ -569,6 +583,18 @@ class _Jobs:
 
 def _continued(job: Job, result: JobResult) -> Job:
     return msgspec.structs.replace(job, start=result.start) if isinstance(job, TrialJob) else job
+
+
+def _check_encryption(source: Client, target: Client) -> None:
+    if isinstance(source.logs.cipher, NoCipher) or isinstance(
+        target.store, InMemoryCheckpointStore
+    ):
+        return
+    if isinstance(target.logs.cipher, NoCipher):
+        raise InvalidConfig(
+            "The store of an evaluation must be encrypted if its source is, because it receives "
+            "copies of the runs. Use an encrypted store, or store='memory'."
+        )
 
 
 def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
@@ -634,6 +660,8 @@ class _Driver:
             is_first=True,
         )
         await self._jobs.resume()
+        if planned:
+            await self._jobs.create(source)
         # Run the first job alone. It shows early which tools are needed, and whether the scorer
         # works.
         assessed = await self._jobs.run_all(planned[:1])
@@ -698,12 +726,15 @@ class _Driver:
     async def _stored_runs(self, source: Client | None) -> list[CleanJob]:
         jobs, coordinator = [], self._jobs.coordinator
         if source is not None:
+            _check_encryption(source, coordinator.client)
             await source.store.open()
         for run_id in map(check_run_id, self._campaign.runs):
             reading = read_recording(
                 (source or coordinator.client).logs, run_id, is_simulated=False
             )
             recording = await (coordinator.connection.call(reading) if source is None else reading)
+            redacts = recording.state.plan.policies.redacts
+            self._compiled.plan.check_redaction(redacts, f"Run {run_id!r}")
             status = (
                 "waiting" if recording.state.finished is None else recording.state.finished.outcome
             )

@@ -27,6 +27,8 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from tests.batch.shop import Reply, Shop, batch_of, coordinator_of, tickets, until
+from tests.expiry import delete_finished
+from tests.storage.keyless import without_key
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -124,7 +126,9 @@ async def test_tasks_with_random_ids_are_not_run_twice() -> None:
             await coordinator.batch([Task("one"), Task("two")], name="tasks").aio.run()
 
 
-async def test_run_that_the_store_has_forgotten_is_not_repeated(
+@pytest.mark.parametrize("is_lost", [True, False])
+async def test_run_that_ended_unnoticed_long_ago_is_not_repeated(
+    is_lost: bool,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     shop, skipped_s, real_time = Shop(), 0, time.time
@@ -137,11 +141,14 @@ async def test_run_that_the_store_has_forgotten_is_not_repeated(
         with monkeypatch.context() as patch, pytest.raises(StoreUnavailable):
             patch.setattr("agentraft_ray.batch._driver.applied", crash)
             await batch_of(coordinator, tickets(1)).run()
+    if is_lost:
+        await delete_finished(store)
     skipped_s = 2 * Limits.idempotency_ttl_s
     monkeypatch.setattr(time, "time", lambda: real_time() + skipped_s)
     async with coordinator_of(*shop.steps(), store=store) as coordinator:
         batch = batch_of(coordinator, tickets(1))
-        assert (await batch.run()).failed == 1
+        status = await batch.run()
+        assert (status.failed, status.succeeded) == (is_lost, not is_lost)
         await batch.retry()
     assert shop.refunds == {"0": 1}
 
@@ -266,7 +273,7 @@ async def test_results_outlive_their_runs() -> None:
         batch = batch_of(coordinator, [{"id": 0, "size": 3}, {"id": 1, "size": 20_000}])
         await batch.run()
         assert [len(row.output) for row in await batch.rows()] == [3, 20_000]
-        await coordinator.client.prune()
+        await delete_finished(coordinator.client.store)
         assert (await batch.run()).succeeded == 2
         assert [row.output for row in await batch.rows(ids=[0])] == ["xxx"]
         with pytest.raises(RunExpired, match="too large to keep in the batch"):
@@ -294,7 +301,7 @@ async def test_client_opens_lists_and_deletes_an_encrypted_batch() -> None:
         await batch_of(coordinator, [{"id": "secret-id"}], goal="secret goal").run()
     assert "secret" not in repr((store._tables, list(store.table.runs)))
     with pytest.raises(LogCorrupted, match="is encrypted"):
-        await AsyncBatch(Client(store), "tickets").status()
+        await AsyncBatch(Client(without_key(store)), "tickets").status()
     client = Client(store, EncryptingCipher(key))
     [status] = await list_batches(client)
     batch = AsyncBatch(client, status.name)

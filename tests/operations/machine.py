@@ -22,6 +22,7 @@ from agentraft_ray._runtime.journal.execution import Backoff
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore, RunStore
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, ORDERS, SPARE_ORDER, Refund
+from tests.operations.lifetimes import SETTINGS
 from tests.operations.oracle import Violation, holders, require
 from tests.operations.process import POINTS, Process
 from tests.operations.routes import ROUTES
@@ -74,6 +75,7 @@ _SPECIAL_WAYS = ("approved tool", "consent", "ctx.once with key", "ctx.once arou
 unattended_routes = st.sampled_from([item for item in ROUTES if not item.endswith(_SPECIAL_WAYS)])
 ambiguous_faults = st.sampled_from([name for name, fault in FAULTS.items() if fault.is_ambiguous])
 picks = st.integers(0, 3)
+retentions = st.sampled_from(list(SETTINGS))
 CALM = Trouble()
 
 
@@ -166,8 +168,9 @@ class Operations(Machine):
         code = replace(origin.code, **changes)
         await self.world.advance(await self.world.fork(origin, code, code.step), trouble)
 
-    @operation(initialize, code=codes, trouble=troubles)
-    async def start(self, code: Code, trouble: Trouble = CALM) -> None:
+    @operation(initialize, code=codes, trouble=troubles, days=retentions)
+    async def start(self, code: Code, trouble: Trouble = CALM, days: int = 7) -> None:
+        self.world.store.retention = self.world.process.store.retention = SETTINGS[days]
         await self.world.advance(self.world.new_run(code), trouble)
 
     @operation(first=codes, second=codes, trouble=troubles)
@@ -220,6 +223,16 @@ class Operations(Machine):
         await self.world.replace_process()
         await self.world.advance(run, trouble)
 
+    @operation(days=retentions)
+    async def other_retention(self, days: int) -> None:
+        """Continue in processes with other settings."""
+        self.world.store.retention = SETTINGS[days]
+        await self.world.replace_process()
+
+    @operation(prunes=st.booleans())
+    async def prune_or_wait_a_month(self, prunes: bool = False) -> None:
+        await self.world.age(prunes=prunes)
+
     @operation(fresh=st.booleans(), pick=picks, trouble=troubles)
     async def retry(self, fresh: bool = False, pick: int = 0, trouble: Trouble = CALM) -> None:
         """Retry a run that has not succeeded, after cancelling it if it is unfinished."""
@@ -233,6 +246,14 @@ class Operations(Machine):
     @operation(pick=picks)
     async def cancel(self, pick: int = 0) -> None:
         await self.world.cancel(self._run_in(pick, "running", "waiting"))
+
+    @operation(pick=picks)
+    async def erase(self, pick: int = 0) -> None:
+        """Erase a ticket through any of its runs, unless an unknown effect may hold its entity."""
+        run = _pick(self.world.runs, pick)
+        if run.ticket.in_doubt.total() or run.ticket.was_interrupted:
+            raise _NotApplicable
+        await self.world.erase(run)
 
     @operation(from_start=st.booleans(), pick=picks, trouble=troubles)
     async def fork(self, from_start: bool = False, pick: int = 0, trouble: Trouble = CALM) -> None:

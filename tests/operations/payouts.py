@@ -12,11 +12,12 @@ from typing import Any, TypedDict
 import pydantic
 
 from agentraft_ray import Coordinator, Limits, NonRetryableError, Pipeline, Step, StepContext, wrap
-from agentraft_ray.batch import AsyncBatch, BatchRow
+from agentraft_ray.batch import AsyncBatch, BatchRow, list_batches
 from agentraft_ray.checkpoint import RunStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, PlanRejected
 from agentraft_ray.verifier import CallableVerifier
+from tests.operations.lifetimes import DAY_S, check_retention, pass_a_month, stored_runs
 from tests.operations.oracle import require
 from tests.operations.process import Process
 from tests.operations.world import Counts
@@ -60,19 +61,23 @@ class Payouts:
         amounts: The user's table, by row id.
         possible: The amounts that the batch may take for the latest. A crash leaves several.
         named: The rows and amounts that the user has selected by id.
+        named_runs: The runs that an operator has continued by run id.
     """
 
     def __init__(self, store: RunStore, counts: Counts, folder: Path) -> None:
         self.store, self.counts, self._folder = store, counts, folder
         self.release, self.mishap = Release(), Mishap()
+        self.retention = store.retention
         self.amounts = {"a": 10, "b": 20}
         self.possible: dict[str, set[int]] = {}
         self.named: set[tuple[str, int]] = set()
+        self.named_runs: set[str] = set()
         self.client = Client(store)
         self.batch = AsyncBatch(self.client, "payouts")
         self.rows: list[BatchRow] = []
         self.run_ids: dict[str, None] = {}
         self.executions = 0
+        self._erased: set[str] = set()
         self._paid: dict[str, int] = {}
         self._approved = defaultdict[str, set[int]](set)
         self._verified: set[tuple[str, str]] = set()
@@ -91,7 +96,9 @@ class Payouts:
         async def decide(ctx: StepContext) -> kind:
             row, amount = ctx.task.id, ctx.task.inputs["amount"]
             self.executions += 1
+            claims.append((row not in self._erased, "erased", f"{row} runs again"))
             may_run = self._paid.get(row, amount) == amount or (row, amount) in self.named
+            may_run |= ctx.run_id in self.named_runs
             claims.append((may_run, "held", f"{row} was paid, and runs with {amount}"))
             reach("deciding")
             return kind(text=f"{prompt} {row} {amount}", **{release.field: amount})
@@ -199,6 +206,24 @@ class Payouts:
             for row, amounts in before.items():
                 self.possible[row] = self.possible[row] | amounts
 
+    async def erase(self, row_id: str, mishap: Mishap) -> None:
+        """Erase a row, and repeat the command if it crashes."""
+
+        async def work(coordinator: Coordinator) -> None:
+            await coordinator.client.erase(batch="payouts", row=row_id)
+
+        for row in [row for row in self.rows if row.id == row_id]:
+            if not await self.in_process(work, mishap):
+                await self.in_process(work, Mishap())
+            self._erased.add(row_id)
+            [self.rows[row.position]] = await self.batch.rows(positions=[row.position])
+
+    async def _check_erased(self) -> None:
+        ids = {row.id for row in self.rows}
+        for run_id in (*await self.store.open_runs(), *await self.store.finished_runs()):
+            ids.add((await self.client.logs.first_record(run_id)).task.id)
+        require(ids.isdisjoint(self._erased), "erased", f"{ids & self._erased} is still stored")
+
     async def approve(self) -> None:
         """Approve the waiting amounts, and answer questions from the bank's records."""
         for row in await self.batch.rows(status="waiting"):
@@ -222,6 +247,8 @@ class Payouts:
             require(*claim)
         earlier, self.rows = self.rows, await self.batch.rows()
         self.run_ids |= dict.fromkeys(row.run_id for row in self.rows if row.run_id)
+        if self._erased:
+            await self._check_erased()
         for old, row in zip(earlier, self.rows, strict=False):
             require(row.output or not old.output, "result", f"{row} has lost {old.output!r}")
         for row in (row for row in self.rows if row.output):
@@ -235,6 +262,25 @@ class Payouts:
         for name in ("outdated", "input_changed"):
             count = sum(getattr(row, name) for row in self.rows)
             require(getattr(status, name) == count, "label", f"{name} is not {count}: {status}")
+
+    async def age(self, *, prunes: bool) -> bool:
+        """Prune or let a month pass. Return False and close the world if the batch has expired."""
+        before, status = await stored_runs(self.store), await self.batch.status()
+        await check_retention(self.store, before, self.retention)
+        await (self.client.prune() if prunes else pass_a_month(self.store))
+        left = await stored_runs(self.store)
+        if await list_batches(self.client):
+            require(left == before, "needed", f"{before - left} are gone")
+            return True
+        may_expire = status.state == "finished" and self.retention.id_s < 31 * DAY_S
+        require(may_expire and not prunes, "needed", f"the batch has expired: {status}")
+        require(not left or await self.store.open_runs(), "leak", f"{left} remain")
+        self.counts["outcome", "batch expired"] += 1
+        with suppress(PlanRejected):
+            await self.in_process(lambda coordinator: self.opened(coordinator).run(), Mishap())
+            require(False, "reuse", "the batch has run again")
+        await self.close()
+        return False
 
     async def export(self, suffix: str) -> None:
         path, prefix = self._folder / f"out.{suffix}", "'" * (suffix == "csv")
@@ -252,6 +298,7 @@ class Payouts:
 
     async def settle(self) -> None:
         """End the sequence, and check that every row can be brought up to date."""
+        await check_retention(self.store, await stored_runs(self.store), self.retention)
         allow = ("mixed_versions", "partial_input")
         for _ in range(_MAX_ROUNDS if self.rows else 0):
             await self.approve()

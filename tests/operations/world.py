@@ -6,7 +6,7 @@ import asyncio
 import copy
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Literal
@@ -14,10 +14,12 @@ from typing import Literal
 from agentraft_ray import Coordinator
 from agentraft_ray.checkpoint import RunStore
 from agentraft_ray.client import Client, WaitView
+from agentraft_ray.errors import RunExpired
 from tests.operations import oracle
 from tests.operations.agent import refunds_in
 from tests.operations.application import Application
 from tests.operations.bank import Bank
+from tests.operations.lifetimes import DAY_S, check_retention, pass_a_month, stored_runs
 from tests.operations.process import Process
 from tests.operations.tickets import Code, Run, Ticket
 
@@ -54,6 +56,7 @@ class World:
     def __init__(self, store: RunStore, counts: Counts) -> None:
         self.store, self.counts = store, counts
         self.bank = Bank()
+        self._erased = 0
         self.tickets: list[Ticket] = []
         self.process = Process(store)
         self.client = Client(store)
@@ -63,7 +66,7 @@ class World:
 
     @property
     def runs(self) -> list[Run]:
-        return [run for ticket in self.tickets for run in ticket.runs]
+        return [run for ticket in self.tickets for run in ticket.runs if not run.is_gone]
 
     def coordinator(self, run: Run, process: Process | None = None) -> Coordinator:
         process, key = process or self.process, (run.ticket, run.code)
@@ -73,8 +76,9 @@ class World:
         return process.coordinators[key]
 
     def new_run(self, code: Code) -> Run:
-        ticket = Ticket(f"ticket-{len(self.tickets)}")
+        ticket = Ticket(f"ticket-{len(self.tickets) + self._erased}")
         ticket.runs.append(Run(ticket.id, ticket, code))
+        ticket.retention = self.store.retention
         self.tickets.append(ticket)
         return ticket.runs[0]
 
@@ -89,9 +93,50 @@ class World:
         await self.coordinator(run).cancel(run.id)
         await self.advance(run, Trouble())
 
+    async def erase(self, target: Run) -> None:
+        ticket, executions = target.ticket, len(target.ticket.executions)
+        await self.client.erase(target.id)
+        self.tickets.remove(ticket)
+        self._erased += 1
+        for run in ticket.runs:
+            with suppress(RunExpired):
+                await self._execute(run, self.process)
+                oracle.require(False, "erased", f"{run.id} still returns a result")
+        stored = (*await self.store.open_runs(), *await self.store.finished_runs())
+        left = [run_id for run_id in stored if run_id.startswith(ticket.id)]
+        oracle.require(not left and not ticket.executions[executions:], "erased", f"{left} remain")
+
     async def replace_process(self) -> None:
         await self.process.aclose()
         self.process = Process(self.store)
+
+    async def _check_retention(self) -> None:
+        for ticket in self.tickets:
+            await check_retention(
+                self.store, await stored_runs(self.store, ticket.id), ticket.retention
+            )
+
+    async def age(self, *, prunes: bool) -> None:
+        """Prune or let a month pass, and check which runs remain."""
+        await self.replace_process()
+        await self.check()
+        await self._check_retention()
+        before, unfinished = await stored_runs(self.store), set(await self.store.open_runs())
+        if not await (self.client.prune() if prunes else pass_a_month(self.store)):
+            return
+        for ticket in self.tickets:
+            left = await stored_runs(self.store, ticket.id)
+            gone = {run_id for run_id in before - left if run_id.startswith(ticket.id)}
+            if not prunes and ticket.retention.log_s > 31 * DAY_S:
+                oracle.require(not gone, "needed", f"{gone} have expired early")
+            elif any(run.id in unfinished for run in ticket.runs):
+                # Forks may have copied all effects of the first run. Otherwise they would ask.
+                oracle.require(gone <= {ticket.id}, "needed", f"{gone} are gone")
+            else:
+                oracle.require(left <= unfinished, "leak", f"{left} remain")
+            for run in ticket.runs:
+                run.is_gone = run.id not in left
+            self.counts["outcome", "run expired or pruned"] += len(gone)
 
     async def advance(self, run: Run, trouble: Trouble, rival: Run | None = None) -> None:
         """Execute a run until it ends, waits or crashes.
@@ -196,7 +241,7 @@ class World:
     async def check(self, *tickets: Ticket) -> None:
         """Read the runs of some tickets, or else of all, and apply the oracle."""
         tickets = tickets or tuple(self.tickets)
-        runs = [run for ticket in tickets for run in ticket.runs]
+        runs = [run for ticket in tickets for run in ticket.runs if not run.is_gone]
         for run in runs:
             run.result, self.waits[run] = await self.client.result(run.id), ()
             if run.status in ("waiting", "running"):
@@ -221,6 +266,8 @@ class World:
         """Answer and retry without faults, until each ticket has succeeded or is blocked."""
         for _ in range(_MAX_ROUNDS):
             for run in (ticket.active for ticket in tickets):
+                if run.is_gone:
+                    continue
                 if run.status in ("failed", "cancelled"):
                     await self.coordinator(run).reopen(run.id)
                 elif self.waits[run]:
@@ -249,9 +296,11 @@ class World:
             await self.coordinator(run).release(run.id)
             self.counts["answer", "release of an entity"] += 1
         for ticket in self.tickets:
-            oracle.check_completion(ticket, self.bank)
+            if not ticket.active.is_gone:
+                oracle.check_completion(ticket, self.bank)
             self.counts.update(("tool fault", fault) for _, fault in ticket.executions)
             self.counts["outcome", "payment"] += self.bank.paid(ticket.id).total()
+        await self._check_retention()
         for run in self.runs:
             problems = (await self.client.audit(run.id)).problems
             oracle.require(not problems, "ledger", f"{run.id} fails its audit: {problems}")

@@ -7,7 +7,7 @@ import itertools
 import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
 from typing import ParamSpec, TypeVar
@@ -26,7 +26,7 @@ from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import Limits
 
-__all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings", "limits_for_writes"]
+__all__ = ["ArchiveSettings", "ArchivedRuns", "archive_settings"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -46,7 +46,7 @@ class ArchiveSettings:
         location: Where to look for files first, and where to write them.
         is_named: Whether the location was configured explicitly.
         is_written: Whether this store object moves runs to the archive.
-        retention_s: How long a run finished through this object is kept, on the server or in the
+        retention_s: How long a run submitted through this object is kept, on the server or in the
             archive.
     """
 
@@ -85,14 +85,6 @@ def archive_settings(
 
 def _default_location(data_directory: Path | None) -> Location | None:
     return None if data_directory is None else open_location(data_directory / "archive")
-
-
-def limits_for_writes(settings: ArchiveSettings, limits: Limits) -> Limits:
-    """Return `limits` with the archive's retention period.
-
-    A log then stays on the server until it is archived, or until the archive would have deleted it.
-    """
-    return replace(limits, retention_s=settings.retention_s)
 
 
 class ArchivedRuns:
@@ -260,6 +252,28 @@ class ArchivedRuns:
         """Return the row index of an archive file."""
         return self._open(name)[1]
 
+    @property
+    def configured_files(self) -> list[ArchiveFiles]:
+        """The files in the embedded store's data directory and in the configured archive."""
+        return list(filter(None, [self.own_files, self._default_files]))
+
+    def _owned(self, entry: FileEntry | None) -> list[ArchiveFiles]:
+        is_writer = entry is not None and entry.store == self._calls.shown_url
+        return list(filter(None, [self._default_files, self.own_files if is_writer else None]))
+
+    async def all_files(self) -> list[tuple[ArchiveFiles, str, bool]]:
+        """Return the location and name of every known file, and whether this store owns it."""
+        entries = {file.name: file.entry for file in (await self.catalog.survey()).files}
+        found = {
+            (files.location.url, name): (files, name, files in self._owned(entries.get(name)))
+            for files in self.configured_files
+            for name in await self.run(files.names)
+        }
+        for name, entry in entries.items():
+            if entry is not None:
+                found.setdefault((entry.url, name), (self.files_at(entry.url), name, False))
+        return list(found.values())
+
     def delete(self, name: str, entry: FileEntry) -> bool:
         """Delete a file if it belongs to this store, and return False if it remains.
 
@@ -267,8 +281,8 @@ class ArchivedRuns:
         deleted only from an embedded store's data directory, or from the configured archive if it
         was written through this store's address.
         """
-        is_deleted, is_writer = False, entry.store == self._calls.shown_url
-        for files in filter(None, [self._default_files, self.own_files if is_writer else None]):
+        is_deleted = False
+        for files in self._owned(entry):
             with contextlib.suppress(ArchiveFileMissing), _reading(files, name):
                 is_deleted = is_deleted or files.location.url == entry.url or files.exists(name)
                 files.delete(name)

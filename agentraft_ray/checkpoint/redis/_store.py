@@ -10,14 +10,26 @@ import asyncio
 import contextlib
 import os
 import secrets
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Container,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from copy import copy
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import check_run_id, check_run_ids
+from agentraft_ray.checkpoint._holds import sweep
+from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
+from agentraft_ray.checkpoint._retention import Lifetime, Retention
 from agentraft_ray.checkpoint._tables import TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,
@@ -45,15 +57,20 @@ from agentraft_ray.checkpoint.redis._archive_schedule import ArchiveSchedule
 from agentraft_ray.checkpoint.redis._archived_runs import (
     ArchivedRuns,
     archive_settings,
-    limits_for_writes,
 )
 from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas
 from agentraft_ray.checkpoint.redis._connections import OwnServer, is_foreign_type, pack
 from agentraft_ray.checkpoint.redis._durability import parse_durability
+from agentraft_ray.checkpoint.redis._file_erasure import (
+    archived_first_records,
+    erase_archived,
+    rewrite_server_files,
+)
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally, Write, one_write
 from agentraft_ray.checkpoint.redis._scripts import (
     DENIED,
     DOCUMENTS,
+    DUE_SWEEPS,
     FIELDS,
     KEEP_SAVED,
     NOTIFY,
@@ -90,7 +107,6 @@ T = TypeVar("T")
 _QUEUE_TTL_MS = 600_000
 # Restoring is retried, because an archiver may archive the run again before it is reopened.
 _MAX_RESTORES = 5
-_LOCK_POLL_S = 0.05
 _CHUNK = 500  # Runs checked per round trip of a sweep.
 _MIN_CHUNK = 50  # Fetch extra entries, because some may be stale.
 
@@ -194,7 +210,7 @@ class RunIndex:
             elif status is None:
                 state.writer.note("sweep", run_id)
             else:
-                await self._note_end(state, run_id)
+                await self.note_end(state, run_id)
         for run_id, meta in zip(absent, await self._metas(absent), strict=True):
             # The run is being moved to or from the archive.
             if isinstance(meta, RunMeta) and not meta.expired:
@@ -205,7 +221,7 @@ class RunIndex:
                 raise meta
         return found
 
-    async def _note_end(self, state: LoopState, run_id: str) -> None:
+    async def note_end(self, state: LoopState, run_id: str) -> None:
         """Queue the index update for a finished run, with the outcome and expiry on the server."""
         key = self._keys.run(run_id).meta
         outcome, ttl_ms = await self._calls.read(
@@ -308,9 +324,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         directory = server.directory if isinstance(server, EmbeddedServer) else None
         self.directory = directory
         self.archive = archive_settings(archive, directory, self.limits)
-        self._calls = calls = ServerCalls(
-            address, self.keys, limits_for_writes(self.archive, self.limits)
-        )
+        log_s = self.archive.retention_s
+        self.retention = Retention(log_s, max(log_s, self.limits.idempotency_ttl_s))
+        self._calls = calls = ServerCalls(address, self.keys, self.limits)
         self._index = RunIndex(calls, self.keys, self.metas)
         self._archived = ArchivedRuns(calls, self.keys, self.archive.location, directory)
         self._archiver = Archiver(
@@ -324,6 +340,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             self.metas,
             self.archive,
             self.limits.retention_s,
+            lambda: sweep(self, max_pages=10),
         )
 
     @classmethod
@@ -388,6 +405,11 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     # --- Writing ---
 
+    async def _check_writer(self, *, records: bool = True) -> None:
+        # An object without a cipher, such as the store actor's, only passes on opaque bytes.
+        if self._cipher is not None:
+            await self.check_key(records=records)
+
     async def admit(
         self,
         run_id: str,
@@ -415,20 +437,41 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         if not admissions:
             return []
         run_ids = [check_run_id(new.run_id) for new in admissions]
+        try:
+            await self._check_writer()
+        except StoreError as error:
+            return [copy(error) for _ in admissions]
         state = await self._calls.loop_state()
         nonces = secrets.token_bytes(8 * len(admissions))
         items = [
-            admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8])
+            admit_item(new, new.nonce or nonces[8 * at : 8 * at + 8], self.retention)
             for at, new in enumerate(admissions)
         ]
-        replies = await state.writer.submit_all(
-            Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids])
-        )
+        write = Write(Op.ADMIT, run_ids, items, [self.keys.run(run_id) for run_id in run_ids])
+        try:
+            replies = await self._submit_admissions(state, write, admissions)
+        except StoreError as error:
+            return [copy(error) for _ in admissions]
         pairs = zip(admissions, replies, strict=True)
         return [
             Admission(True, new.meta()) if reply == 1 else self._admitted(state, new.run_id, reply)
             for new, reply in pairs
         ]
+
+    async def _submit_admissions(
+        self, state: LoopState, write: Write, admissions: Sequence[NewRun]
+    ) -> list[Any]:
+        held = {
+            new.run_id: new.retention.log_s
+            for new in admissions
+            if new.retention is not None and new.retention.holders
+        }
+        if held and not state.connections.is_cluster:  # Both writes share one round trip.
+            return (
+                await asyncio.gather(self.schedule_sweeps(held), state.writer.submit_all(write))
+            )[1]
+        await self.schedule_sweeps(held)
+        return await state.writer.submit_all(write)
 
     def _admitted(self, state: LoopState, run_id: str, reply: Any) -> Admission | StoreError:
         try:
@@ -487,6 +530,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         state = await self._calls.loop_state()
         claimed = {_claimed_from(entry) for entry in entries if entry.claim is not None} - {""}
         try:
+            await self._check_writer()
             live = await self._live_owners(list(claimed)) if claimed else claimed
             # On a Redis Cluster the index is in another slot. Readers skip an entry without a wait.
             await self._change_waits([wait for entry in entries for wait in entry.listed], ())
@@ -500,10 +544,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         replies = await state.writer.submit_all(Write(Op.APPEND, run_ids, items, keys))
         if state.connections.is_cluster:  # On a single server, the script has updated the index.
             for entry, reply in zip(entries, replies, strict=True):
-                if reply == 1 and entry.status == "finished":
-                    state.writer.note_end(entry.run_id, entry.outcome)
-                elif reply == 1 and entry.reopens:
-                    state.writer.note("reopen", entry.run_id)
+                if isinstance(reply, int):
+                    await self._note_append(state, entry, reply)
+            replies = [1 if isinstance(reply, int) else reply for reply in replies]
         with contextlib.suppress(StoreError):  # Readers remove the entries otherwise.
             pairs = zip(entries, replies, strict=True)
             await self.unlist_waits(
@@ -511,6 +554,15 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             )
         url = self._calls.shown_url
         return [answer_of(entry, reply, url) for entry, reply in zip(entries, replies, strict=True)]
+
+    async def _note_append(self, state: LoopState, entry: AppendEntry, reply: int) -> None:
+        if reply > 1:
+            state.writer.note_end(entry.run_id, entry.outcome, reply - 2)
+        elif entry.status == "finished":  # The reply to a repeated append has no expiry.
+            with contextlib.suppress(StoreError):
+                await self._index.note_end(state, entry.run_id)
+        elif entry.reopens:
+            state.writer.note("reopen", entry.run_id)
 
     async def unlist_waits(self, entries: Sequence[str]) -> None:
         """Remove entries from the index of waits.
@@ -536,6 +588,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             run_id: The id of the run.
             command: The command to add.
         """
+        await self._check_writer()
         state = await self._calls.loop_state()
         fields = (command.id.encode(), command.body, secrets.token_bytes(8))
         reply = await state.writer.submit(
@@ -583,6 +636,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def delete_run(self, run_id: str) -> int:
         """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
+        await self._check_writer(records=False)
         state, keys = await self._calls.loop_state(), self.keys.run(check_run_id(run_id))
         reply = await state.writer.submit(one_write(Op.DELETE, run_id, (b"",), keys))
         pointer, is_last = None, False
@@ -608,6 +662,46 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             await self._archiver.delete_withdrawn()
         return int(reply) if pointer is None else pointer.size_bytes
 
+    async def erase_runs(self, run_ids: Sequence[str]) -> None:
+        """Replace runs in any state with permanent tombstones, which fence their owners."""
+        await self._check_writer(records=False)
+        writer = (await self._calls.loop_state()).writer
+        for start in range(0, len(run_ids), _CHUNK):
+            chunk = check_run_ids(list(run_ids[start : start + _CHUNK]))
+            write = Write(Op.ERASE, chunk, [Op.ERASE] * len(chunk), [*map(self.keys.run, chunk)])
+            for run_id, reply in zip(chunk, await writer.submit_all(write), strict=True):
+                _raised(reply)
+                writer.note("drop", run_id)
+        await writer.indexed()
+
+    async def erase_files(self, run_ids: Collection[str], *, dry_run: bool) -> list[str]:
+        """Remove erased data from the store's files, and describe the files that it cannot change.
+
+        Args:
+            run_ids: The erased runs.
+            dry_run: Whether to only describe the files.
+        """
+        with _searching_files():
+            # An archiver that has read the runs before their erasure must finish its file first.
+            async with self._archiver.turn():
+                remaining = await erase_archived(self._archived, run_ids, dry_run=dry_run)
+                if self.directory is None:
+                    remaining.append(
+                        f"The files of the server {self._calls.shown_url} and its replicas, until "
+                        "BGREWRITEAOF and BGSAVE have run on each."
+                    )
+                elif not dry_run:
+                    await rewrite_server_files(self._calls, self.directory)
+        return remaining
+
+    async def first_records(self, known: Container[str]) -> AsyncIterator[tuple[str, bytes]]:
+        """Yield the id and first record of each stored log. Runs in `known` may be omitted."""
+        with _searching_files():
+            async for found in archived_first_records(self._archived, known):
+                yield found
+        async for found in super().first_records(known):
+            yield found
+
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive, after waiting for any other active archiver."""
         if not self.archive.is_written:
@@ -619,12 +713,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         await self._index.open_runs()  # This also indexes runs that have just finished.
         await self._index.indexed()
         try:
-            while True:
-                async with self._archiver.lock() as is_held:
-                    if is_held:
-                        await self._archiver.delete_expired()
-                        return await self._archiver.archive(older_than_s)
-                await asyncio.sleep(_LOCK_POLL_S)
+            async with self._archiver.turn():
+                await sweep(self)
+                await self._archiver.delete_expired()
+                return await self._archiver.archive(older_than_s)
         except OSError as error:
             url = self._archiver.files.location.url
             raise StoreUnavailable(
@@ -666,7 +758,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         keys = [key for run_id in run_ids for key in self.keys.core(run_id)]
         try:
             replies = await self._calls.run_script(
-                TRANSITION, keys, (0, 0, 0, len(run_ids), Op.META * len(run_ids))
+                TRANSITION, keys, (0, 0, len(run_ids), Op.META * len(run_ids))
             )
         except StoreError as error:
             return dict.fromkeys(run_ids, error)
@@ -1004,12 +1096,57 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         found = await self._calls.read(lambda client: client.hgetall(key), key)
         return {name.decode(): data for name, data in found.items()}
 
-    # --- Tables ---
+    # --- Retention ---
 
-    @property
-    def history_s(self) -> int:
-        """How many seconds the store keeps the log, summary or archived copy of a finished run."""
-        return max(self.limits.retention_s, self.limits.idempotency_ttl_s, self.archive.retention_s)
+    async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
+        """Return the recorded retention and the age of each run that has a log or a tombstone."""
+        if not run_ids:
+            return {}
+        state, keys = await self._calls.loop_state(), list(map(self.keys.core, run_ids))
+        write, found = Write(Op.LIFETIME, run_ids, [Op.LIFETIME] * len(keys), keys), {}
+        for run_id, reply in zip(
+            run_ids, map(_raised, await state.writer.submit_all(write)), strict=True
+        ):
+            if not reply or reply[0] == b"foreign":
+                continue
+            if reply[0] == b"error":
+                raise refused(run_id, reply, self._calls.shown_url)
+            has_log, age_ms, recorded = reply
+            age_s = None if age_ms < 0 else age_ms / 1000
+            found[run_id] = Lifetime(Retention.decode(recorded), age_s, bool(has_log))
+        return found
+
+    async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:
+        """Durably set the seconds after which each name is due. None removes the name."""
+        if not delays_s:
+            return
+        flat = [
+            part
+            for name, delay_s in delays_s.items()
+            for part in (name.encode(), b"" if delay_s is None else b"%d" % (delay_s * 1000))
+        ]
+        state = await self._calls.loop_state()
+        reply = await state.writer.submit(
+            one_write(Op.SCHEDULE, "runs", frame_list(flat), (self.keys.sweeps,))
+        )
+        if isinstance(reply, list):
+            raise refused("the schedule of sweeps", reply, self._calls.shown_url)
+
+    async def hold_run(self, run_id: str) -> None:
+        """Make an unfinished run one of its own holders, and schedule its sweep."""
+        life = (await self.lifetimes([run_id])).get(run_id)
+        if life is None or life.age_s is not None or run_id in life.retention.holders:
+            return
+        await self.schedule_sweeps({run_id: life.retention.log_s})
+        fields, state = (life.retention.held_by(run_id).encode(),), await self._calls.loop_state()
+        await state.writer.submit(one_write(Op.HOLD, run_id, fields, self.keys.core(run_id)))
+
+    async def due_sweeps(self, count: int) -> list[str]:
+        """Return up to `count` scheduled names that are due."""
+        names = await self._calls.run_script(DUE_SWEEPS, (self.keys.sweeps,), (count,))
+        return [name.decode() for name in names]
+
+    # --- Tables ---
 
     async def read_table(
         self, name: str, fields: Sequence[str]
@@ -1033,6 +1170,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             name: The name of the table, which must be a valid run id.
             change: The conditions and the writes.
         """
+        if name != KEY_TABLE:
+            await self._check_writer()
         state = await self._calls.loop_state()
         fields = [change.consumed, change.appended, b"%d" % change.ttl_s]
         for values in (change.expected, change.values):
@@ -1047,8 +1186,25 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             raise refused(f"table {name}", reply, self._calls.shown_url)
         return TableReply(bool(reply[0]), reply[1], reply[2])
 
+    async def table_fields(self, name: str, prefix: str) -> list[str]:
+        """Return the names of a table's fields that have a prefix.
+
+        Args:
+            name: The name of the table.
+            prefix: The start of the names, which consists of letters and dots.
+        """
+        key = self.keys.table(check_run_id(name))
+
+        async def scan(client: Any) -> list[str]:
+            return [
+                field.decode() async for field, _ in client.hscan_iter(key, f"{prefix}*", _CHUNK)
+            ]
+
+        return await self._calls.read(scan, key)
+
     async def delete_table(self, name: str) -> None:
         """Delete a table if it exists."""
+        await self._check_writer(records=False)
         key = self.keys.table(check_run_id(name))
         await self._calls.read(lambda client: client.unlink(key), key)
 
@@ -1068,6 +1224,17 @@ class RedisCheckpointStore(LoggedCheckpointStore):
     async def _keep_texts(self, task_id: str, step_index: int | None) -> None:
         last = "" if step_index is None else str(step_index)
         await self._calls.run_script(KEEP_SAVED, (self.keys.saved(task_id),), (last,))
+
+
+@contextlib.contextmanager
+def _searching_files() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StoreError(
+            f"The erasure is incomplete, because a file is not accessible: {error}. Fix the cause, "
+            "and erase again."
+        ) from error
 
 
 def _claimed_from(entry: AppendEntry) -> str:
