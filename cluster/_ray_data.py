@@ -1,4 +1,4 @@
-"""The Ray Data stage behind `Batch.map_dataset`. See docs/decisions/0058-a-ray-data-stage.md.
+"""The Ray Data stage behind `Batch.map_dataset`.
 
 Its actors join the cluster as clients, and pass each block to `Batch.process`. Steps still run on
 the cluster's workers. This module imports Ray Data, so it is imported on first use.

@@ -1,6 +1,6 @@
 """A cache of the breaker actor's state, used by coordinators and verifiers.
 
-The actor counts failures and opens or closes breakers (decision 0046). A client also reports a step
+The actor counts failures and opens or closes breakers. A client also reports a step
 that rejects nearly all of its runs, because only the client knows their order (decision 0080).
 """
 

@@ -4,7 +4,7 @@ The peer has a `RunCache` for each channel, and the coordinator a `CacheIndex` o
 apply the same requests in the same order, and both end with the channel. The coordinator decides
 what is evicted. If the two ever disagree, the peer reads the missing data from the store.
 
-Only encoded bytes are cached, so every step decodes its own copy. See decision 0059.
+Only encoded bytes are cached, so every step decodes its own copy.
 """
 
 from __future__ import annotations

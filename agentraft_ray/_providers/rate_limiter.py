@@ -1,7 +1,7 @@
 """The rate limiter: it decides when a request may start under a set of named limits.
 
 One instance serves a process, one serves a cluster, and each verifier endpoint has one for its
-connections. See docs/decisions/0057-named-rate-limits.md.
+connections.
 """
 
 from __future__ import annotations

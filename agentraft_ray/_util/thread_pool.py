@@ -1,6 +1,6 @@
 """A pool of daemon threads that grows on demand and shrinks when idle.
 
-Every blocking function runs in such a pool. See decision 0045.
+Every blocking function runs in such a pool.
 """
 
 from __future__ import annotations

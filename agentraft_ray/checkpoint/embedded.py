@@ -205,8 +205,7 @@ def environment() -> dict[str, str]:
     """Return the server's environment, which makes its heap grow in large steps.
 
     The bundled server uses libc's malloc, which by default returns each batch's buffers to the
-    kernel and requests them again. That raises the CPU time of an append from 15 to 36 microseconds
-    (docs/decisions/0004).
+    kernel and requests them again. That raises an append's CPU time from 15 to 36 microseconds.
     """
     return {"MALLOC_TOP_PAD_": str(_HEAP_STEP_BYTES), **os.environ}
 

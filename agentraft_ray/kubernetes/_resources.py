@@ -150,7 +150,7 @@ class GpuPool(Workers):
     min_replicas: int = Field(
         default=1,
         ge=0,
-        description="The minimum number of pods. A vLLM verifier requires at least 1.",
+        description="The minimum number of pods.",
     )
     max_replicas: int = Field(default=4, ge=1, description="The maximum number of pods.")
     memory: _Bytes = Field(default="24Gi", description="The memory request and limit of each pod.")

@@ -119,7 +119,7 @@ spec:
                   properties:
                     minReplicas:
                       default: 1
-                      description: The minimum number of pods. A vLLM verifier requires at least 1.
+                      description: The minimum number of pods.
                       minimum: 0
                       type: integer
                     maxReplicas:
@@ -380,7 +380,7 @@ spec:
                       properties:
                         minReplicas:
                           default: 1
-                          description: The minimum number of pods. A vLLM verifier requires at least 1.
+                          description: The minimum number of pods.
                           minimum: 0
                           type: integer
                         maxReplicas:
