@@ -51,6 +51,13 @@ _FAITHFULNESS = _Remedy(
     "rejects sentences that the sources do not support",
     uses_model=True,
 )
+# Without a model, this verifier misses errors that reuse the words of the sources.
+_INFERENCE = _Remedy(
+    "faithfulness",
+    "FaithfulnessVerifier(model=...)",
+    "uses an inference model to find sentences that contradict the sources",
+    uses_model=True,
+)
 _COMPLETENESS = _Remedy(
     "completeness",
     "CompletenessVerifier(...)",
@@ -91,7 +98,7 @@ _BY_FAULT = {
 }
 _BY_CLASS = {
     "HALLUCINATION": (_GROUNDING, _FAITHFULNESS),
-    "CONTRADICTION": (_FAITHFULNESS,),
+    "CONTRADICTION": (_INFERENCE,),
     "INCOMPLETE": (_COMPLETENESS,),
     "FORMAT": (_SCHEMA,),
     "GOAL_DRIFT": (_GROUNDING, _JUDGE),

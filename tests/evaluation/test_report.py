@@ -60,6 +60,14 @@ def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
     ]
 
 
+def test_suggestion_for_contradictions_names_a_model() -> None:
+    negation = replace(trial(0, "reply", "negation", "silent"), error_type="CONTRADICTION")
+    [suggestion] = EvaluationReport(
+        Evaluation(pipeline="p", trials=(negation,))
+    ).summary.suggestions
+    assert suggestion.check == "FaithfulnessVerifier(model=...)"
+
+
 def test_text_report_shows_results_and_how_to_reproduce_a_trial() -> None:
     text = str(EvaluationReport(replace(evaluation(), warnings=("Mind\x1b[2J this.",))))
     for expected in (
