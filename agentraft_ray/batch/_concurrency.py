@@ -2,7 +2,7 @@
 
 Each round measures the rows that start first under a limit. By Little's law, throughput is the
 limit divided by their latency, so it grows with the limit while latency stays level. A refusal
-lowers the limit immediately.
+lowers the limit immediately. See decision 0090.
 """
 
 from __future__ import annotations
