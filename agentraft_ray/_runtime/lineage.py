@@ -13,6 +13,7 @@ A run has no table until it is forked or its task is corrected.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -21,13 +22,21 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.messages import LedgerView
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import ORPHANED, CallRecorded, TaskRecord
+from agentraft_ray._protocol.records import (
+    ORPHANED,
+    CallRecorded,
+    RunAdmitted,
+    TaskRecord,
+    decode_record,
+)
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._runtime.stored_value import StoredValue, despite_outage
 from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray.checkpoint._holds import join_lineage, lineage_table, watch_lineage
-from agentraft_ray.errors import RunExpired, RunNotFound, StoreError
+from agentraft_ray.checkpoint._key_record import KEY_TABLE, OLD_FORKS_FIELD
+from agentraft_ray.checkpoint._tables import TableChange
+from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.taxonomy import FREE
 
 _MAX_CONFLICTS = 100
@@ -92,6 +101,7 @@ class _Table:
 
 async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
     """Make a fork of `origin` the only run of its lineage that may start effects."""
+    await _adopt_old_forks(logs)
     table = _Table.of(logs, origin)
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
@@ -154,13 +164,12 @@ async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> Le
 
 
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
+    await _adopt_old_forks(logs)
     table, run_id = _Table.of(logs, state), state.run_id
     replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
     root_task = await _root_task(logs, state.task.parent) if reads_logs else None
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
-        if reads_logs and not lineage.origins and await _adopt_old_fork(logs, state):
-            continue
         if lineage.excludes(state.task):
             replaced_by = CORRECTED
         if not lineage.origins or not reads_logs:
@@ -188,21 +197,28 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
     raise table.contention()
 
 
-async def _adopt_old_fork(logs: RunLogs, state: RunState) -> bool:
-    """Add a fork of release 0.2, which had no tables, to its lineage. Return False otherwise."""
-    root, run_id = state.keys_of, state.run_id
-    life = (await logs.store.lifetimes([run_id])).get(run_id) if root else None
-    if life is None or not life.retention.is_unrecorded:
-        return False
-    origin, _ = (await logs.first_record(run_id)).forked_from or (root, 0)
-    table = _Table.of(logs, state)
-    if not (lineage := await table.read()).origins:
-        await join_lineage(logs.store, root, run_id)
-        if origin != root:
-            lineage.add(root, origin)
-        lineage.add(origin, run_id)
-        await table.write(lineage)
-    return True
+async def _adopt_old_forks(logs: RunLogs) -> None:
+    """Add the forks of release 0.2, which had no tables, to their lineages, once for each store."""
+    store = logs.store
+    if not store.has_old_forks:
+        return
+    async with logs.upgrade_lock:
+        if not (await store.read_table(KEY_TABLE, [OLD_FORKS_FIELD]))[1][0]:
+            store.has_old_forks = False
+            return
+        forks = []
+        async for run_id, stored in store.first_records(()):
+            with suppress(LogCorrupted):  # Such as a plain run in a store that is now encrypted.
+                first = decode_record(logs.cipher.decrypt(run_id, 0, stored))
+                if isinstance(first, RunAdmitted) and first.keys_of and first.forked_from:
+                    forks.append((first.at, first.keys_of, first.forked_from[0], run_id))
+        for _, root, origin, run_id in sorted(forks):
+            await join_lineage(store, root, run_id)
+            if origin != root:  # The origin is missing from `forks` if it has expired.
+                await add_successor(logs, root, root, origin, is_read=False)
+            await add_successor(logs, root, origin, run_id, is_read=False)
+        await store.change_table(KEY_TABLE, TableChange({}, {OLD_FORKS_FIELD: b""}))
+        store.has_old_forks = False
 
 
 async def _root_task(logs: RunLogs, parent: str) -> TaskRecord | None:

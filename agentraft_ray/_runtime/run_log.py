@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import time
@@ -206,6 +207,7 @@ class RunLogs:
     def __init__(self, store: RunStore, cipher: Cipher | None = None) -> None:
         self.store = store
         self.cipher = store.use_cipher(cipher)
+        self.upgrade_lock = asyncio.Lock()
         self.retentions = InheritedRetention(store)
 
     async def admit_many(

@@ -16,6 +16,7 @@ from agentraft_ray.checkpoint.encryption import KEY_VARIABLE, Cipher, NoCipher, 
 from agentraft_ray.errors import KeyMismatch, LogCorrupted
 
 KEY_TABLE, KEY_FIELD = "encryption", "keys"
+OLD_FORKS_FIELD = "old-forks"  # Set if the store had runs before it had this record.
 
 
 class KeyRecord(NamedTuple):

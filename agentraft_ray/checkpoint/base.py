@@ -40,6 +40,7 @@ from agentraft_ray._util.identity import NO_OWNER, OwnerToken
 from agentraft_ray.checkpoint._key_record import (
     KEY_FIELD,
     KEY_TABLE,
+    OLD_FORKS_FIELD,
     KeyRecord,
     accept_cipher,
     check_earlier_runs,
@@ -480,6 +481,7 @@ class RunStore(ABC):
     durability: str
     retention: Retention = UNRECORDED
     """The retention of the runs and batches that are submitted through this object."""
+    has_old_forks = False  # Whether the effect ledger may still lack forks of release 0.2.
     _cipher: Cipher | None = None
     _own_keys: KeyRecord | None = None  # The record of the ciphers that this object was given.
     _checked: tuple[Cipher, bytes] | None = None
@@ -521,16 +523,17 @@ class RunStore(ABC):
         """
         cipher = self.use_cipher()
         while self._checked is None or self._checked[0] is not cipher:
-            version, [stored] = await self.read_table(KEY_TABLE, [KEY_FIELD])
+            version, [stored, old] = await self.read_table(KEY_TABLE, [KEY_FIELD, OLD_FORKS_FIELD])
             if stored is None:
-                check_earlier_runs(await self._newest_first_records(), cipher)
+                check_earlier_runs(earlier := await self._newest_first_records(), cipher)
+                old = b"1" * bool(earlier)
             data, secret = accept_cipher(stored, cipher)
             if data != stored and not records:
                 return secret
             if data == stored or await self.write_table(
-                KEY_TABLE, version, os.urandom(12), {KEY_FIELD: data}
+                KEY_TABLE, version, os.urandom(12), {KEY_FIELD: data, OLD_FORKS_FIELD: old or b""}
             ):
-                self._checked = cipher, secret
+                self._checked, self.has_old_forks = (cipher, secret), bool(old)
         return self._checked[1]
 
     async def _newest_first_records(self) -> dict[str, bytes]:

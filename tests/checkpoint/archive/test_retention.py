@@ -14,6 +14,7 @@ from agentraft_ray.archive import open_dataset
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._archive.files import expiry_of
 from agentraft_ray.checkpoint._holds import lineage_table, sweep
+from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.errors import PlanRejected
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing.store_conformance import create_run, get_meta, until
@@ -189,9 +190,10 @@ def as_release_02(server: TestServer, store: RedisCheckpointStore, *run_ids: str
                 client.set(keys.tombstone, msgspec.msgpack.encode(fields[:5]), keepttl=True)
 
 
-@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("has_paid", [False, True])
+@pytest.mark.parametrize("order", ["origin fork", "fork origin", "new origin"])
 async def test_fork_of_release_02_shares_effects_with_its_origin(
-    server: TestServer, open_store: Open, order: int
+    server: TestServer, open_store: Open, order: str, has_paid: bool
 ) -> None:
     paid: list[int] = []
 
@@ -200,13 +202,21 @@ async def test_fork_of_release_02_shares_effects_with_its_origin(
         await ctx.once("pay", paid.append, 1)
         return "paid"
 
-    async with wrap(Pipeline([Step("pay", pay)]), store=(store := open_store(600))) as coordinator:
-        await coordinator.run(Task("Pay", id="origin"))
-        await coordinator.resume(fork := await coordinator.fork("origin", "pay"))
-        as_release_02(server, store, "origin", fork)
-        for run_id in ("origin", fork)[::order]:
+    async def finish(run_id: str) -> None:
+        if (await coordinator.resume(run_id)).status == "waiting":
             await coordinator.answer(run_id, "yes")
-            assert (await coordinator.resume(run_id)).success or run_id == "origin"
+        assert (await coordinator.resume(run_id)).success or run_id == "origin"
+
+    pipeline = Pipeline([Step("pay", pay)])
+    async with wrap(pipeline, store=(store := open_store(600))) as coordinator:
+        await coordinator.run(Task("Pay", id="origin"))
+        runs = {"origin": "origin", "fork": await coordinator.fork("origin", "pay")}
+        await (finish if has_paid else coordinator.resume)(runs["fork"])
+        as_release_02(server, store, *runs.values())
+        await store.delete_table(KEY_TABLE)
+    async with wrap(pipeline, store=open_store(600)) as coordinator:
+        for name in order.split():
+            await finish(runs.get(name) or await coordinator.fork("origin", "pay"))
     assert paid == [1]
 
 
