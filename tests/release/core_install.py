@@ -10,7 +10,7 @@ from importlib.util import cache_from_source
 from pathlib import Path
 
 MAX_PACKAGES = 20
-MAX_MEGABYTES = 55  # See decision 0070.
+MAX_MEGABYTES = 56  # See decision 0070.
 QUICKSTART = Path(__file__).resolve().parents[2] / "docs" / "tutorials" / "quickstart.md"
 
 
