@@ -106,3 +106,13 @@ def test_payment_that_its_step_may_skip_is_not_repeated_by_another() -> None:
 
 def test_each_rule_has_a_planted_bug() -> None:
     assert {bug.rule for bug in BUGS.values()} == set(RULES)
+
+
+@pytest.mark.slow
+def test_decision_survives_a_crash_before_it_is_applied() -> None:
+    def sequence(state: Operations) -> None:
+        code = Code("plain/ctx.once", Agent(refunds=(Refund(18, 20),)), needs_approval=True)
+        state.start(code=code, trouble=Trouble())
+        state.answer(pick=0, reply="yes", trouble=Trouble(event="crash", point="before a write"))
+
+    assert play(sequence).world.counts["answer", "already decided"] == 1

@@ -62,6 +62,7 @@ class World:
         self.client = Client(store)
         self.waits: dict[Run, tuple[WaitView, ...]] = {}
         self._unanswered: set[tuple[str, str]] = set()
+        self._decided: set[tuple[str, str]] = set()
         self._earlier_bank = Bank()
 
     @property
@@ -214,6 +215,10 @@ class World:
     async def answer(self, run: Run, wait: WaitView, reply: Reply) -> None:
         """Decide as a human who gives `reply` to a request, and looks facts up at the bank."""
         ticket, coordinator, kind = run.ticket, self.coordinator(run), oracle.kind_of(wait)
+        if (wait.run_id, wait.id) in self._decided and await self.store.inbox(wait.run_id):
+            self.counts["answer", "already decided"] += 1  # A crash has left the decision queued.
+            return
+        self._decided.add((wait.run_id, wait.id))
         if kind == "approval":
             answer = "no" if reply == "no" else "yes"
             await (coordinator.deny if reply == "no" else coordinator.approve)(run.id, wait.step)
