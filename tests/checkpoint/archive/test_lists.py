@@ -73,9 +73,7 @@ async def test_index_entry_uses_retention_of_the_store_that_wrote_it(
         await writer.write(b"end", status="finished", outcome="failed")
     with server.client() as client:
         await until(
-            lambda: asyncio.to_thread(
-                lambda: client.keys("alone:*") == [b"alone:{encryption}:table"]
-            ),
+            lambda: asyncio.to_thread(lambda: not client.keys("alone:*")),
             "all keys of an idle store to expire",
         )
         await pens[3].write(b"end", status="finished", outcome="failed")
