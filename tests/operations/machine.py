@@ -195,7 +195,7 @@ class Operations(Machine):
     async def wait_for_unknown_effect(self, first: str, second: str, fault: str) -> None:
         """Check that a background run waits for a held entity, and continues by itself."""
         world, agent = self.world, Agent((Refund(SPARE_ORDER, 65),))
-        if len(world.tickets) > 1:
+        if len(world.tickets) + world.erased > 1:  # The spare order must have no refund yet.
             raise _NotApplicable
         holder, waiter = (world.new_run(Code(route, agent)) for route in (first, second))
         await world.advance(holder, Trouble((fault,)))

@@ -56,7 +56,7 @@ class World:
     def __init__(self, store: RunStore, counts: Counts) -> None:
         self.store, self.counts = store, counts
         self.bank = Bank()
-        self._erased = 0
+        self.erased = 0
         self.tickets: list[Ticket] = []
         self.process = Process(store)
         self.client = Client(store)
@@ -77,7 +77,7 @@ class World:
         return process.coordinators[key]
 
     def new_run(self, code: Code) -> Run:
-        ticket = Ticket(f"ticket-{len(self.tickets) + self._erased}")
+        ticket = Ticket(f"ticket-{len(self.tickets) + self.erased}")
         ticket.runs.append(Run(ticket.id, ticket, code))
         ticket.retention = self.store.retention
         self.tickets.append(ticket)
@@ -98,7 +98,7 @@ class World:
         ticket, executions = target.ticket, len(target.ticket.executions)
         await self.client.erase(target.id)
         self.tickets.remove(ticket)
-        self._erased += 1
+        self.erased += 1
         for run in ticket.runs:
             with suppress(RunExpired):
                 await self._execute(run, self.process)
