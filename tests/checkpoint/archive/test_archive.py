@@ -165,6 +165,7 @@ async def test_archived_run_leaves_only_a_small_tombstone_in_store(
     tombstone = store.keys.run("a" * 36).tombstone
     with server.client() as client:
         assert {key.decode() for key in client.scan_iter()} == {
+            "agentraft:{encryption}:table",
             tombstone,
             store.keys.catalog,
             store.keys.documents,
