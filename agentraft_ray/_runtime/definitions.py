@@ -159,6 +159,8 @@ def application_modules(first: list[str]) -> list[str]:
         # Attribute access would load a lazy module.
         if type(module) is not ModuleType or package in sys.stdlib_module_names:
             continue
+        if package in ("sitecustomize", "usercustomize"):  # These belong to each machine's Python.
+            continue
         file = vars(module).get("__file__")
         if file and (
             package in packages or not ("site-packages" in file or "dist-packages" in file)
