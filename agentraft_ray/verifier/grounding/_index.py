@@ -93,6 +93,9 @@ def words_of(text: str) -> list[str]:
 def _unaccented(text: str) -> str:
     if text.isascii():
         return text
+    # A symbol that NFKD turns into letters, such as the trade mark sign, must not extend a word.
+    symbols = {ord(char): f" {char} " for char in set(text) if unicodedata.category(char)[0] == "S"}
+    text = text.translate(symbols)
     return unicodedata.normalize(
         "NFC", _ACCENTS.sub("", unicodedata.normalize("NFKD", text))
     ).translate(_TRANSLITERATED)

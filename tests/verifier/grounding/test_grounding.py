@@ -10,7 +10,7 @@ from unittest import mock
 
 import attrs
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray.errors import ErrorType
@@ -381,6 +381,8 @@ def test_number_formats_parse_to_the_same_value(value, one, other):
 
 @given(st.text(max_size=300))
 @settings(max_examples=80, deadline=None)
+@example("Buy Zorblex\N{TRADE MARK SIGN} today.")
+@example("Àa\N{KANGXI RADICAL ONE}")
 def test_any_text_is_grounded_in_itself(text):
     verdict = asyncio.run(verify_output(f"Text: {text}", f"Text: {text}", arithmetic=False))
     assert verdict.passed, verdict.evidence
