@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gc
 import math
 import time
 from collections.abc import Iterator
@@ -210,7 +211,13 @@ class VerifierConformance:
                 True,
             )
 
-        return any(is_linear() for _ in range(3))
+        was_enabled = gc.isenabled()
+        gc.disable()  # The cost of a collection depends on the objects of all other tests.
+        try:
+            return any(is_linear() for _ in range(3))
+        finally:
+            if was_enabled:
+                gc.enable()
 
     def test_verdict_reports_verifier_and_cost(self) -> None:
         """Check that every verdict names its verifier and has a non-negative cost."""
