@@ -18,8 +18,8 @@ class Retention(NamedTuple):
     Attributes:
         log_s: How long the log is kept, in the store or in the archive.
         id_s: How long the id stays reserved. It is at least `log_s`.
-        holders: The runs whose lineages or batch rows need this run. A run with holders does not
-            expire by itself. It is deleted by a sweep.
+        holders: The runs whose lineages or batch rows need this run. A run with holders has no
+            automatic expiry. A sweep deletes the run when no holder remains.
     """
 
     log_s: float
@@ -41,7 +41,7 @@ class Retention(NamedTuple):
 
     @property
     def is_unrecorded(self) -> bool:
-        """Whether the periods are those of `UNRECORDED`."""
+        """Whether the log has the maximum retention, which applies if none was recorded."""
         return self.log_s == MAX_RETENTION_S
 
     def held_by(self, holder: str) -> Retention:
