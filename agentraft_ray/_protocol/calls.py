@@ -128,14 +128,15 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
 
 
 class _Move(NamedTuple):
-    """The step of an effect, and whether its code has stopped naming the effect."""
+    """The step of an effect, and whether its code has dropped the call or is unchanged."""
 
     step: int
     is_removed: bool
+    is_kept: bool = False
 
 
 def _possibly_moved(run: Run, target: int) -> dict[bytes, _Move]:
-    """Return each effect or child run that an edit may have moved to `target`."""
+    """Return each effect or child run that an edit or a setting may have moved to `target`."""
     state, moved = run.state, {}
     for name, (step, site, is_earlier) in state.callers.items():
         known = state.effects.get(name) or state.started_children.get(name)
@@ -148,11 +149,15 @@ def _possibly_moved(run: Run, target: int) -> dict[bytes, _Move]:
         now = site if run.locate is None else run.locate(source, site)
         if now != site or (is_earlier and not site.is_visible):
             moved[name] = _Move(known.step, site.is_visible and not now.is_visible)
+        elif is_earlier and name not in state.unclaimed:
+            moved[name] = _Move(known.step, is_removed=False, is_kept=True)
     return moved
 
 
 def _claim(run: Run, effect_id: bytes, step: int, move: _Move | None) -> Claim:
     state = run.state
+    if move and move.is_kept:
+        return "kept"
     if effect_id in state.excused:
         return "open" if move else state.excused[effect_id]
     if move and not move.is_removed and effect_id not in state.unclaimed:

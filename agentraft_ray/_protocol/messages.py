@@ -319,12 +319,13 @@ class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_cancelled: bool = False
 
 
-Claim = Literal["open", "running", "dropped", "settled"]
+Claim = Literal["open", "running", "dropped", "kept", "settled"]
 """The standing of an earlier effect that its step has not requested again.
 
 - ``open``: the step may still request it, a model or human has seen it, or the step was not rerun.
 - ``running``: the same, and the step is running now.
 - ``dropped``: the step has committed without it, or an edit has removed it from a committed step.
+- ``kept``: its code is unchanged since a retry or fork, but a setting may have moved the call.
 - ``settled``: another step has received its result.
 """
 
@@ -416,7 +417,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
         unclaimed: The effects of other steps that are in `RunState.unclaimed`, or that an edit
-            may have moved. `former_step` is always set.
+            or a setting may have moved. `former_step` is always set.
         unclaimed_children: The same for child runs.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
     """

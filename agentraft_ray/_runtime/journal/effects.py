@@ -303,7 +303,7 @@ class _ChildHistory:
 
 
 class _Moves:
-    """A tracker of the other steps' effects that an edit may have moved to this step.
+    """A tracker of the other steps' effects that an edit or a setting may have moved to this step.
 
     Its coroutines must run on the host's event loop.
     """
@@ -343,14 +343,15 @@ class _Moves:
                 return equal
         return []
 
-    async def check(self, scope: Scope, name: str, names: set[str]) -> None:
+    async def check(self, call: StepCall, names: set[str]) -> None:
         """Ask a human if a new effect or child run may replace an effect of another step.
 
         Raises:
             NonRetryableError: A human chose to fail the step.
         """
         execution, waited_s = self._execution, 0.0
-        found = await self._replaceable(names)
+        scope, name = call.scope, call.spec.name
+        found = await self._replaceable(call, names)
         # A parallel step may have requested its effect since this execution started.
         while found and (
             not waited_s
@@ -362,7 +363,7 @@ class _Moves:
             await execution.sleep(IDLE_TICK_S)
             reply = await execution.request(InnerCall(b"", "call", "began", "", b"", inherited=()))
             self.replay, waited_s = reply.replay or self.replay, waited_s + IDLE_TICK_S
-            found = await self._replaceable(names)
+            found = await self._replaceable(call, names)
         if not found:
             return
         listed = abbreviated("; ".join(found.values()), _MAX_LIST_CHARS)
@@ -384,7 +385,9 @@ class _Moves:
                     InnerCall(record.id, "effect", "waived", record.name, record.arguments)
                 )
 
-    async def _replaceable(self, names: set[str]) -> dict[KnownEffect | KnownChild, str]:
+    async def _replaceable(
+        self, call: StepCall, names: set[str]
+    ) -> dict[KnownEffect | KnownChild, str]:
         """Describe the effects that their steps have dropped, or that share one of the names."""
         unclaimed, found = self.unclaimed, {}
         records = {
@@ -398,6 +401,8 @@ class _Moves:
                 outer = records[outer].outer
             if outer:  # The effect around it was requested again.
                 continue
+            if item.claim == "kept" and _has_other_arguments(call, record):
+                continue
             text, own = repr(record.name), _names_in(record.details)
             if isinstance(item, KnownChild):
                 text, inner = await self._children.effects_of(item)
@@ -405,6 +410,17 @@ class _Moves:
             if text and (item.claim == "dropped" or not own or own & names):
                 found[item] = f"{text} in step {item.former_step!r}"
         return found
+
+
+def _has_other_arguments(call: StepCall, record: CallRecorded) -> bool:
+    """Return True if a call has the same function or pipeline as a record, but other arguments."""
+    new, old = call.details, record.details
+    if not new or not old or (new.function or new.name) != (old.function or old.name):
+        return False
+    if new.digests is None or old.digests is None:
+        return new.kind == old.kind and call.spec.arguments != record.arguments
+    shared = (new.digests.keys() & old.digests.keys()) - {"idempotency_key"}
+    return any(new.digests[name] != old.digests[name] for name in shared)
 
 
 def _names_in(details: CallDetails | None) -> set[str]:
@@ -720,7 +736,7 @@ class _RunOnce(StepCall):
             moves = self.history.moves
             # A `ctx.once` name has the same id in every step.
             if is_new and moves.unclaimed and self.effect.id not in moves.unclaimed:
-                await self.bridge.on_host(moves.check(self.scope, self.spec.name, self._names()))
+                await self.bridge.on_host(moves.check(self, self._names()))
             for check in self.history.preconditions if is_new else ():
                 await self.bridge.on_host(check(self.scope))
 
@@ -1162,9 +1178,8 @@ class ChildCall(_RunOnce):
         return outcome
 
     def _names(self) -> set[str]:
-        return (
-            super()._names().union(*(references_of(step.fn).names for step in self._pipeline.block))
-        )
+        found = (references_of(step.fn) for step in self._pipeline.block)
+        return super()._names().union(*({*one.names, *one.effects} for one in found))
 
     def _intercepted_pipeline(self) -> Pipeline:
         interceptor = self.execution.interceptor

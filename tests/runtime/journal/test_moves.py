@@ -1,4 +1,4 @@
-"""Tests of effects that an edit moves to another step, with other arguments."""
+"""Tests of effects that an edit or a setting moves to another step."""
 
 from __future__ import annotations
 
@@ -258,3 +258,99 @@ async def test_kept_step_still_names_the_moved_effect() -> None:
 
     steps = Step("a", only_if_urgent), bank.step("b", 2)
     assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
+
+
+class Switch:
+    """Two steps with constant code, which pay if a setting or the task names them."""
+
+    def __init__(self, route: str) -> None:
+        self.paid = paid = list[int]()
+        self.payers = payers = [0]
+        self.faults = faults = [1]
+
+        async def transfer(amount: int) -> str:
+            paid.append(amount)
+            return "paid"
+
+        @Guard().effect(repeatable=route == "repeatable")
+        async def pay(amount: int) -> str:
+            return await transfer(amount)
+
+        async def inner(ctx: StepContext) -> str:
+            return await pay(1)
+
+        child = Pipeline([inner], "payment")
+
+        async def step(ctx: StepContext) -> str:
+            index = "ab".index(ctx.step_name)
+            if index in faults:
+                broken(ctx)
+            if index not in ctx.task.inputs.get("payers", payers):
+                return "ready"
+            match route.split()[-index]:
+                case "child":
+                    return await ctx.run(child, Task("Pay"))
+                case "once":
+                    return await ctx.once(ctx.step_name, transfer, 1)
+                case "named":
+                    return await ctx.once(ctx.step_name, pay, 1)
+            return await pay(1)
+
+        self.steps = Step("a", step), Step("b", step)
+
+
+SWITCHED = (
+    *ROUTES,
+    "repeatable",
+    "child declared",
+    "declared child",
+    "named declared",
+    "declared named",
+)
+
+
+@pytest.mark.parametrize("route", SWITCHED)
+@pytest.mark.parametrize("command", ["retry", "fresh", "a", "b"])
+@pytest.mark.parametrize("is_same", [True, False])
+async def test_move_by_a_setting(route: str, command: str, is_same: bool) -> None:
+    switch, run_id = Switch(route), TASK.id
+    async with coordinator_for(*switch.steps) as coordinator:
+        await coordinator.run(TASK)
+        switch.payers[:], switch.faults[:] = [1], []
+        if command in ("a", "b"):
+            result = await coordinator.resume(run_id := await coordinator.fork(run_id, command))
+        else:
+            result = await coordinator.retry(run_id, fresh=command == "fresh")
+        assert (result.status, switch.paid) == ("waiting", [1])
+        has_receipt = route in ("declared", "repeatable")
+        answers = ("no", "yes") if has_receipt else ("continue", "fail")
+        await coordinator.answer(run_id, answers[is_same])
+        assert (await coordinator.resume(run_id)).success == (has_receipt or not is_same)
+        assert not (await coordinator.client.audit(run_id)).problems
+    assert switch.paid == ([1] if is_same else [1, 1])
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("cause", ["setting", "input"])
+async def test_move_in_a_batch_row(route: str, cause: str) -> None:
+    switch = Switch(route)
+
+    def rows(payer: int) -> list[Task]:
+        return [Task("Pay", {"payers": [payer]} if cause == "input" else {}, "row")]
+
+    async with coordinator_for(*switch.steps) as coordinator:
+        await coordinator.batch(rows(0), name="rows").aio.run()
+        switch.payers[:], switch.faults[:] = [1], []
+        status = await coordinator.batch(rows(1), name="rows").aio.retry(ids=["row"])
+    assert (status.waiting, switch.paid) == (1, [1])
+
+
+@pytest.mark.parametrize("route", SWITCHED)
+async def test_two_steps_may_perform_equal_effects(route: str) -> None:
+    switch = Switch(route)
+    switch.payers[:], switch.faults[:] = [0, 1], []
+    async with coordinator_for(*switch.steps) as coordinator:
+        assert (await coordinator.run(TASK)).success
+        for at in "ba":
+            assert (await coordinator.resume(await coordinator.fork(TASK.id, at))).success
+    assert switch.paid == [1, 1]
