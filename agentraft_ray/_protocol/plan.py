@@ -257,7 +257,7 @@ class Plan:
             raise FingerprintMismatch(
                 f"{subject} was recorded with a redaction hook that pipeline {self.spec.name!r} "
                 f"lacks ({', '.join(missing) or 'unnamed'}). Set the hook with Pipeline(redact=). "
-                "To replace a hook, give the new function the same name.",
+                "To replace a hook, give the new function the same __name__.",
                 changed="redact",
             )
 

@@ -29,6 +29,8 @@ from agentraft_ray._runtime.outputs import output_types
 from agentraft_ray._runtime.pipeline_code import PipelineCode
 from agentraft_ray._runtime.sanitize import checked_verdict
 from agentraft_ray._runtime.step_digests import changed_parts
+from agentraft_ray._util.calibration_files import version_of
+from agentraft_ray._util.code_parts import Reachable
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.output_type import OutputType
@@ -301,9 +303,26 @@ class _HookChain:
 
 
 def _hook_name(hook: Redact) -> str:
-    """Return a hook's name without its module, which differs when a script is imported."""
-    function = hook.func if isinstance(hook, partial) else hook
-    return function_name(function)
+    """Return a hook's name, with a digest of any content that the name does not identify.
+
+    The module is omitted, because it differs when a script is imported.
+    """
+    name = function_name(hook)
+    if hasattr(hook, "__name__") and name != "<lambda>":
+        return name
+    if isinstance(hook, partial):
+        name, bound = _hook_name(hook.func), (hook.args, sorted(hook.keywords.items()))
+        if not any(bound):
+            return name
+        content = Reachable(bound, hook.func.__module__)
+    else:
+        content = Reachable(hook, hook.__module__)
+    if content.hidden:
+        raise InvalidConfig(
+            "redact must be a named function if its content cannot be compared between processes "
+            f"({', '.join(sorted(content.hidden))}), got {name}. Define the hook with def."
+        )
+    return f"{name}#{version_of(ascii(content.parts))}"
 
 
 def _hooks_of(pipeline: Pipeline, settings: RunSettings) -> tuple[Redact, ...]:

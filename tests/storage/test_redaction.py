@@ -1,7 +1,9 @@
 """Tests that work which derives from a run or batch keeps its redaction hook."""
 
+from dataclasses import dataclass
 from email.message import Message
 from functools import partial
+from pathlib import Path
 from typing import Any
 from urllib.error import HTTPError
 
@@ -14,7 +16,7 @@ from agentraft_ray._runtime.journal.failures import unavailable_service
 from agentraft_ray._runtime.journal.masked_values import MaskedValues
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.cluster._pipeline_references import load_reference
-from agentraft_ray.errors import CallFailed, FingerprintMismatch
+from agentraft_ray.errors import CallFailed, FingerprintMismatch, InvalidConfig
 from agentraft_ray.evaluation import VoteAudit, evaluate
 from tests.storage.scenario import CARD, PAYMENT, look_up, mask, pay
 
@@ -102,6 +104,48 @@ async def test_hook_is_identified_by_its_name() -> None:
     edited.__name__ = "mask"
     async with on(partial(edited)) as third:
         assert (await third.resume("run")).success
+
+
+def mask_field(field: str, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+    return {**arguments, field: "***"}
+
+
+@dataclass
+class Masker:
+    field: str
+
+    def __call__(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        return mask_field(self.field, name, arguments)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        {"card": lambda _, it: it | {"card": ""}, "memo": lambda _, it: it | {"memo": ""}}.get,
+        lambda field: lambda name, arguments: mask_field(field, name, arguments),
+        lambda field: partial(mask_field, field),
+        Masker,
+    ],
+    ids=["lambda", "closure", "partial", "instance"],
+)
+async def test_anonymous_hook_is_identified_by_its_content(make: Any) -> None:
+    def on(hook: Any) -> Any:
+        return wrap(Pipeline([Step("pay", pay, needs_approval=True)], redact=hook), store=store)
+
+    store, copy = InMemoryCheckpointStore(), make("card")
+    async with on(make("card")) as first, on(make("memo")) as other, on(copy) as same:
+        await first.run(Task("Pay", id="run"))
+        await first.client.approve("run", "pay")
+        with pytest.raises(FingerprintMismatch, match="redact"):
+            await other.resume("run")
+        assert (await same.resume("run")).success
+        with pytest.raises(FingerprintMismatch, match="redact"):
+            await other.fork("run", "pay")
+
+
+def test_anonymous_hook_with_unknown_content_is_rejected() -> None:
+    with pytest.raises(InvalidConfig, match="named function"):
+        wrap(Pipeline([pay], redact=partial(mask_field, Path("fields"))), store="memory")
 
 
 class Payment(BaseModel):
