@@ -345,6 +345,8 @@ class OutputType:
         return self._name_outside_code(kind)
 
     def _name_outside_code(self, kind: type) -> str | None:
+        if issubclass(kind, str) and kind.__module__.startswith("agentraft_ray._"):
+            return None  # Users know a private class, such as that of an answer, only as text.
         lost = f"{kind.__module__}.{kind.__qualname__}"
         problem = (
             "the class is not in the step's annotation or in a module that it uses, so later "

@@ -81,3 +81,11 @@ async def test_normalized_answer_is_still_an_answer(answers: list[str]) -> None:
 
     text = answers[0].lower().strip(". ")
     assert (await run_with_answers(coordinator_for(step), *answers)).output == {text: text.split()}
+
+
+async def test_returned_answer_is_text_without_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    async def step(ctx: StepContext):
+        return await ctx.ask("Where to?")
+
+    result = await run_with_answers(coordinator_for(step), "Oslo")
+    assert (result.output, type(result.output), caplog.text) == ("Oslo", str, "")
