@@ -9,6 +9,7 @@
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
 | `retention` | the plain `Retention` that its runs inherit |
+| `evaluator`, `evaluator-<id>` | the plain leases of an evaluation; see `expire_copies` |
 | `+` | the journal: the increments that `head` and the pages do not include yet |
 | `rules`, `claims`, `failures` | plain copies of these attributes of `Head`, for conditions |
 

@@ -1,4 +1,4 @@
-"""The deletion of runs and lineage tables that nothing needs any more. See decision 0098.
+"""The deletion of runs, lineages and evaluations that nothing needs any more. See decision 0098.
 
 Only run ids and field names are read, so a sweep needs no encryption key.
 """
@@ -16,11 +16,14 @@ from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableC
 from agentraft_ray.checkpoint.base import PruneReport, RunStore
 from agentraft_ray.errors import StoreError, StoreUnavailable
 
-__all__ = ["join_lineage", "lineage_table", "prune", "sweep", "watch_lineage"]
+__all__ = ["expire_copies", "join_lineage", "lineage_table", "prune", "sweep", "watch_lineage"]
 
 _PAGE = 500
 _LINEAGE = "lineage:"  # The prefix of a scheduled name that is not a run id.
+_COPIES = "copies:"  # The same for a deadline of an evaluation's batch.
+_EVALUATOR = "evaluator"  # The field of that batch with the lease of its latest evaluation.
 _RECHECK_SHARE, _MIN_RECHECK_S, _MAX_RECHECK_S = 0.05, 1.0, 24 * 3600.0
+_IN_USE_RECHECK_S = 600.0
 _not_deleted = ThrottledWarning()
 
 
@@ -43,6 +46,35 @@ async def join_lineage(store: RunStore, root: str, fork_id: str) -> None:
     )
 
 
+async def expire_copies(store: RunStore, batch: str, lease: str, delay_s: float) -> None:
+    """Schedule the deletion of an evaluation's batch and runs, which `lease` postpones."""
+    await store.schedule_sweeps({f"{_COPIES}{batch}:{lease}": delay_s})
+    # The field named after the lease keeps the deadline from applying to a later batch.
+    fields = {_EVALUATOR: lease.encode(), lease: b"1"}
+    await store.change_table(BATCH_TABLE_PREFIX + batch, TableChange({}, fields))
+
+
+async def _delete_copies(store: RunStore, batch: str, lease: str) -> float | None:
+    """Delete an evaluation's batch in any state, or return the seconds until the next try."""
+    table = BATCH_TABLE_PREFIX + batch
+    _, [evaluator, is_same_batch] = await store.read_table(table, [_EVALUATOR, lease])
+    if not evaluator or not is_same_batch:
+        return None
+    if await store.lease_alive(evaluator.decode()):
+        return _IN_USE_RECHECK_S
+    rows = [f"{batch}.{field[1:]}" for field in await store.table_fields(table, "k")]
+    for members in (await _members(store, rows)).values():
+        for run_id in members:
+            try:
+                await store.delete_run(run_id)
+            except StoreUnavailable:
+                raise
+            except StoreError:  # The job is unfinished or damaged.
+                await store.erase_runs([run_id])
+    await store.delete_table(table)
+    return None
+
+
 async def sweep(store: RunStore, max_pages: int = 10_000) -> None:
     """Delete the held runs and lineage tables that are due and no longer needed."""
     for _ in range(max_pages):
@@ -55,7 +87,10 @@ async def _sweep_page(store: RunStore) -> bool:
     if not (names := await store.due_sweeps(_PAGE)):
         return False
     delays: dict[str, float | None] = dict.fromkeys(names)
-    runs = await store.lifetimes([name for name in names if not name.startswith(_LINEAGE)])
+    for name in names:
+        if name.startswith(_COPIES):
+            delays[name] = await _delete_copies(store, *name.removeprefix(_COPIES).rsplit(":", 1))
+    runs = await store.lifetimes([one for one in names if not one.startswith((_LINEAGE, _COPIES))])
     runs = {run_id: life for run_id, life in runs.items() if life.has_log}
     needed = await _needed(store, runs)
     for run_id, life in runs.items():

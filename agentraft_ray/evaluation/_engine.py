@@ -20,6 +20,7 @@ import msgspec
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._runtime.definitions import step_modules
+from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
@@ -29,6 +30,7 @@ from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.batch._table import BatchSettings, BatchTable, Transaction, checked_settings
+from agentraft_ray.checkpoint._holds import expire_copies
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import ERASED, CheckpointStore
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -490,7 +492,7 @@ class _Jobs:
                 await self._batch().retry()
 
     async def create(self, source: Client | None) -> None:
-        """Create the batch of jobs with the shortest retention of the stored runs that it copies.
+        """Create the batch of jobs, which expires with the first of the stored runs that it copies.
 
         An evaluation performs no effects, so it may reuse an expired name.
         """
@@ -501,6 +503,13 @@ class _Jobs:
         kept_s = (run.retention.log_s for run in runs.values() if run.has_log)
         periods = (Retention(log_s, max(log_s, _MIN_JOBS_RETENTION_S)) for log_s in kept_s)
         await call(self._table().create(retention=min(periods, default=None)))
+        client = self.coordinator.client
+        owner = Owner(client.store, client.lease_ttl_s, "evaluator-")
+        await call(owner.enter())
+        self._coordinators.push_async_callback(lambda: call(owner.leave()))
+        left_s = (run.retention.log_s - (run.age_s or 0) for run in runs.values() if run.has_log)
+        delay_s = max(min(left_s, default=client.store.retention.id_s), _MIN_JOBS_RETENTION_S)
+        await call(expire_copies(client.store, self._batch_name, owner.id, delay_s))
 
     async def finish(self) -> None:
         """Keep later evaluations from reusing the results, except to reproduce a trial."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import pytest
 
 from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
 from agentraft_ray.archive import open_dataset
+from agentraft_ray.batch import list_batches
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._archive.files import expiry_of
 from agentraft_ray.checkpoint._holds import lineage_table, sweep
@@ -162,6 +164,46 @@ async def test_evaluation_inherits_the_retention_of_its_runs() -> None:
         assert {job.retention[:2] for job in jobs.values()} == {(DAY_S, DAY_S)}
         await pass_a_month(store)
         assert not await stored_runs(store)
+
+
+@pytest.mark.parametrize("kind", ["memory", "redis"])
+async def test_interrupted_evaluation_expires_with_its_runs(
+    kind: str, open_store: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.evaluation._engine._MIN_JOBS_RETENTION_S", 0)
+    store = InMemoryCheckpointStore() if kind == "memory" else open_store(600)
+    is_stuck, may_end, delays = asyncio.Event(), asyncio.Event(), {}
+    schedule = store.schedule_sweeps
+
+    async def note(delays_s: dict[str, float | None]) -> None:
+        delays.update({name: s for name, s in delays_s.items() if name.startswith("copies:")})
+        await schedule(delays_s)
+
+    async def expire() -> None:
+        await schedule(dict.fromkeys(delays, 0))
+        await sweep(store)
+
+    async def scorer(output: str) -> bool:
+        is_stuck.set()
+        return await may_end.wait()
+
+    monkeypatch.setattr(store, "schedule_sweeps", note)
+    async with wrap(PIPELINE, store=store) as coordinator:
+        await coordinator.run(Task("Write", id="source"))
+        evaluation = asyncio.create_task(
+            evaluate(PIPELINE, runs=["source"], store=store, name="check", scorer=scorer)
+        )
+        await asyncio.wait_for(is_stuck.wait(), 60)
+        assert all(0.5 < delay_s / store.retention.log_s < 1 for delay_s in delays.values())
+        await expire()
+        assert await store.open_runs()
+        evaluation.cancel()
+        await asyncio.wait([evaluation])
+        await sweep(store)
+        assert await list_batches(coordinator.client)
+        await pass_a_month(store) or await expire()
+        assert not await list_batches(coordinator.client)
+        assert not await stored_runs(store, "eval-")
 
 
 async def test_sweep_does_not_block_the_archive_of_a_full_server(
