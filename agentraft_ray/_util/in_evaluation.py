@@ -2,7 +2,8 @@
 
 A step can pass work to any thread or process through a queue, where no context follows it. So a
 process that runs trials rejects all real effects, and so do its children. New children inherit an
-environment variable, and other descendants find a file that their ancestor has locked.
+environment variable and, on Linux, a resource limit, which survives a cleared environment. Other
+descendants find a file that their ancestor has locked.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import fcntl
 import functools
 import os
+import resource
 import sys
 import tempfile
 import threading
@@ -40,6 +42,8 @@ in_evaluation: ContextVar[bool | None] = ContextVar("agentraft_in_evaluation", d
 REJECTED = "an evaluation must not"
 JOBS_PIPELINE = "evaluation of "  # The start of the name of the pipeline that runs the jobs.
 _VARIABLE = "_AGENTRAFT_IN_EVALUATION"  # The ids of the evaluating processes.
+_RLIMIT_LOCKS = 10  # Linux passes this limit to children, but has not enforced it since 2.4.25.
+_LIMIT_MARKS = range(0x4152 << 32, 0x4153 << 32)  # The value of that limit for each process id.
 _MARK_ACTOR_S = 300.0
 _UNMARK_ACTOR_S = 5.0
 
@@ -121,6 +125,11 @@ def _marked() -> Iterator[None]:
         set_mark(None, is_on=True)
         stack.callback(set_mark, None, is_on=False)
         stack.callback(_marked_actors.clear)
+        if sys.platform == "linux":
+            limits = resource.getrlimit(_RLIMIT_LOCKS)
+            with suppress(ValueError, OSError):  # The hard limit may be lower.
+                resource.setrlimit(_RLIMIT_LOCKS, (_LIMIT_MARKS[os.getpid()], limits[1]))
+                stack.callback(resource.setrlimit, _RLIMIT_LOCKS, limits)
         yield
 
 
@@ -142,7 +151,10 @@ def _evaluators() -> list[str]:
     # With the start method "forkserver", the owner of a pool is not the parent of its workers.
     owner = getattr(sys.modules.get("multiprocessing"), "parent_process", lambda: None)()
     parents = {*_with_ancestors(os.getppid()), *([owner.pid] if owner else [])}
-    return [*os.environ.get(_VARIABLE, "").split(), *map(str, filter(_is_marked, parents))]
+    pids = [*filter(_is_marked, parents)]
+    if sys.platform == "linux" and (limit := resource.getrlimit(_RLIMIT_LOCKS)[0]) in _LIMIT_MARKS:
+        pids.append(_LIMIT_MARKS.index(limit))
+    return [*os.environ.get(_VARIABLE, "").split(), *map(str, pids)]
 
 
 @functools.cache

@@ -93,12 +93,13 @@ async def test_process_pools(receipt: Path, method: str, is_earlier: bool) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_inherited", [True, False])
-async def test_program_that_a_shell_starts(receipt: Path, is_inherited: bool) -> None:
-    env = None if is_inherited else {"TMPDIR": str(receipt.parent)}
+@pytest.mark.parametrize("way", ["inherited", "cleared", "detached"])
+async def test_program_that_a_shell_starts(receipt: Path, way: str) -> None:
+    script = 'setsid "$@" &' if way == "detached" else '"$@"; true'
+    env = None if way == "inherited" else {"TMPDIR": str(receipt.parent)}
     program = f"from {pay.__module__} import pay; print(pay({str(receipt)!r}))"
     command, root = (
-        ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", program],
+        ["sh", "-c", script, "sh", sys.executable, "-c", program],
         Path(__file__).parents[2],
     )
     assert REJECTED in await output_of(
