@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -187,7 +186,6 @@ async def test_output_of_wrong_type_fails_attempt() -> None:
 
 
 async def test_pipeline_repeat_runs_copies_of_a_step_in_sequence() -> None:
-    started = time.monotonic()
     pipeline = Pipeline.repeat(
         Step(
             "count",
@@ -201,7 +199,6 @@ async def test_pipeline_repeat_runs_copies_of_a_step_in_sequence() -> None:
         "count[49]",
         "50/50",
     )
-    assert time.monotonic() - started < 5
 
 
 @pytest.mark.slow

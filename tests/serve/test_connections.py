@@ -26,10 +26,9 @@ from tests.serve.served import Served, served
 ROOT = Path(__file__).resolve().parents[2]
 FILES = 256
 SILENT = 300
-MIN_ROUNDS, MAX_ROUNDS = 3, 24
 AUDITS = 8
 ANSWERS, LATE_S = 150, 60.0
-ROUND_S = 0.5
+POLL_S = 0.5
 _STOP_S = 60.0
 _IDLE_CLIENT = """
 import socket, sys, time
@@ -44,44 +43,36 @@ time.sleep(600)
 def test_idle_connections_do_not_affect_clients_runs_or_log(
     tmp_path: Path,
 ) -> None:
-    """Idle connections to a server with a low file limit must not affect a run in progress.
+    """Idle connections must use neither the last file descriptors nor the CPU of a server."""
+    with (
+        _server(
+            tmp_path, "Pipeline.repeat(Step('count', lambda ctx: 1), 1_000_000, name='long')"
+        ) as (client, pid),
+        _silent(client.base_url, SILENT),
+    ):
 
-    The machine may be busy, so the measurement is repeated until the result is clear.
-    """
-    records, seconds = {True: 0, False: 0}, {True: 0.0, False: 0.0}
-
-    def share() -> float:
-        """Return the run's speed with idle connections, relative to its speed without."""
-        return (records[True] / seconds[True]) / (records[False] / seconds[False])
-
-    with _server(
-        tmp_path, "Pipeline.repeat(Step('count', lambda ctx: 1), 1_000_000, name='long')"
-    ) as (client, _):
+        def cpu_s() -> float:
+            fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+            return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
         def committed() -> int:
             [run] = client.get("/v1/runs", params={"id": "long"}).raise_for_status().json()["runs"]
             return int(run["records"])
 
-        for number in range(2 * MAX_ROUNDS):
-            is_attacked = bool(number % 2)
-            with _silent(client.base_url, SILENT if is_attacked else 0):
-                began = time.monotonic()
-                before = committed()
-                waited_s = time.monotonic() - began
-                time.sleep(ROUND_S)
-                records[is_attacked] += committed() - before
-                seconds[is_attacked] += time.monotonic() - began
-            if number >= 2 * MIN_ROUNDS - 1 and is_attacked and waited_s < 1 and share() >= 0.8:
-                break
-    metrics = {
-        "share": round(share(), 2),
-        "waited_s": round(waited_s, 3),
-        "log_bytes": (tmp_path / "log").stat().st_size,
-    }
-    print(json.dumps(metrics))
-    assert metrics["share"] >= 0.8
-    assert metrics["waited_s"] < 1
-    assert metrics["log_bytes"] < 100_000
+        before = committed()
+        deadline = time.monotonic() + LATE_S
+        while committed() < before + 100:
+            assert time.monotonic() < deadline, "the run makes no progress"
+            time.sleep(POLL_S)
+        client.post("/v1/runs/long/cancel").raise_for_status()
+        used_s = 0.0
+        while cpu_s() - used_s > 0.05 * POLL_S:
+            assert time.monotonic() < deadline, "the server does not become idle"
+            used_s = cpu_s()
+            time.sleep(POLL_S)
+        assert FILES // 4 < len(list(Path(f"/proc/{pid}/fd").iterdir())) < FILES
+    assert "Could not accept" not in (log := (tmp_path / "log").read_text())
+    assert len(log) < 100_000
 
 
 @pytest.mark.slow
@@ -133,6 +124,7 @@ def _server(folder: Path, pipeline: str) -> Iterator[tuple[httpx.Client, int]]:
     ]
     command = ["sh", "-c", f'ulimit -n {FILES} && exec "$@"', "sh", *argv]
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "AGENTRAFT_VERIFIER_PROVIDER": "none"}
+    settings["AGENTRAFT_SERVE_CLIENT_TIMEOUT_S"] = "600"  # Only an eviction makes room.
     with (folder / "log").open("w") as log:
         process = subprocess.Popen(
             command, cwd=folder, env=settings, stdout=subprocess.PIPE, stderr=log, text=True
