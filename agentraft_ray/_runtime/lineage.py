@@ -13,7 +13,6 @@ A run has no table until it is forked or its task is corrected.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -36,7 +35,14 @@ from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray.checkpoint._holds import join_lineage, lineage_table, watch_lineage
 from agentraft_ray.checkpoint._key_record import KEY_TABLE, OLD_FORKS_FIELD
 from agentraft_ray.checkpoint._tables import TableChange
-from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound, StoreError
+from agentraft_ray.checkpoint.encryption import NoCipher, is_encrypted
+from agentraft_ray.errors import (
+    LogCorrupted,
+    NonRetryableError,
+    RunExpired,
+    RunNotFound,
+    StoreError,
+)
 from agentraft_ray.taxonomy import FREE
 
 _MAX_CONFLICTS = 100
@@ -208,10 +214,18 @@ async def _adopt_old_forks(logs: RunLogs) -> None:
             return
         forks = []
         async for run_id, stored in store.first_records(()):
-            with suppress(LogCorrupted):  # Such as a plain run in a store that is now encrypted.
+            if is_encrypted(stored) == isinstance(logs.cipher, NoCipher):
+                continue  # A store could mix plain and encrypted runs, but a lineage could not.
+            try:
                 first = decode_record(logs.cipher.decrypt(run_id, 0, stored))
-                if isinstance(first, RunAdmitted) and first.keys_of and first.forked_from:
-                    forks.append((first.at, first.keys_of, first.forked_from[0], run_id))
+            except LogCorrupted as error:
+                raise NonRetryableError(
+                    f"No effect can start, because run {run_id!r} of release 0.2 is unreadable and "
+                    "may be a fork that has performed it. Pass all of the store's encryption keys. "
+                    "If the effects of that run no longer matter, prune or erase it."
+                ) from error
+            if isinstance(first, RunAdmitted) and first.keys_of and first.forked_from:
+                forks.append((first.at, first.keys_of, first.forked_from[0], run_id))
         for _, root, origin, run_id in sorted(forks):
             await join_lineage(store, root, run_id)
             if origin != root:  # The origin is missing from `forks` if it has expired.

@@ -9,7 +9,17 @@ from typing import Any
 import msgspec
 import pytest
 
-from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, Step, StepContext, Task, wrap
+from agentraft_ray import (
+    Coordinator,
+    Limits,
+    Pipeline,
+    RedisCheckpointStore,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._archive.files import expiry_of
@@ -23,6 +33,7 @@ from tests.operations.lifetimes import DAY_S, SETTINGS, pass_a_month, stored_run
 
 Open = Callable[..., RedisCheckpointStore]
 LONG = " ".join(map(str, range(6_000)))
+OLD, NEW = "A" * 43 + "=", "Q" * 43 + "="
 ROWS = [{"goal": "Write"}]
 
 
@@ -218,6 +229,57 @@ async def test_fork_of_release_02_shares_effects_with_its_origin(
         for name in order.split():
             await finish(runs.get(name) or await coordinator.fork("origin", "pay"))
     assert paid == [1]
+
+
+@pytest.mark.parametrize("remedy", ["key", "prune", "erase"])
+async def test_unreadable_fork_of_release_02_stops_effects(
+    server: TestServer, open_store: Open, remedy: str
+) -> None:
+    paid: list[int] = []
+
+    async def pay(ctx: StepContext) -> str:
+        await ctx.ask("Pay?")
+        await ctx.once("pay", paid.append, 1)
+        return "paid"
+
+    def with_key(key: str) -> Coordinator:
+        return wrap(Pipeline([Step("pay", pay)]), store=open_store(600), encryption_key=key)
+
+    async def finish(run_id: str) -> RunResult:
+        await coordinator.resume(run_id)
+        await coordinator.answer(run_id, "yes")
+        return await coordinator.resume(run_id)
+
+    async with with_key(OLD) as coordinator:
+        for run_id in ("origin", "other"):
+            await coordinator.run(Task("Pay", id=run_id))
+    async with with_key(f"{NEW},{OLD}") as coordinator:
+        await finish(fork := await coordinator.fork("origin", "pay"))
+        as_release_02(server, open_store(600), "origin", fork)
+        await coordinator.client.store.delete_table(KEY_TABLE)
+    async with with_key(OLD) as coordinator:
+        result = await finish("origin")
+        assert paid == [1]
+        assert fork in result.error
+        if remedy == "prune":
+            await coordinator.client.prune()
+        elif remedy == "erase":
+            await coordinator.client.erase(fork)
+    async with with_key(f"{NEW},{OLD}" if remedy == "key" else OLD) as coordinator:
+        assert (await finish("other")).success
+
+
+async def test_child_of_release_02_is_pruned_only_with_its_parent(
+    server: TestServer, open_store: Open
+) -> None:
+    async with wrap(Pipeline([delegate]), store=(store := open_store(600))) as coordinator:
+        await coordinator.run(Task("Write", id="parent"))
+        [child] = await store.finished_runs()
+        as_release_02(server, store, "parent", child)
+        assert not (await coordinator.client.prune()).run_ids
+        await coordinator.answer("parent", "yes")
+        await coordinator.resume("parent")
+        assert set((await coordinator.client.prune()).run_ids) == {"parent", child}
 
 
 async def test_inbox_lists_waits_of_release_02(server: TestServer, open_store: Open) -> None:
