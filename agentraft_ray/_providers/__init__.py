@@ -30,7 +30,6 @@ from agentraft_ray._providers.models import (
     Mechanism,
     ModelTraits,
     Thinking,
-    accepts_temperature,
     adapted,
     traits_of,
 )
@@ -64,7 +63,6 @@ __all__ = [
     "ProviderConfig",
     "ProviderLimits",
     "StopReason",
-    "accepts_temperature",
     "base_url_in",
     "call",
     "choose",

@@ -17,7 +17,6 @@ __all__ = [
     "Mechanism",
     "ModelTraits",
     "Thinking",
-    "accepts_temperature",
     "adapted",
     "bills_search_per_prompt",
     "model_keys",
@@ -222,11 +221,6 @@ def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | N
 def bills_search_per_prompt(model: str) -> bool:
     """Return True if a model's web searches cost the same for any number of queries."""
     return "gemini-2" in model
-
-
-def accepts_temperature(provider: str, model: str) -> bool:
-    """Return whether a model is known to accept a temperature."""
-    return traits_of(provider, model).temperature
 
 
 BEDROCK_ID = re.compile(

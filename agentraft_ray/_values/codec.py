@@ -59,7 +59,6 @@ The limit is well below the depth at which C code or Python overflows the stack.
 
 _MAX_PATH_CHARS = 200
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
-_JSON_LIKE = _SCALARS | {list, dict}
 _KEYS = frozenset({str, int})
 # A string may hold a lone surrogate, and an integer may not fit 64 bits.
 _UNCHECKED = _SCALARS - _KEYS

@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn, Protocol, TypeVar
 
@@ -46,7 +45,7 @@ from agentraft_ray.agents._arguments import Schema, normalized, with_declared_ty
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents._model_call import feedback_if
-from agentraft_ray.agents.adapter import describe_rejection, running_step
+from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.agents.transcript import ConversationRecorder, ModelView, by_name, tool_trace
 from agentraft_ray.errors import CallFailed, InvalidConfig, NonRetryableError, PayloadTooLarge
 from agentraft_ray.guard import Guard
@@ -62,7 +61,6 @@ __all__ = [
     "check_guard",
     "check_tool_names",
     "describe_effects",
-    "enclosing_run",
     "label",
     "other_tools",
     "unwrap_failure",
@@ -75,14 +73,6 @@ LOST_RESULT = "The action was carried out, but its result is not available."
 """The result of `Turn.tool` if a human confirms an effect whose result was lost."""
 
 _MAX_RECEIPT_CHARS = 2_000
-_enclosing: ContextVar[AgentRun | None] = ContextVar("agentraft_agent_run", default=None)
-
-
-def enclosing_run() -> AgentRun | None:
-    """Return the agent run whose tool is executing the calling code, or None."""
-    run = _enclosing.get()
-    # A child run inherits its parent's context.
-    return run if run is not None and run.ctx is running_step() else None
 
 
 class StateOfRun(TrackedState, Protocol):
@@ -668,12 +658,8 @@ class Turn:
             )
             digest = effect.id
 
-        async def call_in_run() -> T:
-            token = _enclosing.set(run)
-            try:
-                return await call()
-            finally:
-                _enclosing.reset(token)
+        async def on_loop() -> T:  # `call` need not be a coroutine function.
+            return await call()
 
         async with run.exclusive():
             state = run.track_state() if uses_state else None
@@ -686,7 +672,7 @@ class Turn:
             )
             spec = CallSpec(
                 name=name,
-                fn=call_in_run,
+                fn=on_loop,
                 arguments=digest,
                 passthrough=passthrough,
                 state=state,

@@ -11,7 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agentraft_ray._providers import StopReason, accepts_temperature
+from agentraft_ray._providers import StopReason
+from agentraft_ray._providers.models import traits_of
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.content import windows
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
@@ -362,7 +363,7 @@ def test_identity_covers_settings_that_affect_verdicts():
     ],
 )
 def test_newer_models_are_not_sent_a_temperature(provider, model, accepted):
-    assert accepts_temperature(provider, model) is accepted
+    assert traits_of(provider, model).temperature is accepted
 
 
 async def test_timeout_is_a_fault_in_first_window_and_abstention_later():
