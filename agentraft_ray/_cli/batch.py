@@ -914,6 +914,24 @@ def cancel(
     )
 
 
+@batch.command()
+@click.argument("name")
+@json_option
+@store_options
+def pause(name: str, printer: Printer, deployment: ClusterSettings) -> None:
+    """Stop starting rows in all processes. `batch run` continues the batch.
+
+    \b
+    Examples:
+      agentraft batch pause november
+    """  # noqa: D301
+    _with_client(deployment, lambda client: AsyncBatch(client, name).pause())
+    if printer.as_json:
+        printer.document({"paused": name})
+    else:
+        printer.line(f"Batch {name} starts no further row. Rows in progress finish.")
+
+
 def _require_selection(filters: RowFilter, everything: bool) -> None:
     if not everything and all(value is None for value in filters.values()):
         raise click.UsageError("Select rows with --status, --cause or --id, or pass --all.")

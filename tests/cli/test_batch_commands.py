@@ -316,3 +316,14 @@ def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> Non
     assert (json.loads(out)["state"], json.loads(out)["succeeded"]) == ("interrupted", 1)
     (project / "slow-e1").unlink()
     assert agentraft(*command).document["succeeded"] == 3
+
+
+def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
+    command = run_command(project, "halt", 2, "more:gated")
+    agentraft(*command, code=3)
+    assert agentraft("batch", "pause", "halt", "--json").document == {"paused": "halt"}
+    status = agentraft("batch", "status", "halt", "--json").document
+    assert (status["state"], status["waiting"]) == ("paused", 2)
+    agentraft(*command, code=3)
+    agentraft("batch", "cancel", "halt", "--all")
+    assert "BatchNotFound" in agentraft("batch", "pause", "typo", code=1).err
