@@ -1309,6 +1309,7 @@ class AsyncBatch:
 
 async def _reuse(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:
     """Return the reason to stop if a new batch would take the name of an expired batch."""
+    await table.check_retired()
     if "expired_name" in allow or not await table.has_expired():
         return {}
     return {

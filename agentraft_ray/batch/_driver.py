@@ -42,7 +42,7 @@ from agentraft_ray.batch._planner import check_ids
 from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._revisions import registered
 from agentraft_ray.batch._slots import RowSlots
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction
+from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction, key_of
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (
@@ -706,7 +706,12 @@ async def _register(
         if entry.status == "pending" and not entry.has_run:
             holder = old.driver if old is not None and old.content == entry.content else ""
             entry = replace(entry, driver=holder or driver)
-        entries.append((transaction.add if old is None else transaction.put)(entry))
+        entry = (transaction.add if old is None else transaction.put)(entry)
+        if entry.cause == "DuplicateId" and entry.id is not None and transaction.head.erased:
+            [first] = await transaction.find([key_of(transaction.head.salt, entry.id)])
+            if first is not None and first.is_erased:  # The id may be personal data.
+                entry = transaction.erase(entry)
+        entries.append(entry)
     return entries
 
 

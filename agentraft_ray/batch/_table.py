@@ -557,7 +557,7 @@ class Transaction:
         driver = entry.driver if entry.status in ("pending", "running") else ""
         return self._store(replace(entry, revision=old.revision + 1, driver=driver))
 
-    def erase(self, old: Entry) -> None:
+    def erase(self, old: Entry) -> Entry:
         """Remove the data of a row that was loaded, and the texts in the head that may quote it."""
         head, reason = self.head, "The row was erased, and never runs again."
         head.erased += not old.is_erased  # This replaces the head, and so empties the journal.
@@ -565,7 +565,7 @@ class Transaction:
         if head.pause is not None:
             head.pause = head.pause[0], "The batch was paused before a row was erased."
         blank = Entry(old.position, None, old.key, b"", "cancelled", "Erased", reason)
-        self.put(replace(blank, cost=old.cost, charged=old.charged, is_erased=True))
+        return self.put(replace(blank, cost=old.cost, charged=old.charged, is_erased=True))
 
     def change(self, position: int, change: Change) -> Entry:
         """Apply a change to a row that was loaded, and return its entry."""
@@ -790,14 +790,8 @@ class BatchTable:
     ) -> None:
         """Create the batch unless it exists. Its retention defaults to that of the store object."""
         retention = retention or self._logs.store.retention
-        if (await self._logs.store.read_table(f"erased.{self.name}", []))[0]:
-            if (await self._logs.store.read_table(self._stored_as, []))[0]:
-                return
-            raise InvalidConfig(
-                f"Batch {self.name!r} or one of its rows was erased, so its name cannot be used "
-                "again. Under a new name every row runs again, including its effects, so remove "
-                "the erased rows from the input."
-            )
+        if await self.check_retired():
+            return
         # Register the name first, so that a crash cannot leave an unlisted batch.
         await _register(self._logs, self.name)
         head = Head(
@@ -830,6 +824,18 @@ class BatchTable:
         tombstone, _ = await store.read_table(_TOMBSTONE_PREFIX + self.name, [])
         was_used = bool(tombstone) or self.name in unreserved
         return was_used and not (await store.read_table(self._stored_as, []))[0]
+
+    async def check_retired(self) -> bool:
+        """Return True if the name is retired, or raise `InvalidConfig` if its batch is gone too."""
+        if (await self._logs.store.read_table(f"erased.{self.name}", []))[0]:
+            if (await self._logs.store.read_table(self._stored_as, []))[0]:
+                return True
+            raise InvalidConfig(
+                f"Batch {self.name!r} or one of its rows was erased, so its name cannot be used "
+                "again. Under a new name every row runs again, including its effects, so remove "
+                "the erased rows from the input."
+            )
+        return False
 
     async def retire_name(self) -> None:
         """Prevent the creation of another batch with this name."""

@@ -188,6 +188,30 @@ async def test_erased_row_is_skipped(store: Any) -> None:
         assert not markers(store)
 
 
+@pytest.mark.parametrize("is_block", [False, True])
+async def test_later_duplicate_of_an_erased_row_is_not_stored(is_block: bool) -> None:
+    async with on(store := InMemoryCheckpointStore()) as coordinator:
+        await coordinator.batch(ROWS, name="rows", id_column="id").aio.run()
+        await coordinator.client.erase(batch="rows", row=GONE)
+        batch = coordinator.batch(ROWS * 2, name="rows").aio
+        await (batch.process(ROWS * 2) if is_block else batch.run())
+        assert markers(store) == {KEPT}
+        assert await batch.causes() == {"Erased": 2, "DuplicateId": 1}
+
+
+@pytest.mark.slow
+async def test_expired_run_leaves_the_files_of_the_server(embedded: RedisCheckpointStore) -> None:
+    async with on(embedded) as coordinator:
+        await run_both(coordinator)
+        with redis.Redis.from_url(embedded.url) as server:
+            for key in embedded.keys.run("a"):
+                server.expire(key, 0)
+        for dry_run, left in ((True, {GONE, KEPT}), (False, {KEPT})):
+            with pytest.raises(RunNotFound):
+                await coordinator.client.erase("a", dry_run=dry_run)
+            assert markers(embedded) == left
+
+
 async def test_audit_samples_are_erased(store: Any) -> None:
     pipeline = Pipeline([Step("reply", greet, vote=Vote(voters=[["a", "b"]]))])
     async with on(store, pipeline) as coordinator:
@@ -370,6 +394,8 @@ async def test_erased_row_does_not_run_in_a_new_batch(is_deleted_first: bool) ->
             await batch.delete()
         with pytest.raises(InvalidConfig, match="was erased"):
             await batch.run(allow=["expired_name"])
+        with pytest.raises(InvalidConfig, match="was erased"):
+            await batch.plan()
         assert markers(store) == {KEPT}
 
 

@@ -66,9 +66,17 @@ async def erase(
     await graph.read()
     await graph.select(target, scope)
     if stored is None and scope == ErasureScope():
+        # Data that has expired stays in the server's append-only file until that is rewritten.
+        files = await logs.store.erase_files((), dry_run=dry_run)
+        note = (
+            "To remove expired data from the files of an embedded store, erase with --yes."
+            if dry_run
+            else "Any expired data was removed from the store's own files."
+        )
         raise RunNotFound(
             f"The store has no {'such row in ' if target.row is not None else ''}{names[0]!r}, so "
-            "nothing was erased. Check the name and the store.",
+            "nothing was erased. Check the name and the store. "
+            + (f"Expired data may remain here: {' '.join(files)}" if files else note),
             run_id=names[0],
         )
     await graph.complete(scope)
