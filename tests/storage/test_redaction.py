@@ -183,6 +183,33 @@ async def test_error_does_not_quote_a_masked_value(tool: Any) -> None:
     assert set(seen) == {(seen[0][0], True)}
 
 
+def raise_decoded(card: bytes) -> None:
+    raise ValueError(card.decode())
+
+
+def raise_keys(card: dict[str, int]) -> None:
+    raise ValueError(*card)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        (raise_decoded, b"Ada Lovelace"),
+        (raise_keys, {"Ada Lovelace": 1}),
+        (raise_keys, {"Lovelace@example.org": 1}),
+        (partial(look_up, card="Ada Lovelace"),),
+    ],
+)
+async def test_error_does_not_quote_bytes_keys_or_bound_arguments(call: Any) -> None:
+    async def step(ctx: StepContext) -> None:
+        await ctx.call(*call)
+
+    store = InMemoryCheckpointStore()
+    async with wrap(Pipeline([step], redact=mask), store=store, max_retries=0) as coordinator:
+        assert not (await coordinator.run(Task("Pay"))).success
+    assert "Lovelace" not in repr(vars(store.table))
+
+
 def test_masking_keeps_the_status_of_an_http_error() -> None:
     error = HTTPError("https://bank.example", 429, "Slow down", Message(), None)
     outage = unavailable_service(error)

@@ -19,6 +19,7 @@ _MIN_CHARS = 3  # Shorter values would match unrelated text.
 _MAX_DEPTH = 16
 _STATUS_CHARS = 3  # Status codes must stay, because they decide whether an effect was performed.
 _WORD = re.compile(r"\w[\w.@+-]{4,}\w")
+_DATA_KEY = re.compile(r"[\d@ ]")  # Other keys count as field names, which errors need.
 _SHORTENED_BY_PYDANTIC = re.compile(r"(?<=input_value=).{1,30}\.\.\..{1,30}(?=, input_type=)")
 
 
@@ -96,8 +97,13 @@ class MaskedValues:
 
 def _leaves(value: object, depth: int = _MAX_DEPTH) -> Iterator[str]:
     if isinstance(value, Mapping | list | tuple | set | frozenset):
-        for item in (value.values() if isinstance(value, Mapping) else value) if depth else ():
+        items = [*value]
+        if isinstance(value, Mapping):
+            items = [*value.values(), *filter(_DATA_KEY.search, map(str, value))]
+        for item in items if depth else ():
             yield from _leaves(item, depth - 1)
+    elif isinstance(value, bytes):
+        yield from _leaves([str(value), value.decode(errors="surrogateescape")])
     elif value is not None and not isinstance(value, bool):
         yield (text := str(value))
         # A hook may mask only an identifier within a text.

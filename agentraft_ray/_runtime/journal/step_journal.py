@@ -720,8 +720,9 @@ def _name_of(fn: Callable[..., Any]) -> str:
         or getattr(plain, "__closure__", None)
         or "<lambda>" in name
     ):
+        shown = name or type(plain).__name__  # A repr can contain arguments that must be masked.
         raise TypeError(
-            f"ctx.call cannot identify {fn!r:.100} after a restart, because it is not a plain "
+            f"ctx.call cannot identify {shown!r:.100} after a restart, because it is not a plain "
             "named function. Pass name=, and pass everything it depends on as arguments."
         )
     module = (
