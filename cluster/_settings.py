@@ -7,7 +7,6 @@ Arguments take precedence over environment variables, then `agentraft.toml`, and
 from __future__ import annotations
 
 import os
-import tomllib
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, NamedTuple, TypedDict, TypeVar
@@ -23,6 +22,7 @@ from pydantic_settings import (
 
 from agentraft_ray._notify.destinations import INTERVAL_S, NotifySettings
 from agentraft_ray._util.locations import open_location
+from agentraft_ray._util.settings_files import CONFIG_FILE, settings_in_files
 from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.checkpoint.redis._url import redact
 from agentraft_ray.errors import InvalidConfig
@@ -37,9 +37,6 @@ __all__ = [
     "load_settings",
     "settings_of",
 ]
-
-CONFIG_FILE = "agentraft.toml"
-_TABLES = ("serve",)  # Tables of the file that belong to other settings classes.
 
 S = TypeVar("S", bound="LayeredSettings")
 
@@ -73,7 +70,9 @@ class LayeredSettings(BaseSettings):
         file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003
     ) -> tuple[PydanticBaseSettingsSource, ...]:
         """Return the sources of the settings, highest precedence first."""
-        files = [InitSettingsSource(settings_cls, values) for _, values in _in_files(cls.table)]
+        files = [
+            InitSettingsSource(settings_cls, values) for _, values in settings_in_files(cls.table)
+        ]
         return (init_settings, env_settings, *files)
 
 
@@ -109,7 +108,7 @@ def explain(settings: type[LayeredSettings], **arguments: Any) -> list[Setting]:
     values = load_settings(settings, **arguments)
     prefix = settings.model_config.get("env_prefix", "")
     environment = {name.upper() for name in os.environ}
-    files_found = _in_files(settings.table)
+    files_found = settings_in_files(settings.table)
     found = []
     for name, field in settings.model_fields.items():
         variable = f"{prefix}{name}".upper()
@@ -127,43 +126,6 @@ def _shown(value: Any) -> Any:
     if isinstance(value, SecretStr):
         return "********"
     return redact(value) if isinstance(value, str) and ("://" in value or "@" in value) else value
-
-
-def _in_files(table: str) -> list[tuple[str, dict[str, Any]]]:
-    """Return the name and values of each configuration file, highest precedence first.
-
-    Raises:
-        InvalidConfig: A file is not valid TOML, or AGENTRAFT_CONFIG names a missing file.
-    """
-    named = os.environ.get("AGENTRAFT_CONFIG")
-    if named and not Path(named).is_file():
-        raise InvalidConfig(
-            f"AGENTRAFT_CONFIG must be the path of an existing file, got {named!r}."
-        )
-    ours = _read(Path(named or CONFIG_FILE))
-    project = _read(Path("pyproject.toml")).get("tool", {}).get("agentraft", {})
-    return [(named or CONFIG_FILE, _table(ours, table)), ("pyproject.toml", _table(project, table))]
-
-
-def _table(values: dict[str, Any], table: str) -> dict[str, Any]:
-    found = (
-        values.get(table, {})
-        if table
-        else {name: value for name, value in values.items() if name not in _TABLES}
-    )
-    if not isinstance(found, dict):
-        raise InvalidConfig(
-            f"{table} in {CONFIG_FILE} must be a table. Write [{table}], followed by one setting "
-            "per line."
-        )
-    return found
-
-
-def _read(file: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads(file.read_text()) if file.is_file() else {}
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise InvalidConfig(f"The settings file {file} is not valid TOML: {error}") from None
 
 
 class ClusterSettings(LayeredSettings):

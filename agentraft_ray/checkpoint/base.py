@@ -47,7 +47,7 @@ from agentraft_ray.checkpoint._key_record import (
 )
 from agentraft_ray.checkpoint._retention import UNRECORDED, Lifetime, Retention
 from agentraft_ray.checkpoint._tables import VERSION, TableChange, TableReply
-from agentraft_ray.checkpoint.encryption import KEY_VARIABLE, Cipher, cipher_for
+from agentraft_ray.checkpoint.encryption import Cipher, configured_cipher
 from agentraft_ray.errors import (
     ArchiveFileMissing,
     ForeignKey,
@@ -488,8 +488,8 @@ class RunStore(ABC):
 
     @property
     def cipher(self) -> Cipher:
-        """The cipher that `use_cipher` has set, or else that of `AGENTRAFT_ENCRYPTION_KEY`."""
-        return self._cipher or cipher_for(os.environ.get(KEY_VARIABLE) or None)
+        """The cipher that `use_cipher` has set, or else that of the configured key."""
+        return self._cipher or configured_cipher()
 
     def use_cipher(self, cipher: Cipher | None = None) -> Cipher:
         """Set and return the cipher of all users of this object. Later calls may only rotate keys.

@@ -95,6 +95,7 @@ class ReviewInbox:
         if not set(wanted.causes) <= set(CAUSES):
             raise InvalidConfig(f"causes must be among {CAUSES}, got {wanted.causes!r:.100}.")
         store, cipher = self._logs.store, self._logs.cipher
+        await store.check_key(records=False)  # With another key, every list would look empty.
         if not self._has_old_waits:
             await store.index_old_waits(self._index_entries)
             self._has_old_waits = True

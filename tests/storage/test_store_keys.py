@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -112,3 +113,31 @@ def test_store_object_has_one_cipher() -> None:
     assert wrap(ECHO, store=store).client.logs.cipher is cipher
     with pytest.raises(InvalidConfig, match="another key"):
         wrap(ECHO, store=store, encryption_key=NEW)
+
+
+@pytest.mark.parametrize("name", ["private.toml", "agentraft.toml", "pyproject.toml"])
+async def test_key_is_read_from_a_settings_file(
+    name: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    table = "[tool.agentraft]" if name == "pyproject.toml" else ""
+    (tmp_path / name).write_text(f'{table}\nencryption_key = "{OLD}"')
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AGENTRAFT_CONFIG", name if name == "private.toml" else "")
+    prefix = uuid4().hex
+    for variable in ("", OLD, NEW):
+        monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", variable)
+        error = await error_of_run(store := RedisCheckpointStore(url, prefix=prefix), uuid4().hex)
+        await store.close()
+        assert "another key" in error if variable == NEW else not error
+
+
+@pytest.mark.parametrize(("first", "second"), [(OLD, None), (OLD, NEW), (None, OLD)])
+async def test_inbox_does_not_look_empty_with_another_key(
+    with_key: Open, first: str | None, second: str | None
+) -> None:
+    gated = Pipeline([Step("echo", lambda ctx: "Hello.", needs_approval=True)])
+    async with wrap(gated, store=with_key(first)) as coordinator:
+        await coordinator.run(Task("Greet"))
+    async with wrap(gated, store=with_key(second)) as other:
+        with pytest.raises(KeyMismatch):
+            await other.client.reviews.page()
