@@ -31,6 +31,14 @@ def settings_in_files(table: str, *, containing: str = "") -> list[tuple[str, di
     return [(named or CONFIG_FILE, _table(ours, table)), ("pyproject.toml", _table(project, table))]
 
 
+def setting_text(name: str) -> str | None:
+    """Return one setting from the environment or else the files, without importing pydantic."""
+    if text := os.environ.get(f"AGENTRAFT_{name.upper()}"):
+        return text
+    files = settings_in_files("", containing=name)
+    return next((str(values[name]) for _, values in files if name in values), None)
+
+
 def _table(values: dict[str, Any], table: str) -> dict[str, Any]:
     found = (
         values.get(table, {})

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.identity import GENESIS
-from agentraft_ray._util.settings_files import settings_in_files
+from agentraft_ray._util.settings_files import setting_text
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
 
 if TYPE_CHECKING:
@@ -316,12 +316,7 @@ class EncryptingCipher:
 
 def configured_cipher() -> Cipher:
     """Return the cipher for the key in the environment, or else in the settings files."""
-    if key := os.environ.get(KEY_VARIABLE):
-        return cipher_for(key)
-    for _, values in settings_in_files("", containing="encryption_key"):
-        if "encryption_key" in values:
-            return cipher_for(str(values["encryption_key"]))
-    return cipher_for(None)
+    return cipher_for(setting_text("encryption_key"))
 
 
 def cipher_for(key: bytes | str | None) -> Cipher:

@@ -31,6 +31,7 @@ from agentraft_ray._runtime.rate_limits import checked_rate_limits
 from agentraft_ray._runtime.step_runner import StepRunner
 from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.settings_files import setting_text
 from agentraft_ray.breaker import CircuitBreaker
 from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
@@ -212,7 +213,8 @@ def wrap(
         redact: A redaction hook or its import path, which applies after the pipeline's own hook.
             Prefer `Pipeline(redact=)`, which every process that loads the pipeline receives.
         limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S`,
-            `AGENTRAFT_ARCHIVE_RETENTION_S` and `AGENTRAFT_IDEMPOTENCY_TTL_S` replace the defaults.
+            `AGENTRAFT_ARCHIVE_RETENTION_S` and `AGENTRAFT_IDEMPOTENCY_TTL_S` replace the defaults,
+            as do those settings in `agentraft.toml`.
         notify: Apprise URLs to notify when runs wait and when batches pause or end. Defaults to
             `AGENTRAFT_NOTIFY`. Requires the extra `notify`.
         cluster: An `agentraft_ray.cluster.Cluster` to run on instead of this process. A cluster has
@@ -533,14 +535,15 @@ def _check_placement(pipeline: Pipeline) -> None:
 
 
 def _with_retention(limits: Limits) -> Limits:
-    """Apply the retention environment variables to the fields that `limits` leaves unset."""
+    """Apply the configured retention to the fields that `limits` leaves unset."""
     names = {"retention_s", "archive_retention_s", "idempotency_ttl_s"}
     for name in names - changed_limits(limits).keys():
-        variable = f"AGENTRAFT_{name.upper()}"
-        if text := os.environ.get(variable):
+        text = setting_text(name)
+        if text is not None and (name, text) != ("archive_retention_s", "0"):  # 0 means unset.
             if not text.isdecimal() or int(text) < 1:
                 raise InvalidConfig(
-                    f"{variable} must be a positive integer (seconds), got {text!r}."
+                    f"{name} must be a positive integer (seconds), got {text!r}. Correct "
+                    f"AGENTRAFT_{name.upper()} or the settings file."
                 )
             limits = replace(limits, **{name: int(text)})
     return limits
@@ -589,7 +592,7 @@ def _open_store(
     options: dict[str, Any] = {
         "durability": durability or "fsync",
         "limits": limits,
-        "archive": archive or os.environ.get("AGENTRAFT_ARCHIVE"),
+        "archive": archive or setting_text("archive"),
     }
     if str(store) == "embedded":
         return RedisCheckpointStore.embedded(**options), None

@@ -821,6 +821,21 @@ def test_retention_variable_applies_together_with_other_limits(
     ] == [7, 7, 8]
 
 
+@pytest.mark.parametrize("file", ["agentraft.toml", "pyproject.toml"])
+def test_wrap_reads_the_retention_from_settings_files(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, file: str
+) -> None:
+    def retention_s() -> float:
+        return wrap(Pipeline([fresh]), store="memory").client.store.retention.log_s
+
+    monkeypatch.chdir(tmp_path)
+    table = "[tool.agentraft]" if file == "pyproject.toml" else ""
+    Path(file).write_text(f"{table}\nretention_s = 300_000_000\narchive_retention_s = 0\n")
+    assert retention_s() == 300_000_000
+    monkeypatch.setenv("AGENTRAFT_RETENTION_S", "7")
+    assert retention_s() == 7
+
+
 # --- Settings that cannot take effect ---
 
 
