@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.identity import GENESIS
+from agentraft_ray._util.settings_files import setting_text
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
 
 if TYPE_CHECKING:
@@ -311,6 +312,11 @@ class EncryptingCipher:
             index,
             "cannot be decrypted. It was modified or moved, or the key is wrong.",
         )
+
+
+def configured_cipher() -> Cipher:
+    """Return the cipher for the key in the environment, or else in the settings files."""
+    return cipher_for(setting_text("encryption_key"))
 
 
 def cipher_for(key: bytes | str | None) -> Cipher:
