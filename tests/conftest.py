@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import gc
+import logging
 import os
 import secrets
 import shutil
@@ -176,3 +177,12 @@ def pytest_internalerror(excrepr: object) -> None:
                 ["", "The first internal error was:", *internal_errors[0].splitlines()[-15:], ""]
             )
         )
+
+
+@pytest.fixture(autouse=True)
+def _restore_log_level() -> Iterator[None]:
+    """Keep a command or actor that a test runs in this process from affecting later tests."""
+    logger = logging.getLogger("agentraft_ray")
+    level = logger.level
+    yield
+    logger.setLevel(level)

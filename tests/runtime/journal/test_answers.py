@@ -87,5 +87,6 @@ async def test_returned_answer_is_text_without_a_warning(caplog: pytest.LogCaptu
     async def step(ctx: StepContext):
         return await ctx.ask("Where to?")
 
+    caplog.set_level("WARNING")
     result = await run_with_answers(coordinator_for(step), "Oslo")
     assert (result.output, type(result.output), caplog.text) == ("Oslo", str, "")
