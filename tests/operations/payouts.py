@@ -15,7 +15,7 @@ from agentraft_ray import Coordinator, Limits, NonRetryableError, Pipeline, Step
 from agentraft_ray.batch import AsyncBatch, BatchRow, list_batches
 from agentraft_ray.checkpoint import RunStore
 from agentraft_ray.client import Client
-from agentraft_ray.errors import AgentRaftError, PlanRejected
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, PlanRejected
 from agentraft_ray.verifier import CallableVerifier
 from tests.operations.lifetimes import DAY_S, check_retention, pass_a_month, stored_runs
 from tests.operations.oracle import require
@@ -276,7 +276,7 @@ class Payouts:
         require(may_expire and not prunes, "needed", f"the batch has expired: {status}")
         require(not left or await self.store.open_runs(), "leak", f"{left} remain")
         self.counts["outcome", "batch expired"] += 1
-        with suppress(PlanRejected):
+        with suppress(InvalidConfig if self._erased else PlanRejected):
             await self.in_process(lambda coordinator: self.opened(coordinator).run(), Mishap())
             require(False, "reuse", "the batch has run again")
         await self.close()
