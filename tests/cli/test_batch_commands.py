@@ -9,7 +9,8 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -32,9 +33,9 @@ async def ship(ctx) -> str:
     ctx.spend(tokens=100, usd=0.01)
     if Path(f"broken-{ctx.task.id}").exists():
         raise NonRetryableError("no address\\x1b[31m")
-    if Path(f"slow-{ctx.task.id}").exists():
+    while Path(f"slow-{ctx.task.id}").exists():
         Path("started").touch()
-        await asyncio.sleep(600)
+        await asyncio.sleep(0.02)
     return f"shipped {ctx.task.id}"
 
 pipeline = Pipeline([Step("ship", ship)], name="orders")
@@ -292,10 +293,11 @@ def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: 
     assert "cannot be read or written" in agentraft(*command, "-o", "orders.py/out.csv", code=1).err
 
 
-@pytest.mark.slow
-def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> None:
-    command = [*run_command(project, "e", 3), "--concurrency", "1", "--json"]
-    (project / "slow-e1").touch()
+@contextmanager
+def held_at(row_id: str, command: list[str], project: Path) -> Iterator[subprocess.Popen[str]]:
+    """Run a command in another process until it reaches a row that waits for a file's removal."""
+    (project / "started").unlink(missing_ok=True)
+    (project / f"slow-{row_id}").touch()
     process = subprocess.Popen(
         [sys.executable, "-m", "agentraft_ray", *command],
         stdout=subprocess.PIPE,
@@ -306,16 +308,35 @@ def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> Non
         while not (project / "started").exists():
             assert process.poll() is None, process.communicate()
             time.sleep(0.02)
+        yield process
+    finally:
+        process.kill()
+        process.communicate()
+
+
+@pytest.mark.slow
+def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> None:
+    command = [*run_command(project, "e", 3), "--concurrency", "1", "--json"]
+    with held_at("e1", command, project) as process:
         # SIGTERM is handled like Ctrl-C. A background job would ignore SIGINT.
         process.send_signal(signal.SIGTERM)
         out, err = process.communicate(timeout=120)
-    finally:
-        process.kill()
     assert process.returncode == 130, err
     assert "Repeat the command to continue" in err
     assert (json.loads(out)["state"], json.loads(out)["succeeded"]) == ("interrupted", 1)
     (project / "slow-e1").unlink()
     assert agentraft(*command).document["succeeded"] == 3
+
+
+@pytest.mark.slow
+def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> None:
+    command = [*run_command(project, "live", 30), "--concurrency", "1", "--json"]
+    with held_at("live1", command, project) as process:
+        agentraft("batch", "pause", "live")
+        (project / "slow-live1").unlink()
+        out, err = process.communicate(timeout=120)
+    assert (json.loads(out)["state"], json.loads(out)["succeeded"]) == ("paused", 2), err
+    assert agentraft(*command).document["succeeded"] == 30
 
 
 def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
