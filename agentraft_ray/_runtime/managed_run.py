@@ -136,6 +136,7 @@ class PendingRun(Generic[P]):
         yields_until: The event loop time until which a passive run is left to another live owner,
             whatever it waits for.
         is_released: Whether the last caller that followed the run has stopped following it.
+        was_held: Whether the run was active or unloaded in this manager until now.
         is_stale: Whether the run has changed during the current attempt to take ownership.
         watch: The wait for a change in the store, while the run cannot be claimed.
     """
@@ -148,6 +149,7 @@ class PendingRun(Generic[P]):
     passive: bool = False
     yields_until: float = 0.0
     is_released: bool = False
+    was_held: bool = False
     is_stale: bool = False
     has_warned: bool = False
     watch: asyncio.Future[None] | None = None

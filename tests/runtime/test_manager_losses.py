@@ -141,6 +141,28 @@ async def test_previous_owner_resumes_run_when_failover_loses_the_takeover(
     await until(lambda: service.row.status == "parked")
 
 
+@pytest.mark.parametrize("has_asked_again", [False, True])
+async def test_previous_owner_detects_the_loss_of_its_records(
+    service: Service, has_asked_again: bool
+) -> None:
+    replica = copy.deepcopy(service.row)
+    await service.wait_for_approval()
+    service.manager.restart("r")
+    await until(lambda: service.row.meta().token.epoch == 2 and "r" in service.manager.runs)
+    await service.claim_elsewhere()
+    service.manager.restart("r")
+    await until(lambda: not service.manager.held)
+    if has_asked_again:
+        await service.manager.submit([RunRequest("r", service.hosted, None)])
+        await until(lambda: not service.manager.held)
+    service.fail_over(replica)
+    await service.manager.resume_lost()
+    await until(lambda: service.row.status == "parked")
+    state = await service.client.logs.fold("r")
+    assert [wait.kind for wait in state.parked or ()] == ["rewound"]
+    assert (service.executions, state.token.epoch) == (1, 3)
+
+
 async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -145,6 +145,7 @@ class RunRestorer(Generic[P]):
         self._add_again(pending, run.hosted)
 
     def _add_again(self, pending: PendingRun[P], hosted: P) -> None:
+        pending.was_held = True
         pending.yields_until = (
             asyncio.get_running_loop().time() + hosted.compiled.limits.verifier_park_retry_s
         )
@@ -170,9 +171,7 @@ class RunRestorer(Generic[P]):
 
     def left(self, run: ManagedRun[P]) -> None:
         """Handle a run that has left the scheduler, and restore it if a caller is waiting."""
-        if self._held.persistent or (
-            run.state.finished is not None and run.acknowledged.index == run.state.index
-        ):
+        if run.state.finished is not None and run.acknowledged.index == run.state.index:
             self._recovery.known.forget(run.run_id)
         else:
             self._remember(run)
@@ -230,11 +229,14 @@ class RunRestorer(Generic[P]):
     def _explained(self, run_id: str, error: Exception) -> Exception:
         """Convert RunNotFound to LogRewound if this process has seen the run's log before.
 
-        A persistent manager (a service) returns the error unchanged, because its clients submit
-        such a run again.
+        A persistent manager (a service) forgets the log and returns the error unchanged, because
+        its clients submit such a run again.
         """
         known = self._recovery.known.get(run_id)
-        if not isinstance(error, RunNotFound) or known is None or self._held.persistent:
+        if not isinstance(error, RunNotFound) or known is None:
+            return error
+        if self._held.persistent:
+            self._recovery.known.forget(run_id)
             return error
         message = (
             f"run {run_id}: its log of {known.index} records has disappeared from the store. "
@@ -291,7 +293,8 @@ class RunRestorer(Generic[P]):
                 raise FingerprintMismatch(
                     f"run {run_id}: {error}", **error.fields | {"run_id": run_id}
                 ) from error
-        if self._recovery.known.get(run_id) is None:
+        may_have_other_code = self._held.persistent and not pending.was_held
+        if may_have_other_code or self._recovery.known.get(run_id) is None:
             await check_outputs_readable(self._logs, run_id, hosted.compiled)
         return hosted
 
@@ -450,8 +453,6 @@ class RunRestorer(Generic[P]):
     def forget(self, pending: PendingRun[P]) -> None:
         """Remove a pending run without notifying its followers."""
         self._held.remove_pending(pending.run_id)
-        if self._held.persistent:
-            self._recovery.known.forget(pending.run_id)
 
     def _remember(self, run: ManagedRun[P]) -> None:
         # Keep track of a loss of records until the log itself records that loss.
