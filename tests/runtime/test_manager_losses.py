@@ -163,6 +163,22 @@ async def test_previous_owner_detects_the_loss_of_its_records(
     assert (service.executions, state.token.epoch) == (1, 3)
 
 
+async def test_previous_owner_checks_the_outputs_before_it_takes_a_run_back(
+    service: Service, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def unreadable(*args: object) -> dict[str, str]:
+        return {"work": "a field is missing"}
+
+    await service.claim_elsewhere()
+    service.may_return.set()
+    await until(lambda: not service.manager.held)
+    monkeypatch.setattr("agentraft_ray._runtime.recovery.unreadable_outputs", unreadable)
+    service.store.table.release_lease("other")
+    await service.manager.submit([RunRequest("r", service.hosted, None)])
+    await until(lambda: not service.manager.pending)
+    assert (service.row.meta().token.owner, service.executions) == ("other", 1)
+
+
 async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:
