@@ -241,6 +241,7 @@ class UnloadedRun(msgspec.Struct, Generic[P]):
     epoch: int
     index: int
     head: bytes
+    admitted_at: float
     wake_at: float | None
 
     @classmethod
@@ -255,6 +256,7 @@ class UnloadedRun(msgspec.Struct, Generic[P]):
             log.token.epoch,
             log.index,
             log.head,
+            run.state.admitted_at,
             run.machine.wake_at,
         )
 

@@ -58,6 +58,12 @@ class Recovery:
         known = self.known.get(run_id)
         return "" if known is None else known.lost(meta)
 
+    def forget_earlier_run(self, run_id: str, admitted_at: float) -> None:
+        """Forget a log that belongs to another run with the same id."""
+        known = self.known.get(run_id)
+        if known is not None and known.admitted_at != admitted_at:
+            self.known.forget(run_id)
+
     async def claim(
         self, run_id: str, meta: RunMeta, trace: RunTrace | None, code: OwnerCode | None
     ) -> Answer:
@@ -97,7 +103,9 @@ class Recovery:
     def remember(self, run: ActiveRun) -> None:
         """Remember how much of a run's log the store has confirmed, to detect lost records."""
         last = run.acknowledged
-        self.known.remember(run.run_id, Acknowledged(last.token, last.index, last.head))
+        self.known.remember(
+            run.run_id, Acknowledged(last.token, last.index, last.head, run.state.admitted_at)
+        )
 
 
 def rewound_record(why: str) -> RunParked:

@@ -529,11 +529,15 @@ def _expired(run_id: str, meta: RunMeta) -> RunExpired:
 
 
 class Acknowledged(msgspec.Struct, frozen=True, gc=False):
-    """A log's owner, length and head hash, as last acknowledged by the store."""
+    """A log's owner, length and head hash, as last acknowledged by the store.
+
+    `admitted_at`, the Unix time of the submission, distinguishes runs that have used the same id.
+    """
 
     token: OwnerToken
     index: int
     head: bytes
+    admitted_at: float | None = None
 
     def lost(self, meta: RunMeta) -> str:
         """Describe the acknowledged records that the stored log has lost, or return ""."""

@@ -179,6 +179,23 @@ async def test_previous_owner_checks_the_outputs_before_it_takes_a_run_back(
     assert (service.row.meta().token.owner, service.executions) == ("other", 1)
 
 
+@pytest.mark.parametrize("is_submitted_elsewhere", [False, True])
+async def test_previous_owner_accepts_a_new_run_with_the_same_id(
+    service: Service, is_submitted_elsewhere: bool
+) -> None:
+    await service.claim_elsewhere()
+    service.may_return.set()
+    await until(lambda: not service.manager.held)
+    del service.store.table.runs["r"]  # The run has ended elsewhere, and its id has expired.
+    task = task_record(Task("other work"), LIMITS)
+    if is_submitted_elsewhere:
+        await service.client.logs.admit("r", task, service.hosted.plan)
+    await service.manager.submit([RunRequest("r", service.hosted, task)])
+    await until(lambda: service.row.status == "parked")
+    state = await service.client.logs.fold("r")
+    assert [wait.kind for wait in state.parked or ()] == ["approval"]
+
+
 async def test_run_that_is_taken_over_while_it_is_restored_starts_no_step(
     service: Service, monkeypatch: pytest.MonkeyPatch
 ) -> None:

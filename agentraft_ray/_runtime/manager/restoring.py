@@ -118,7 +118,9 @@ class RunRestorer(Generic[P]):
         """Remove and return an unloaded run, and remember where its log ended."""
         run = self._held.unloaded.pop(run_id)
         token = OwnerToken(run.epoch, self._owner.id)
-        self._recovery.known.remember(run_id, Acknowledged(token, run.index, run.head))
+        self._recovery.known.remember(
+            run_id, Acknowledged(token, run.index, run.head, run.admitted_at)
+        )
         return run
 
     def recover_again(
@@ -223,20 +225,21 @@ class RunRestorer(Generic[P]):
                 pending.has_warned = True
                 await asyncio.sleep(self._watcher.poll_s)
 
+    def _enters_service(self, pending: PendingRun[P]) -> bool:
+        """Return True if a service takes up a run, whose code or id may have been replaced."""
+        return self._held.persistent and not pending.was_held
+
     def _is_leaving(self, pending: PendingRun[P]) -> bool:
         return pending.is_released or self._scheduler.is_draining
 
     def _explained(self, run_id: str, error: Exception) -> Exception:
         """Convert RunNotFound to LogRewound if this process has seen the run's log before.
 
-        A persistent manager (a service) forgets the log and returns the error unchanged, because
-        its clients submit such a run again.
+        A persistent manager (a service) returns the error unchanged, because its clients submit
+        such a run again.
         """
         known = self._recovery.known.get(run_id)
-        if not isinstance(error, RunNotFound) or known is None:
-            return error
-        if self._held.persistent:
-            self._recovery.known.forget(run_id)
+        if not isinstance(error, RunNotFound) or known is None or self._held.persistent:
             return error
         message = (
             f"run {run_id}: its log of {known.index} records has disappeared from the store. "
@@ -258,6 +261,8 @@ class RunRestorer(Generic[P]):
             self.give_up(pending, self._held.closed_error(run_id))
             return None
         admitted = await self._logs.admitted(run_id)
+        if self._enters_service(pending):
+            self._recovery.forget_earlier_run(run_id, admitted.at)
         hosted = await self._pipeline_for(pending, plan_of(admitted.plan))
         pending.rewound = pending.rewound or self._recovery.lost(run_id, meta)
         if (
@@ -293,8 +298,7 @@ class RunRestorer(Generic[P]):
                 raise FingerprintMismatch(
                     f"run {run_id}: {error}", **error.fields | {"run_id": run_id}
                 ) from error
-        may_have_other_code = self._held.persistent and not pending.was_held
-        if may_have_other_code or self._recovery.known.get(run_id) is None:
+        if self._enters_service(pending) or self._recovery.known.get(run_id) is None:
             await check_outputs_readable(self._logs, run_id, hosted.compiled)
         return hosted
 
