@@ -130,7 +130,7 @@ class RunFollowers(Generic[P]):
         if pending is not None and follower in pending.followers:
             del pending.followers[follower]
             if not pending.followers and not self._held.persistent:
-                self._restorer.forget(pending)
+                self._held.remove_pending(pending.run_id)
                 if pending.task is not None:
                     pending.task.cancel()
         if run is not None and follower in run.followers:

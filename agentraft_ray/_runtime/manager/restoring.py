@@ -345,7 +345,7 @@ class RunRestorer(Generic[P]):
         # The run's owner will continue it, or else the manager that watches that owner.
         if not pending.followers and not pending.passive:
             self._held.note(self._held.yielded, run_id, None)
-            self.forget(pending)
+            self._held.remove_pending(run_id)
             return None
         if not pending.has_warned and not pending.passive:
             pending.has_warned = True
@@ -429,14 +429,14 @@ class RunRestorer(Generic[P]):
                 follower.finished(RunReport(state, output, commits, None))
         self._recovery.known.forget(run_id)
         self._held.note(self._held.yielded, run_id, None)
-        self.forget(pending)
+        self._held.remove_pending(run_id)
 
     def give_up(self, pending: PendingRun[P], error: Exception) -> None:
         """Stop restoring a run, and report the error to its followers."""
         run_id = pending.run_id
         if self._held.pending.get(run_id) is not pending:
             return
-        self.forget(pending)
+        self._held.remove_pending(run_id)
         for follower in list(pending.followers):
             follower.failed(run_id, error, None)
         if not pending.followers and not self._is_leaving(pending):
@@ -453,10 +453,6 @@ class RunRestorer(Generic[P]):
                 error,
                 extra={"run_id": run_id},
             )
-
-    def forget(self, pending: PendingRun[P]) -> None:
-        """Remove a pending run without notifying its followers."""
-        self._held.remove_pending(pending.run_id)
 
     def _remember(self, run: ManagedRun[P]) -> None:
         # Keep track of a loss of records until the log itself records that loss.
