@@ -25,7 +25,8 @@ from agentraft_ray._runtime.executor import LocalExecutor
 from agentraft_ray._runtime.lease import Owner
 from agentraft_ray._runtime.managed_run import RunRequest
 from agentraft_ray._runtime.manager import RunManager
-from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
+from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.memory import RunRow
 from agentraft_ray.client import Client
@@ -270,3 +271,10 @@ async def test_run_that_cannot_be_restored_can_be_cancelled(
     service.manager.restart("r")
     await until(lambda: service.row.status == "parked")
     assert await service.client.cancel("r")
+
+
+def test_the_latest_ten_thousand_logs_are_remembered() -> None:
+    known, log = AcknowledgedLogs(), Acknowledged(OwnerToken(1, "owner"), 2, b"head")
+    for number in [*range(10_000), 0, 10_000]:
+        known.remember(str(number), log)
+    assert [number for number in range(10_001) if known.get(str(number)) is None] == [1]
