@@ -112,3 +112,12 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     children_due: float | None = None
     # Whether an answer or wake command arrived while the step was still running.
     is_woken: bool = False
+
+    def book(self, cost: Cost) -> Cost:
+        """Return the cost for the record of a call or sample, and mark it as logged.
+
+        `cost` arrived with that result and is already in `self.cost`. The record also takes the
+        cost of earlier messages that wrote no record, since a replay does not charge it again.
+        """
+        expected, self.booked = self.booked + cost, self.cost
+        return cost if self.cost == expected else cost + self.cost.less(expected)

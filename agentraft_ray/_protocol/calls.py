@@ -182,6 +182,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         event.cost,
         _exhausted(run, attempt, event),
     )
+    attempt.cost = attempt.cost + cost
     run.of_children += event.events[0].of_children
     children: list[CallAcknowledged] = []
     for inner in event.events:
@@ -200,7 +201,6 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
                 continue
         _record_live(run, attempt, event.call.number, inner, cost)
         cost = FREE
-    attempt.cost = attempt.cost + cost
     if exceeded_limit is not None:
         budget.fail(run, attempt.step, *exceeded_limit)
         reply = replace(reply, is_abandoned=True)
@@ -260,8 +260,8 @@ def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
 
 def _record_live(run: Run, attempt: Attempt, call: int, inner: InnerCall, cost: Cost) -> None:
     """Log a call event of a running attempt, with the cost since the attempt's last record."""
+    cost = attempt.book(cost)
     _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, inner), cost)
-    attempt.cost, attempt.booked = attempt.cost + cost, attempt.booked + cost
     if inner.kind == "effect" and inner.stage == "began":
         path = None if inner.check is None else inner.path
         run.running_effects[inner.id] = RunningEffect(

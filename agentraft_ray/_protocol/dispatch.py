@@ -325,14 +325,13 @@ def _record_sample(
         voter,
         output,
         None,
-        event.cost,
+        attempt.book(event.cost),
         run.now,
     )
     if isinstance(event, StepRaised):
         record = replace(record, error=event.message, traceback=event.traceback)
     elif output is not None and event.key is not None:
         record = replace(record, key=event.key or output.digest)
-    attempt.booked = attempt.booked + event.cost
     run.persist(record)
     _count_votes(run, attempt)
 

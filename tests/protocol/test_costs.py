@@ -6,7 +6,9 @@ import pytest
 
 from agentraft_ray._protocol import encode_record, fold
 from agentraft_ray._protocol.messages import (
+    InnerCall,
     RunStep,
+    StepCalled,
     StepRaised,
     StepReturned,
     VerdictReturned,
@@ -14,7 +16,13 @@ from agentraft_ray._protocol.messages import (
     WorkerLost,
 )
 from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
-from agentraft_ray._protocol.records import CommandTaken, RolledBack, SuspectCleared, decode_record
+from agentraft_ray._protocol.records import (
+    CommandTaken,
+    Question,
+    RolledBack,
+    SuspectCleared,
+    decode_record,
+)
 from agentraft_ray.errors import ErrorType, InvalidConfig, LogCorrupted
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Allowance, Cost, FailureCause, VerificationResult
@@ -329,3 +337,48 @@ def test_log_validation_rejects_commit_without_approval_to_run() -> None:
     without = [stored for stored in run.log if not isinstance(decode_record(stored), CommandTaken)]
     with pytest.raises(LogCorrupted, match="approval"):
         fold(RUN, without)
+
+
+def report_without_record(run: ScriptedRun, request: str, tokens: int) -> None:
+    """Report the cost of a concurrent call with a request that adds nothing to the log."""
+    if request == "open question":
+        for cost in (0, tokens):
+            run.calls("pay?", question=Question("Pay?", ("yes", "no")), tokens=cost)
+    elif request == "started effect":
+        run.calls("pay", effect="began").calls("pay", "a receipt", effect="ended")
+        run.calls("pay", effect="began", tokens=tokens)
+    else:
+        running = next(command for command in run.open if isinstance(command, RunStep))
+        check = InnerCall(b"", "call", "began", "model", b"")
+        run.feed(StepCalled(running.call, 1, (check,), Cost(tokens), 0))
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.parametrize("carrier", ["open question", "started effect", "budget check"])
+def test_cost_that_arrives_before_its_result_is_charged_once(
+    carrier: str, has_crashed: bool
+) -> None:
+    run = ScriptedRun(agent=None)
+    report_without_record(run, carrier, tokens=200)
+    run.calls("model", "an answer").calls("search", "a page", tokens=30)
+    if has_crashed:
+        run.claim()
+    assert fold(RUN, run.log).cost.tokens == 230
+    if run.machine.state.parked:
+        run.answers_question("pay?", "yes", "a1")
+    run.returns("done", tokens=4).passes()
+    assert fold(RUN, run.log).cost.tokens == 234
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+def test_cost_that_arrives_before_its_sample_is_charged_once(has_crashed: bool) -> None:
+    run = ScriptedRun(
+        policies(tokens=1_000), vote=StepSpec("vote", (), vote_margin=2, max_samples=6)
+    )
+    report_without_record(run, "budget check", tokens=200)
+    run.returns("a", tokens=30)
+    if has_crashed:
+        run.claim()
+    run.returns("a", tokens=4).passes()
+    state = fold(RUN, run.log)
+    assert (state.cost.tokens, state.charged.tokens) == (234, 234)
