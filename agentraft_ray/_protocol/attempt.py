@@ -92,6 +92,7 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     faults: int = 0  # verifier faults for the current output
     cost: Cost = FREE
     booked: Cost = FREE  # the part of `cost` that is already in the log
+    unbooked: dict[int, Cost] = {}  # the cost of messages that wrote no record, by sample
     sample: int = 0  # the sample whose calls are the trace of `payload`
     trace: bytes = b""  # the digest of the trace that the verifier received
     payload: Payload | None = None
@@ -113,11 +114,12 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     # Whether an answer or wake command arrived while the step was still running.
     is_woken: bool = False
 
-    def book(self, cost: Cost) -> Cost:
-        """Return the cost for the record of a call or sample, and mark it as logged.
+    def book(self, sample: int, cost: Cost) -> Cost:
+        """Return the cost for a sample's next record, and count it as logged.
 
-        `cost` arrived with that result and is already in `self.cost`. The record also takes the
-        cost of earlier messages that wrote no record, since a replay does not charge it again.
+        This is `cost` plus that of the sample's earlier messages that wrote no record. It must be
+        logged with the result, because a replay after a crash does not charge it again.
         """
-        expected, self.booked = self.booked + cost, self.cost
-        return cost if self.cost == expected else cost + self.cost.less(expected)
+        cost = self.unbooked.pop(sample, FREE) + cost
+        self.booked = self.booked + cost
+        return cost

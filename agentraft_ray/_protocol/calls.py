@@ -182,7 +182,6 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         event.cost,
         _exhausted(run, attempt, event),
     )
-    attempt.cost = attempt.cost + cost
     run.of_children += event.events[0].of_children
     children: list[CallAcknowledged] = []
     for inner in event.events:
@@ -201,6 +200,9 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
                 continue
         _record_live(run, attempt, event.call.number, inner, cost)
         cost = FREE
+    sample = attempt.calls[event.call.number]
+    attempt.cost = attempt.cost + event.cost
+    attempt.unbooked[sample] = attempt.unbooked.get(sample, FREE) + cost
     if exceeded_limit is not None:
         budget.fail(run, attempt.step, *exceeded_limit)
         reply = replace(reply, is_abandoned=True)
@@ -215,7 +217,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(reply, replay=_replay_with(run, attempt, inner.inherited))
     elif inner.trace_since is not None:
         start = run.state.trace_changed_from(attempt.step, inner.trace_since)
-        trace = run.state.trace_of(attempt.step, attempt.calls[event.call.number], start)
+        trace = run.state.trace_of(attempt.step, sample, start)
         reply = replace(reply, trace=trace.positions, trace_span=(start, run.state.index))
     if exceeded_limit is None and budget.used_up(run, attempt) is not None:
         reply = replace(reply, is_budget_spent=True)
@@ -259,8 +261,8 @@ def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
 
 
 def _record_live(run: Run, attempt: Attempt, call: int, inner: InnerCall, cost: Cost) -> None:
-    """Log a call event of a running attempt, with the cost since the attempt's last record."""
-    cost = attempt.book(cost)
+    """Log a call event of a running attempt, with the cost since its sample's last record."""
+    cost = attempt.book(attempt.calls[call], cost)
     _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, inner), cost)
     if inner.kind == "effect" and inner.stage == "began":
         path = None if inner.check is None else inner.path
@@ -348,6 +350,7 @@ def called_late(run: Run, event: StepCalled) -> None:
                 replace(inner, is_delivered=False),
                 FREE,
             )
+            run.record_late_costs()
 
 
 def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, cost: Cost) -> None:

@@ -325,7 +325,7 @@ def _record_sample(
         voter,
         output,
         None,
-        attempt.book(event.cost),
+        attempt.book(sample, event.cost),
         run.now,
     )
     if isinstance(event, StepRaised):

@@ -382,6 +382,8 @@ class RunMachine(Run):
             self._park()
 
     def _park(self) -> None:
+        if self.late.tokens or self.late.usd_at_least:  # Another process may continue the run.
+            self.record_late_costs()
         waits = tuple(
             sorted(
                 {

@@ -255,7 +255,7 @@ class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
     Attributes:
         output: The sample's output, or None if it raised.
         key: The digest of the output's key, or None if the sample is unusable.
-        cost: The attempt's cost that no earlier record includes.
+        cost: The sample's cost since its last recorded call.
         error: The error message, if it raised.
     """
 

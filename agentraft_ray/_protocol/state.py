@@ -801,7 +801,8 @@ class RunState:
             self.questions.get(record.step, {}).pop(record.id, None)
         if record.step in self.ready and (record.path or record.stage in ("waived", "shown")):
             self._journal(record.step).add(record, self.index, entry)
-        self._charge_part(record.step, record.attempt, record.cost)
+        sample = 0 if record.details is None else record.details.sample
+        self._charge_part(record.step, record.attempt, record.cost, sample)
         if not record.is_inherited:
             self._progress(record.at)
 

@@ -8,6 +8,7 @@ from agentraft_ray._protocol import encode_record, fold
 from agentraft_ray._protocol.messages import (
     InnerCall,
     RunStep,
+    StepAsked,
     StepCalled,
     StepRaised,
     StepReturned,
@@ -17,6 +18,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
 from agentraft_ray._protocol.records import (
+    CallDetails,
     CommandTaken,
     Question,
     RolledBack,
@@ -339,6 +341,20 @@ def test_log_validation_rejects_commit_without_approval_to_run() -> None:
         fold(RUN, without)
 
 
+BUDGET_CHECK = InnerCall(b"", "call", "began", "model", b"")
+
+
+def result_of(sample: int = 0) -> InnerCall:
+    details = CallDetails("model", "model", sample=sample)
+    return InnerCall(b"", "call", "ended", "model", b"", b"an answer", details=details)
+
+
+def report(run: ScriptedRun, event: InnerCall, cost: Cost, sample: int = 0) -> None:
+    running = [command for command in run.open if isinstance(command, RunStep)]
+    run.messages += 1
+    run.feed(StepCalled(running[sample].call, 1, (event,), cost, run.messages))
+
+
 def report_without_record(run: ScriptedRun, request: str, tokens: int) -> None:
     """Report the cost of a concurrent call with a request that adds nothing to the log."""
     if request == "open question":
@@ -348,9 +364,7 @@ def report_without_record(run: ScriptedRun, request: str, tokens: int) -> None:
         run.calls("pay", effect="began").calls("pay", "a receipt", effect="ended")
         run.calls("pay", effect="began", tokens=tokens)
     else:
-        running = next(command for command in run.open if isinstance(command, RunStep))
-        check = InnerCall(b"", "call", "began", "model", b"")
-        run.feed(StepCalled(running.call, 1, (check,), Cost(tokens), 0))
+        report(run, BUDGET_CHECK, Cost(tokens))
 
 
 @pytest.mark.parametrize("has_crashed", [False, True])
@@ -382,3 +396,35 @@ def test_cost_that_arrives_before_its_sample_is_charged_once(has_crashed: bool) 
     run.returns("a", tokens=4).passes()
     state = fold(RUN, run.log)
     assert (state.cost.tokens, state.charged.tokens) == (234, 234)
+
+
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_sample_draws_on_its_own_reservation(is_recorded: bool) -> None:
+    vote = StepSpec("vote", (), vote_margin=2, max_samples=6)
+    run = ScriptedRun(policies(tokens=450, reserve=(100, 0.0, 0.0)), vote=vote)
+    report(run, result_of(sample=1) if is_recorded else BUDGET_CHECK, Cost(100), sample=1)
+    run.returns("a", tokens=100).returns("b")
+    assert exhausted_resource(run) == ""
+    assert run.machine.state.charged.tokens == 400  # Two more samples are running.
+
+
+def test_call_keeps_its_price_after_an_unpriced_call() -> None:
+    run = ScriptedRun(agent=None)
+    report(run, result_of(), Cost(10, None))
+    report(run, BUDGET_CHECK, Cost(5, 0.25))
+    report(run, result_of(), Cost(5, 0.5))
+    assert decode_record(run.log[-1]).cost == Cost(10, 0.75)
+
+
+def test_effect_that_ends_during_a_drain_is_logged_with_its_cost() -> None:
+    run = ScriptedRun(agent=None).calls("pay", effect="began").calls("send", effect="began")
+    report(run, BUDGET_CHECK, Cost(200))
+    run.machine.drain(run.now)
+    run.calls("pay", "a receipt", effect="ended", tokens=30)
+    assert fold(RUN, run.log).cost.tokens == 230
+
+
+def test_cost_of_a_suspended_step_is_logged_before_the_run_waits() -> None:
+    run = ScriptedRun(agent=None).calls("pay?", question=Question("Pay?", ("yes", "no")))
+    run.feed(StepAsked(run._next(RunStep).call, Cost(3)))
+    assert fold(RUN, run.log).cost.tokens == 3
