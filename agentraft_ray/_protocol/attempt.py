@@ -92,7 +92,7 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     faults: int = 0  # verifier faults for the current output
     cost: Cost = FREE
     booked: Cost = FREE  # the part of `cost` that is already in the log
-    unbooked: dict[int, Cost] = {}  # the cost of messages that wrote no record, by sample
+    unbooked: dict[int, Cost] = {}  # the time in messages that wrote no record, by sample
     sample: int = 0  # the sample whose calls are the trace of `payload`
     trace: bytes = b""  # the digest of the trace that the verifier received
     payload: Payload | None = None

@@ -29,6 +29,7 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     CallsForgotten,
     CallSite,
+    CostReported,
     Payload,
     Wait,
 )
@@ -202,7 +203,7 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         cost = FREE
     sample = attempt.calls[event.call.number]
     attempt.cost = attempt.cost + event.cost
-    attempt.unbooked[sample] = attempt.unbooked.get(sample, FREE) + cost
+    _report_cost(run, attempt, sample, cost)
     if exceeded_limit is not None:
         budget.fail(run, attempt.step, *exceeded_limit)
         reply = replace(reply, is_abandoned=True)
@@ -223,6 +224,20 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
         reply = replace(reply, is_budget_spent=True)
     attempt.acknowledged[event.call.number] = (event.sequence, reply)
     run.command(reply)
+
+
+def _report_cost(run: Run, attempt: Attempt, sample: int, cost: Cost) -> None:
+    """Log tokens or money that no call record includes.
+
+    Every message reports elapsed time, so time alone waits for the sample's next record.
+    """
+    if cost.tokens or cost.usd_at_least:
+        cost = attempt.book(sample, cost)
+        run.persist(
+            CostReported(attempt.step, attempt.lineage, attempt.number, sample, cost, run.now)
+        )
+    else:
+        attempt.unbooked[sample] = attempt.unbooked.get(sample, FREE) + cost
 
 
 def _exhausted(run: Run, attempt: Attempt, event: StepCalled) -> tuple[str, float] | None:

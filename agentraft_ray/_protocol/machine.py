@@ -363,7 +363,10 @@ class RunMachine(Run):
         if state.committed == self.plan.size:
             self.finish("succeeded", None)
             return
-        if self.late is not FREE and (self._records or self.policies.budget is not None):
+        # Without a budget, elapsed time alone does not justify an extra append.
+        if (late := self.late) is not FREE and (
+            late.tokens or late.usd_at_least or self._records or self.policies.budget is not None
+        ):
             self.record_late_costs()
         if not self.attempts or self.running_effects:
             return
@@ -382,8 +385,6 @@ class RunMachine(Run):
             self._park()
 
     def _park(self) -> None:
-        if self.late.tokens or self.late.usd_at_least:  # Another process may continue the run.
-            self.record_late_costs()
         waits = tuple(
             sorted(
                 {

@@ -37,6 +37,7 @@ __all__ = [
     "Certificate",
     "CommandTaken",
     "CostBooked",
+    "CostReported",
     "ErrorInfo",
     "GuardCheck",
     "GuardVerdict",
@@ -255,7 +256,7 @@ class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
     Attributes:
         output: The sample's output, or None if it raised.
         key: The digest of the output's key, or None if the sample is unusable.
-        cost: The sample's cost since its last recorded call.
+        cost: The sample's cost since its last record.
         error: The error message, if it raised.
     """
 
@@ -843,6 +844,21 @@ class RunResumed(_Record, frozen=True, tag="resumed.1"):
     at: float
 
 
+class CostReported(_Record, frozen=True, tag="reported.1"):
+    """The record of a cost that a running sample reported without a call event to log.
+
+    Like the cost of a recorded call, it is part of the attempt's total and draws on the sample's
+    reservation.
+    """
+
+    step: int
+    lineage: int
+    attempt: int
+    sample: int
+    cost: Cost
+    at: float
+
+
 class CostBooked(_Record, frozen=True, tag="booked.1"):
     """The record of costs that belong to no other record.
 
@@ -912,6 +928,7 @@ Record = (
     | RunParked
     | RunResumed
     | CostBooked
+    | CostReported
     | RunFinished
     | RunReopened
 )

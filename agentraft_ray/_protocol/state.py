@@ -36,6 +36,7 @@ from agentraft_ray._protocol.records import (
     Certificate,
     CommandTaken,
     CostBooked,
+    CostReported,
     GuardCheck,
     OutputProposed,
     OwnerClaimed,
@@ -1103,6 +1104,10 @@ class RunState:
             if self.proposed.pop(step, None) is not None:
                 history.attempt += 1
 
+    def _reported(self, record: CostReported) -> None:
+        self._check_attempt(record.step, record.lineage, record.attempt)
+        self._charge_part(record.step, record.attempt, record.cost, record.sample)
+
     def _booked(self, record: CostBooked) -> None:
         self._charge(record.cost)
         for key in record.given_up:
@@ -1327,6 +1332,7 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
     CommandTaken: RunState._command,
     RunParked: RunState._parked,
     RunResumed: RunState._resumed,
+    CostReported: RunState._reported,
     CostBooked: RunState._booked,
     RunFinished: RunState._finished,
     RunReopened: RunState._reopened,

@@ -18,6 +18,7 @@ from agentraft_ray._protocol.records import (
     CallsForgotten,
     CommandTaken,
     CostBooked,
+    CostReported,
     OutputProposed,
     OwnerClaimed,
     Record,
@@ -71,6 +72,7 @@ _OF_A_STEP = (
     | CommandTaken
     | CallRecorded
     | CallsForgotten
+    | CostReported
 )
 
 

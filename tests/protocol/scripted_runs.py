@@ -316,6 +316,13 @@ def late_reply_cost() -> ScriptedRun:
     return run.commits("one").commits("two")
 
 
+def reported_cost() -> ScriptedRun:
+    run = ScriptedRun(agent=None)
+    run.calls("pay", effect="began").calls("pay", "a receipt", effect="ended")
+    run.calls("pay", effect="began", tokens=5)
+    return run.commits("paid")
+
+
 def cancellation() -> ScriptedRun:
     return ScriptedRun(first=None, second=None).commits("one").receives_command("cancel")
 
@@ -390,6 +397,7 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         vote,
         picked_candidate,
         late_reply_cost,
+        reported_cost,
         cancellation,
         drain_and_resume,
         repeated_output,

@@ -374,6 +374,7 @@ def test_cost_that_arrives_before_its_result_is_charged_once(
 ) -> None:
     run = ScriptedRun(agent=None)
     report_without_record(run, carrier, tokens=200)
+    assert fold(RUN, run.log).cost.tokens == 200
     run.calls("model", "an answer").calls("search", "a page", tokens=30)
     if has_crashed:
         run.claim()
@@ -413,7 +414,7 @@ def test_call_keeps_its_price_after_an_unpriced_call() -> None:
     report(run, result_of(), Cost(10, None))
     report(run, BUDGET_CHECK, Cost(5, 0.25))
     report(run, result_of(), Cost(5, 0.5))
-    assert decode_record(run.log[-1]).cost == Cost(10, 0.75)
+    assert [decode_record(stored).cost for stored in run.log[-2:]] == [Cost(5, 0.25), Cost(5, 0.5)]
 
 
 def test_effect_that_ends_during_a_drain_is_logged_with_its_cost() -> None:
@@ -428,3 +429,30 @@ def test_cost_of_a_suspended_step_is_logged_before_the_run_waits() -> None:
     run = ScriptedRun(agent=None).calls("pay?", question=Question("Pay?", ("yes", "no")))
     run.feed(StepAsked(run._next(RunStep).call, Cost(3)))
     assert fold(RUN, run.log).cost.tokens == 3
+
+
+def test_reported_cost_counts_against_the_budget_of_the_next_owner() -> None:
+    run = ScriptedRun(policies(tokens=300), agent=None, following=None)
+    report(run, BUDGET_CHECK, Cost(200))
+    run.claim()
+    report(run, BUDGET_CHECK, Cost(200))
+    report(run, BUDGET_CHECK, Cost())
+    assert exhausted_resource(run) == "tokens"
+    assert fold(RUN, run.log).cost.tokens == 400
+
+
+def test_elapsed_time_waits_for_the_next_record() -> None:
+    run = ScriptedRun(agent=None)
+    before = list(run.log)
+    report(run, BUDGET_CHECK, Cost(seconds=2.0))
+    assert run.log == before
+    report(run, BUDGET_CHECK, Cost(5, seconds=1.0))
+    assert fold(RUN, run.log).cost == Cost(5, seconds=3.0)
+
+
+def test_paid_reply_after_a_timeout_is_logged_on_arrival() -> None:
+    run = ScriptedRun(agent=StepSpec("agent", (), timeout_s=5.0))
+    call = run._next(RunStep).call
+    run.feed_tick(6)
+    run.feed(StepReturned(call, b"late", Cost(200)))
+    assert fold(RUN, run.log).cost.tokens == 200

@@ -21,6 +21,7 @@ from agentraft_ray._protocol.records import (
     CallsForgotten,
     CommandTaken,
     CostBooked,
+    CostReported,
     OutputProposed,
     OwnerClaimed,
     Record,
@@ -241,7 +242,7 @@ class LogModel:
 
     def _track_waiting(self, record: Record) -> None:
         """Update the count of claims without progress, and the time spent waiting."""
-        if isinstance(record, AttemptStarted | CostBooked) or (
+        if isinstance(record, AttemptStarted | CostBooked | CostReported) or (
             isinstance(record, CommandTaken) and not record.applied
         ):
             return
