@@ -205,6 +205,7 @@ class RunMachine(Run):
             "" if finished is None else finished.outcome,
             self._commands,
             state.committed,
+            state.cost,
             entries and [entry for entry in entries if entry not in self._listed],
             self._entries and [entry for entry in self._entries if entry not in entries],
         )

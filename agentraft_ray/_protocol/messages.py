@@ -637,6 +637,7 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
         blobs: The (digest, data) pairs of outputs that are stored outside their records.
         needs: The digests of referenced blobs that earlier appends wrote.
         committed: The number of committed steps after the append.
+        cost: The run's total cost after the append.
         listed: The waits to add to the review inbox.
         unlisted: The waits that the append ends.
     """
@@ -654,5 +655,6 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
     outcome: str
     commands: Sequence[AnyCommand]
     committed: int
+    cost: Cost
     listed: Sequence[WaitEntry] = ()
     unlisted: Sequence[WaitEntry] = ()

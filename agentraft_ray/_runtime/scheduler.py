@@ -92,6 +92,7 @@ class ActiveRun:
         "batch",
         "calls",
         "commits",
+        "counted",
         "hosted",
         "is_draining",
         "is_gone",
@@ -140,6 +141,7 @@ class ActiveRun:
             trace.follow(state.token.epoch, state.traced_epochs[0])
         if hosted.counter is not None:
             hosted.counter.began()
+        self.counted = state.cost  # the cost that the metrics of any owner already include
         self.is_draining = False
         self.is_gone = False
         self.on_leave: Callable[[str], None] | None = None
@@ -154,6 +156,9 @@ class ActiveRun:
         self.ready = None
         self.acknowledged = answer
         position, counter, commits = ready.index, self.hosted.counter, 0
+        if counter is not None:
+            counter.spent(self.counted, ready.cost)
+            self.counted = ready.cost
         for record in ready.decided:
             if counter is not None:
                 counter.note(self.state, record)

@@ -13,7 +13,6 @@ from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
     CallRecorded,
-    CostBooked,
     GuardCheck,
     Record,
     RolledBack,
@@ -506,7 +505,7 @@ class PipelineCounter:
         self._step_seconds: list[Distribution | None] = [None] * plan.width
         self._verdict_seconds: list[Distribution | None] = [None] * plan.width
 
-    def note(self, state: RunState, record: Record) -> None:  # noqa: C901 - one case per record
+    def note(self, state: RunState, record: Record) -> None:
         """Count a record that was appended to a run's log.
 
         Args:
@@ -521,20 +520,16 @@ class PipelineCounter:
                     STEPS_COMMITTED, *self._labels[step]
                 )
             series.value += 1
-            if record.cost.tokens or record.cost.usd_at_least:
-                self._add_cost(record.cost)
             return
         meter, pipeline = self._meter, self._pipeline
         match record:
             case AttemptRejected():
                 labels = self._labels[record.certificate.step % self._width]
                 meter.add(ATTEMPTS_REJECTED, 1, *labels, record.certificate.error_type)
-                self._add_cost(record.cost)
             case AttemptFailed():
                 meter.add(
                     ATTEMPTS_FAILED, 1, *self._labels[record.step % self._width], record.cause
                 )
-                self._add_cost(record.cost)
             case CallRecorded(check=GuardCheck(is_new_block=True) as check):
                 first = check.objections[0]
                 outcome = "shadow" if check.is_shadow else first.outcome
@@ -548,12 +543,8 @@ class PipelineCounter:
                 )
             case RolledBack():
                 meter.add(ROLLBACKS, 1, pipeline)
-                self._add_cost(record.cost)
             case SuspectCleared():
                 meter.add(SUSPECTS_CLEARED, 1, pipeline)
-                self._add_cost(record.cost)
-            case CostBooked():
-                self._add_cost(record.cost)
             case RunParked():
                 for kind in sorted({wait.kind for wait in record.waits}):
                     meter.add(RUNS_PARKED, 1, pipeline, kind)
@@ -562,7 +553,6 @@ class PipelineCounter:
                 meter.distribution(RUN_SECONDS, pipeline, record.outcome).observe(
                     max(0.0, record.at - state.admitted_at)
                 )
-                self._add_cost(record.late)
             case _:
                 pass
 
@@ -620,8 +610,14 @@ class PipelineCounter:
             )
         found.observe(seconds)
 
-    def _add_cost(self, cost: Cost) -> None:
-        if cost.tokens:
-            self._meter.add(TOKENS, cost.tokens, self._pipeline)
-        if cost.usd_at_least:
-            self._meter.add(USD_AT_LEAST, cost.usd_at_least, self._pipeline)
+    def spent(self, before: Cost, after: Cost) -> None:
+        """Count the tokens and US dollars that an append added to a run's cost.
+
+        Args:
+            before: The run's total cost before the append.
+            after: The run's total cost after the append.
+        """
+        if (tokens := after.tokens - before.tokens) > 0:
+            self._meter.add(TOKENS, tokens, self._pipeline)
+        if (usd := after.usd_at_least - before.usd_at_least) > 0:
+            self._meter.add(USD_AT_LEAST, usd, self._pipeline)

@@ -85,6 +85,20 @@ async def test_counters_match_run_outcomes(meter: Meter) -> None:
     assert found["agentraft_run_seconds_count", "outcome=succeeded", "pipeline=p"] == 3
 
 
+async def test_cost_of_a_cancelled_attempt_is_counted(meter: Meter) -> None:
+    async def agent(ctx: StepContext) -> str:
+        ctx.cost += Cost(200, 0.5)
+        return str(await ctx.ask("Go on?"))
+
+    coordinator = wrap(Pipeline([Step("agent", agent)], "p"), store="memory")
+    assert (await coordinator.run(Task("goal", id="r"))).is_parked
+    await coordinator.cancel("r")
+    assert (await coordinator.resume("r")).cost.tokens == 200
+    found = series(meter)
+    assert found["agentraft_tokens_total", "pipeline=p"] == 200
+    assert found["agentraft_usd_at_least_total", "pipeline=p"] == 0.5
+
+
 async def test_costs_waits_and_rollbacks_are_counted_once(meter: Meter) -> None:
     seen: list[str] = []
 
