@@ -17,6 +17,7 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
     Certificate,
+    CostReported,
     OutputProposed,
     Record,
     RolledBack,
@@ -89,6 +90,8 @@ class Impact(msgspec.Struct, gc=False):
                 # A fork also inherits the records of children that it may never use.
                 if details is not None and details.accepted and record.path:
                     self._add_child(details.accepted)
+            case CostReported():
+                is_extra = record.sample > 0 or record.lineage > 0 or record.step in self.replies
             case AttemptFailed():
                 is_extra = record.lineage > 0 or record.step in self.replies
                 # The stage was lost before its first voter returned.

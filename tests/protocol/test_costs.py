@@ -456,3 +456,16 @@ def test_paid_reply_after_a_timeout_is_logged_on_arrival() -> None:
     run.feed_tick(6)
     run.feed(StepReturned(call, b"late", Cost(200)))
     assert fold(RUN, run.log).cost.tokens == 200
+
+
+@pytest.mark.parametrize(("sample", "extra_tokens"), [(0, 0), (1, 100)])
+def test_reported_cost_is_extra_only_for_further_samples(sample: int, extra_tokens: int) -> None:
+    run = ScriptedRun(vote=StepSpec("vote", (), vote_margin=2, max_samples=6))
+    report(run, BUDGET_CHECK, Cost(100), sample)
+    assert fold(RUN, run.log).impact.extra.tokens == extra_tokens
+
+
+def test_reported_cost_is_not_extra_while_a_parallel_step_retries() -> None:
+    run = ScriptedRun(retried=None, parallel=StepSpec("parallel", ())).returns("wrong").rejects()
+    report(run, BUDGET_CHECK, Cost(100))
+    assert fold(RUN, run.log).impact.extra.tokens == 0
