@@ -247,7 +247,7 @@ class Agent:
         services.post(
             self.node,
             self.run,
-            replace(services.raised(self.command.call, Cost(self.new.tokens)), causes=causes),
+            replace(services.raised(self.command.call, Cost(self.new.unreported)), causes=causes),
         )
 
     def _ask(self, act: Act, then: Callable[[str], None]) -> None:
@@ -282,7 +282,9 @@ class Agent:
     def _suspend(self, children: tuple[Wait, ...] = (), due: float | None = None) -> None:
         self.new.hit_outage = self.new.has_asked = True  # a suspension does not use up an attempt
         self.world.services.post(
-            self.node, self.run, StepAsked(self.command.call, Cost(self.new.tokens), children, due)
+            self.node,
+            self.run,
+            StepAsked(self.command.call, Cost(self.new.unreported), children, due),
         )
 
     # --- effects and child runs ---
@@ -432,10 +434,14 @@ class Agent:
     def _message(self, events: list[InnerCall]) -> StepCalled:
         self.world.agents.messages_sent += 1
         self.sequence += 1
+        # Any message may carry the cost of a concurrent call, until the step has reported its end.
+        tokens = min(1, self.new.unreported) if self.is_wanted else 0
+        self.new.unreported -= tokens
         return StepCalled(
             self.command.call,
             self.world.agents.messages_sent,
             tuple(events),
+            Cost(tokens),
             sequence=self.sequence,
         )
 

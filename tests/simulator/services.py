@@ -110,6 +110,7 @@ class Services:
         world.checkers.executing(new, node.was_frozen)
         world.tally.executed(run).append(new)
         new.tokens = MAX_STEP_TOKENS - world.rng.choice((0, 0, 0, 1, MAX_STEP_TOKENS))
+        new.unreported = new.tokens
         self._running[run, call].append(new)
         # A new output is not subject to the previous output's retry time.
         self._retry_times.pop((run, call.token, new.step, new.attempt, -1), None)
@@ -157,11 +158,11 @@ class Services:
         """Return the event for a step that found its service unavailable."""
         for new in began:
             new.hit_outage, new.found_away = outage.is_harmless, True
-        cost = Cost(sum(new.tokens for new in began), 0.0, 0.0)
+        cost = Cost(sum(new.unreported for new in began), 0.0, 0.0)
         return StepRaised(call, FailureCause.RAISED, "it is away", cost, outage=outage)
 
     def _finish(self, node: Node, run: str, command: RunStep, new: Execution) -> None:
-        cost = Cost(new.tokens, 0.0, 0.0)
+        cost = Cost(new.unreported, 0.0, 0.0)
         outage = self.away(run, command.step)
         if outage is not None:
             self.post(node, run, self.found_away(command.call, [new], outage), command.step)

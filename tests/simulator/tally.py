@@ -44,6 +44,7 @@ class Execution:
     inputs: bytes
     asked_at: float
     tokens: int = 0
+    unreported: int = 0  # the part of `tokens` that no message has carried yet
     output: bytes | None = None
     running: bool = True
     hit_outage: bool = False
