@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic_ai.models import known_model_names
 
 import agentraft_ray
 from agentraft_ray.telemetry.metrics import METRICS, exported_names
@@ -16,6 +17,9 @@ from tests.docs.pages import DOCS, PAGES, ROOT, page_id
 
 _LINK = re.compile(r"\]\((?!https?:|mailto:)([^)#\s]+)(?:#[^)]*)?\)")
 _FENCE = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
+# A name without a version, such as gpt-oss, is a family of models.
+_MODEL = re.compile(r"(?:[a-z]+\.)*\b(?:gpt|claude|gemini|nova)-[a-z-]*\d(?:[\w.:-]*\w)?")
+_VENDORS = ("anthropic:", "bedrock:", "google:", "openai:")
 _REFERENCE = re.compile(
     r"`((?:tests|agentraft_ray|actors|cluster|benchmarks)/[\w/.-]+\.\w+)(?:::(\w+))?`"
 )
@@ -42,6 +46,13 @@ def test_referenced_files_and_tests_exist(page: Path) -> None:
         if not path.exists() or (test and not re.search(rf"def {test}\b", path.read_text())):
             missing.append(f"{file}::{test}" if test else file)
     assert missing == []
+
+
+def test_pages_name_only_current_models() -> None:
+    current = {name.partition(":")[2] for name in known_model_names() if name.startswith(_VENDORS)}
+    named = {(page_id(page), name) for page in PAGES for name in _MODEL.findall(page.read_text())}
+    assert named
+    assert sorted((page, name) for page, name in named if name not in current) == []
 
 
 def nav_pages(nav: list[Any]) -> Iterator[str]:
