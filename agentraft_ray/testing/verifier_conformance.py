@@ -192,7 +192,8 @@ class VerifierConformance:
         """Return whether verification time grows linearly in at least one of three tries.
 
         Each try verifies ever longer repetitions of `pattern`. It compares the first time that is
-        long enough to measure with the time for the previous length.
+        long enough to measure with the time for the previous length. The next doubling must confirm
+        excessive growth, because a busy machine or a move to another thread can cause one jump.
         """
 
         def seconds(length: int) -> float:
@@ -201,15 +202,14 @@ class VerifierConformance:
             return time.process_time() - started
 
         def is_linear() -> bool:
-            times = (seconds(length) for length in _PATTERN_LENGTHS)
-            return next(
-                (
-                    long_s <= _MAX_GROWTH * short_s
-                    for short_s, long_s in pairwise(times)
-                    if long_s > _MIN_MEASURABLE_S
-                ),
-                True,
-            )
+            times = ((length, seconds(length)) for length in _PATTERN_LENGTHS)
+            for (_, short_s), (length, long_s) in pairwise(times):
+                if long_s > _MIN_MEASURABLE_S:
+                    return (
+                        long_s <= _MAX_GROWTH * short_s
+                        or seconds(2 * length) <= _MAX_GROWTH * long_s
+                    )
+            return True
 
         was_enabled = gc.isenabled()
         gc.disable()  # The cost of a collection depends on the objects of all other tests.

@@ -125,14 +125,38 @@ class TestAheadBy(VerifierConformance):
         return QuorumVerifier([RulesVerifier()] * 3, rule="ahead_by")
 
 
-@pytest.mark.parametrize("seconds_at_10_000", [0.1, 5.0])
-def test_conformance_suite_detects_quadratic_time(monkeypatch, seconds_at_10_000):
+def check_linear_time(monkeypatch, seconds_for):
+    """Run the check on a simulated clock. `seconds_for` takes a length in 10,000 characters."""
     spent = [0.0]
 
-    class Quadratic(VerifierConformance):
+    class Simulated(VerifierConformance):
         def ask(self, output):
-            spent[0] += seconds_at_10_000 * (len(output) / 10_000) ** 2
+            spent[0] += seconds_for(len(output) / 10_000)
 
     monkeypatch.setattr(time, "process_time", lambda: spent[0])
+    Simulated().test_verification_time_is_linear_in_text_length()
+
+
+@pytest.mark.parametrize(
+    "seconds_for",
+    [
+        pytest.param(lambda size: 0.1 * size**2, id="quadratic"),
+        pytest.param(lambda size: 5.0 * size**2, id="slow quadratic"),
+        pytest.param(lambda size: 0.01 + 0.05 * size + 0.03 * size**2, id="partly quadratic"),
+        pytest.param(lambda size: 0.1 * size**1.4, id="subquadratic"),
+    ],
+)
+def test_conformance_suite_detects_superlinear_time(monkeypatch, seconds_for):
     with pytest.raises(AssertionError, match="at twice the length"):
-        Quadratic().test_verification_time_is_linear_in_text_length()
+        check_linear_time(monkeypatch, seconds_for)
+
+
+@pytest.mark.parametrize(
+    "seconds_for",
+    [
+        pytest.param(lambda size: (0.06 if size < 2 else 0.11) * size, id="slower core"),
+        pytest.param(lambda size: 0.06 * size + (0 if size < 1 else 0.2), id="fixed overhead"),
+    ],
+)
+def test_conformance_suite_accepts_one_jump_in_linear_time(monkeypatch, seconds_for):
+    check_linear_time(monkeypatch, seconds_for)
