@@ -149,7 +149,7 @@ class VerifierConformance:
                 assert verdict.hint, f"{label}: a rejection must have a hint"
 
     def test_verification_time_is_linear_in_text_length(self) -> None:
-        """Check that doubling the text takes at most 2.5 times as long to verify."""
+        """Check that two successive doublings of a text do not both take over 2.5 times as long."""
         for pattern in PATTERNS:
             assert self._is_linear(pattern), (
                 f"verifying repetitions of {pattern!r} takes more than {_MAX_GROWTH} times as "
@@ -205,10 +205,10 @@ class VerifierConformance:
             times = ((length, seconds(length)) for length in _PATTERN_LENGTHS)
             for (_, short_s), (length, long_s) in pairwise(times):
                 if long_s > _MIN_MEASURABLE_S:
-                    return (
-                        long_s <= _MAX_GROWTH * short_s
-                        or seconds(2 * length) <= _MAX_GROWTH * long_s
-                    )
+                    if long_s <= _MAX_GROWTH * short_s:
+                        return True
+                    baseline_s = min(long_s, seconds(length))  # long_s may be inflated
+                    return seconds(2 * length) <= _MAX_GROWTH * baseline_s
             return True
 
         was_enabled = gc.isenabled()

@@ -49,6 +49,7 @@ def test_referenced_files_and_tests_exist(page: Path) -> None:
 
 
 def test_pages_name_only_current_models() -> None:
+    """A model counts as current if the installed PydanticAI lists it."""
     current = {name.partition(":")[2] for name in known_model_names() if name.startswith(_VENDORS)}
     named = {(page_id(page), name) for page in PAGES for name in _MODEL.findall(page.read_text())}
     assert named

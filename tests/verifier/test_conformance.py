@@ -160,3 +160,10 @@ def test_conformance_suite_detects_superlinear_time(monkeypatch, seconds_for):
 )
 def test_conformance_suite_accepts_one_jump_in_linear_time(monkeypatch, seconds_for):
     check_linear_time(monkeypatch, seconds_for)
+
+
+def test_conformance_suite_detects_quadratic_time_after_an_inflated_reading(monkeypatch):
+    monkeypatch.setattr("agentraft_ray.testing.verifier_conformance.PATTERNS", ["a"])
+    slowdowns = {2: 2.0}  # by size; applies once
+    with pytest.raises(AssertionError, match="at twice the length"):
+        check_linear_time(monkeypatch, lambda size: 0.07 * size**2 * slowdowns.pop(int(size), 1))
