@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from functools import cache
 from typing import Any
 
 import ray
+from ray.core.generated.gcs_pb2 import ActorTableData
 from ray.exceptions import RayError, RayTaskError
 
 from agentraft_ray._util.blocking import runtime_threads
@@ -22,6 +24,9 @@ from agentraft_ray.actors.rpc.sessions import ClientSession
 from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["RayPeer", "find", "ray_peer", "stop"]
+
+_RESTART_WAIT_S = 2.0  # As long as Ray may take to fail a call to a restarting actor.
+_RESTART_POLL_S = 0.05
 
 
 class RayPeer:
@@ -66,12 +71,32 @@ class RayPeer:
             client = self._batched[loop] = CallClient(self)
         return await client.call(method, args)
 
-    async def _call_alone(self, method: str, args: tuple[Any, ...]) -> Any:
-        if not ray.is_initialized():  # The call would start a new Ray instance.
+    def _require_ray(self) -> None:
+        if not ray.is_initialized():  # A call would start a new Ray instance.
             raise PeerLost(f"actor {self.name} is unreachable: Ray is shut down", peer=self.name)
+
+    async def _resolve(self) -> Any:
+        """Return the actor's handle once the actor is not restarting, or raise `PeerLost`.
+
+        Ray holds a call to a restarting actor for up to two seconds, and then fails it even if the
+        actor is back (`findings/ray_fails_calls_after_restart.sh`).
+        """
+        deadline = time.monotonic() + _RESTART_WAIT_S
+        handle = await runtime_threads.run(find, self.name)
+        while True:
+            self._require_ray()
+            # This sends no request. The public state API needs the dashboard.
+            if handle._get_local_state() != ActorTableData.RESTARTING:
+                return handle
+            if time.monotonic() >= deadline:
+                raise PeerLost(f"actor {self.name} is still restarting", peer=self.name)
+            await asyncio.sleep(_RESTART_POLL_S)
+
+    async def _call_alone(self, method: str, args: tuple[Any, ...]) -> Any:
+        self._require_ray()
         methods = self._methods
         if methods is None or self._is_lost:
-            methods = self._methods = _methods_of(await runtime_threads.run(find, self.name))
+            methods = self._methods = _methods_of(await self._resolve())
             self._is_lost = False
         try:
             return await methods(method).remote(*args)
