@@ -25,7 +25,7 @@ from agentraft_ray.errors import AgentRaftError
 
 __all__ = ["RayPeer", "find", "ray_peer", "stop"]
 
-_RESTART_WAIT_S = 2.0  # As long as Ray may take to fail a call to a restarting actor.
+_RESTART_WAIT_S = 1.0  # Ray takes at least this long to fail a call to a restarting actor.
 _RESTART_POLL_S = 0.05
 
 
@@ -71,10 +71,6 @@ class RayPeer:
             client = self._batched[loop] = CallClient(self)
         return await client.call(method, args)
 
-    def _require_ray(self) -> None:
-        if not ray.is_initialized():  # A call would start a new Ray instance.
-            raise PeerLost(f"actor {self.name} is unreachable: Ray is shut down", peer=self.name)
-
     async def _resolve(self) -> Any:
         """Return the actor's handle once the actor is not restarting, or raise `PeerLost`.
 
@@ -83,22 +79,21 @@ class RayPeer:
         """
         deadline = time.monotonic() + _RESTART_WAIT_S
         handle = await runtime_threads.run(find, self.name)
-        while True:
-            self._require_ray()
-            # This sends no request. The public state API needs the dashboard.
-            if handle._get_local_state() != ActorTableData.RESTARTING:
-                return handle
+        # This sends no request. The public state API needs the dashboard.
+        while handle._get_local_state() == ActorTableData.RESTARTING:
             if time.monotonic() >= deadline:
                 raise PeerLost(f"actor {self.name} is still restarting", peer=self.name)
             await asyncio.sleep(_RESTART_POLL_S)
+        return handle
 
     async def _call_alone(self, method: str, args: tuple[Any, ...]) -> Any:
-        self._require_ray()
+        if not ray.is_initialized():  # The call would start a new Ray instance.
+            raise PeerLost(f"actor {self.name} is unreachable: Ray is shut down", peer=self.name)
         methods = self._methods
-        if methods is None or self._is_lost:
-            methods = self._methods = _methods_of(await self._resolve())
-            self._is_lost = False
         try:
+            if methods is None or self._is_lost:
+                methods = self._methods = _methods_of(await self._resolve())
+                self._is_lost = False
             return await methods(method).remote(*args)
         except RayTaskError as error:
             raise AgentRaftError(

@@ -9,9 +9,11 @@ import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import ray
+from ray.exceptions import RaySystemError
 
 from agentraft_ray.actors.rpc import ray_calls
 from agentraft_ray.actors.rpc.peer import PeerLost
@@ -48,13 +50,14 @@ async def peer(nodes: Any, gate: Path, monkeypatch: pytest.MonkeyPatch) -> Async
             gate.unlink()
             os._exit(1)
 
-    monkeypatch.setattr(ray_calls, "_RESTART_WAIT_S", 600.0)
+    monkeypatch.setattr(ray_calls, "_RESTART_WAIT_S", 120.0)
     peer = RayPeer(uuid.uuid4().hex)
     actor = Counter.options(name=peer.name).remote()
     with pytest.raises(PeerLost):
         await peer.call("crash")
-    while not waiting.exists():
-        await asyncio.sleep(0.01)
+    async with asyncio.timeout(120):
+        while not waiting.exists():
+            await asyncio.sleep(0.01)
     yield peer
     ray.kill(actor)
 
@@ -81,5 +84,15 @@ async def test_a_waiting_call_fails_when_the_actor_is_removed(peer: RayPeer) -> 
     call = asyncio.create_task(peer.call("increment"))
     await asyncio.sleep(0.3)
     ray_calls.stop(peer.name)
-    with pytest.raises(PeerLost):
+    with pytest.raises(PeerLost) as raised:
         await call
+    assert "is still restarting" not in str(raised.value)
+
+
+async def test_a_waiting_call_fails_when_ray_disconnects(peer: RayPeer) -> None:
+    error = RaySystemError("Ray has not been started yet.")
+    with (
+        mock.patch.object(ray.actor.ActorHandle, "_get_local_state", side_effect=error),
+        pytest.raises(PeerLost, match="RaySystemError"),
+    ):
+        await peer.call("increment")
