@@ -18,12 +18,12 @@ CONDA := micromamba create --yes --quiet --channel conda-forge --prefix
 PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p xdist.plugin \
 	-W ignore::pytest.PytestAssertRewriteWarning $(if $(CI),--tb=native)
 # These tests have targets of their own. `test-release` runs the cluster commands.
-SEPARATE := agents/apart cli/test_cluster_commands.py kubernetes/live model_servers release \
-	training/with_torch vllm
+SEPARATE := agents/apart cli/test_cluster_commands.py cluster/kubernetes/live model_servers release \
+	evaluation/training/with_torch vllm
 TIER := $(PYTEST) $(addprefix --ignore=tests/,$(SEPARATE)) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 FRAMEWORKS := langchain langchain-anthropic langchain-aws langchain-openai langgraph \
 	openai-agents pydantic-ai-slim 'strands-agents[openai]'
-CORE_TESTS := $(addprefix tests/,breaker client coordinator guard protocol runtime util values)
+CORE_TESTS := --ignore=tests/coordinator/notify $(addprefix tests/,breaker client coordinator engine guard protocol util values worker)
 
 # Container images often set this. Every process of a cluster would then recompile the package.
 unexport PYTHONDONTWRITEBYTECODE
@@ -89,7 +89,7 @@ vllm-env: ## Install the CPU build of vLLM into .venv-vllm
 test-vllm: export TORCH_COMPILE_DISABLE ?= 1
 test-vllm: export OMP_NUM_THREADS ?= 1
 test-vllm: vllm-env ## Test fine-tuning, and verifiers on a real vLLM engine
-	@.venv-vllm/bin/python -m pytest tests/vllm tests/training/with_torch $(ARGS)
+	@.venv-vllm/bin/python -m pytest tests/vllm tests/evaluation/training/with_torch $(ARGS)
 
 test-servers: $(DEV) ## Test LLMVerifier and llm() on real Ollama and llama.cpp servers (needs micromamba)
 	@test -d build/model-servers/ollama || $(CONDA) $(CURDIR)/build/model-servers/ollama 'ollama=0.24.0=cpu*'
@@ -101,7 +101,7 @@ kubernetes-programs: ## Install etcd, kube-apiserver, kubectl and Helm (needs mi
 		etcd=3.4 kubernetes-server=1.34 kubernetes-client=1.34 kubernetes-helm=4
 
 test-kubernetes: $(DEV) kubernetes-programs ## Test the operator on a real control plane and Ray
-	@KUBERNETES_PROGRAMS=$(CURDIR)/build/kubernetes/bin $(PYTEST) tests/kubernetes/live $(ARGS)
+	@KUBERNETES_PROGRAMS=$(CURDIR)/build/kubernetes/bin $(PYTEST) tests/cluster/kubernetes/live $(ARGS)
 
 lint: $(DEV) ## Check style, docstrings and formatting
 	@$(RUN) ruff check . && $(RUN) ruff format --check .

@@ -14,20 +14,14 @@ from typing import Any
 
 import msgspec
 
-from agentraft_ray._notify.destinations import NotifySettings
-from agentraft_ray._notify.notifier import Notifier
+from agentraft_ray._engine.budgets.accounts import VERDICT_ENDED
+from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._engine.manager import OUTAGES, AtCapacity, RunManager
 from agentraft_ray._protocol.messages import Announce, Call, CallAcknowledged, StepCalled
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.entities.messages import LeaseRequest
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.lineage import view_ledger
-from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
-from agentraft_ray._runtime.manager import OUTAGES, AtCapacity, RunManager
-from agentraft_ray._runtime.metering.accounts import VERDICT_ENDED
-from agentraft_ray._runtime.notices import Notice
-from agentraft_ray._runtime.rate_limits import warn_unused
-from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._providers.process_permits import warn_unused
 from agentraft_ray._util.retries import retry
+from agentraft_ray._worker.effects.lease_messages import LeaseRequest
 from agentraft_ray.actors.breaker.client import ClusterBreakers
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
 from agentraft_ray.actors.control import ControlledActor, Statistics
@@ -59,7 +53,13 @@ from agentraft_ray.actors.rpc.subscriptions import Subscriptions
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.actors.shards import ShardWatch
 from agentraft_ray.breaker import BreakerPolicy
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.lineage import view_ledger
+from agentraft_ray.checkpoint._log.notices import Notice
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.encryption import cipher_for
+from agentraft_ray.coordinator._notify.destinations import NotifySettings
+from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.errors import AgentRaftError, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline._step import ray_options_of

@@ -20,12 +20,12 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import msgspec
 
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
-from agentraft_ray._runtime.definitions import Definition, step_modules, with_redact_path
+from agentraft_ray._engine.definitions import Definition, step_modules, with_redact_path
 from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._util.source_digests import source_digests
 from agentraft_ray._values.annotations import with_types
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard._rules import DeclaredEffect

@@ -7,9 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from agentraft_ray._runtime.manager import OUTAGES
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.sanitize import described
+from agentraft_ray._engine.manager import OUTAGES
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.retries import retry
@@ -18,6 +16,8 @@ from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._handover import Handover, StoredHandover
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.sanitize import described
 
 __all__ = ["DriverActor", "Joined"]
 

@@ -24,15 +24,12 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.permits import Permits
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.outputs import RunOutputs
-from agentraft_ray._runtime.rate_limits import process_permits
-from agentraft_ray._runtime.sanitize import described
-from agentraft_ray._runtime.step_runner import Job, TaskPool
-from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import chain
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.step_runner import Job, TaskPool
 from agentraft_ray.actors.breaker.rate_limits import ClusterPermits
 from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Statistics
@@ -53,6 +50,9 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Channel, Peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
+from agentraft_ray.checkpoint._log.outputs import RunOutputs
+from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore

@@ -11,17 +11,17 @@ from itertools import chain
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
+from agentraft_ray._engine.definitions import definition_in, document_name
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray._runtime.definitions import definition_in, document_name
-from agentraft_ray._runtime.run_log import changed_between
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.retries import retry
+from agentraft_ray._worker.compiled_pipeline import HostedPipeline
 from agentraft_ray.actors.definitions import PickledDefinition, load_compiled
 from agentraft_ray.actors.rpc.messages import Loaded, decode, encode
 from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
+from agentraft_ray.checkpoint._log.run_log import changed_between
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnavailable
 

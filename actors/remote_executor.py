@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from agentraft_ray._engine.managed_run import ManagedRun
 from agentraft_ray._protocol.messages import (
     AnyEvent,
     RunStep,
@@ -16,7 +17,6 @@ from agentraft_ray._protocol.messages import (
     WorkerLost,
 )
 from agentraft_ray._protocol.records import TaskRecord
-from agentraft_ray._runtime.managed_run import ManagedRun
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.messages import Answered, Caching, Reply, StepRequest, VerdictRequest
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult

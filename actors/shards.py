@@ -8,7 +8,7 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Collection
 
-from agentraft_ray._runtime.manager import RunManager
+from agentraft_ray._engine.manager import RunManager
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.checkpoint.base import RunMeta

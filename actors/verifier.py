@@ -12,16 +12,14 @@ from functools import cache, partial
 
 import msgspec
 
+from agentraft_ray._engine.judging import RunningVerdict, verify_output
+from agentraft_ray._engine.provider_guard import ProcessGuard
 from agentraft_ray._protocol.messages import VerdictReturned
 from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray._providers.endpoint import EndpointGuard
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.judging import RunningVerdict, verify_output
-from agentraft_ray._runtime.outputs import History, task_copy
-from agentraft_ray._runtime.provider_guard import ProcessGuard
-from agentraft_ray._runtime.sanitize import checked_verdict, described
 from agentraft_ray._util.throttled_log import ThrottledWarning
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
 from agentraft_ray.actors.fleet.applications import Applications
 from agentraft_ray.actors.fleet.member import FleetMember
@@ -45,6 +43,8 @@ from agentraft_ray.actors.rpc.messages import (
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
+from agentraft_ray.checkpoint._log.outputs import History, task_copy
+from agentraft_ray.checkpoint._log.sanitize import checked_verdict, described
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.telemetry import semantics

@@ -28,17 +28,16 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
-from agentraft_ray._runtime.child_runs import ChildDefinitions, ChildMode, ChildRuns
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.entities.messages import LeaseReply, LeaseRequest
-from agentraft_ray._runtime.lending import lenders
-from agentraft_ray._runtime.sanitize import described, traceback_of
-from agentraft_ray._runtime.step_runner import RunningStep, StepRunner, TaskPool
-from agentraft_ray._runtime.step_threads import StepThreads
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.retries import retry
+from agentraft_ray._worker.child_runs import ChildDefinitions, ChildMode, ChildRuns
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
+from agentraft_ray._worker.lending import lenders
+from agentraft_ray._worker.step_runner import RunningStep, StepRunner, TaskPool
+from agentraft_ray._worker.step_threads import StepThreads
 from agentraft_ray.actors.control import Statistics
 from agentraft_ray.actors.hosting import (
     LoadDefinition,
@@ -60,6 +59,7 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.ray_calls import ray_peer
+from agentraft_ray.checkpoint._log.sanitize import described, traceback_of
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable

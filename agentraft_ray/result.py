@@ -344,7 +344,7 @@ class RunResult:
 
 
 class ReadableOutputs(Protocol):
-    """The interface through which a result reads a run. See `_runtime.outputs.RunOutputs`."""
+    """The interface through which a result reads a run. See `_log.outputs.RunOutputs`."""
 
     def value(self, step: int) -> Any: ...
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.cluster._cluster import Cluster
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.pipeline import Pipeline

@@ -22,18 +22,14 @@ from typing import Any
 import msgspec
 import uvloop
 
+from agentraft_ray._engine.observers import EventHook, EventSequencer
+from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord, decode_record, needs_human
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
-from agentraft_ray._runtime.notices import Notices
-from agentraft_ray._runtime.observers import EventHook, EventSequencer
-from agentraft_ray._runtime.outputs import PastType, RunOutputs, types_in_log
-from agentraft_ray._runtime.run_log import RunLogs, task_record
-from agentraft_ray._runtime.traces import CallReader
-from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.coordinator import CoordinatorSettings
@@ -56,6 +52,11 @@ from agentraft_ray.actors.rpc.messages import (
     result_of,
 )
 from agentraft_ray.actors.rpc.peer import Channel, Peer, PeerLost
+from agentraft_ray.checkpoint._log.commands import budget_spec
+from agentraft_ray.checkpoint._log.notices import Notices
+from agentraft_ray.checkpoint._log.outputs import PastType, RunOutputs, types_in_log
+from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.cluster import _ray_session as ray_session

@@ -13,14 +13,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray._runtime.connection import DriverPool
-from agentraft_ray._runtime.definitions import definition_in, importable_part
-from agentraft_ray._runtime.observers import EventHook
-from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._engine.connection import DriverPool
+from agentraft_ray._engine.definitions import definition_in, importable_part
+from agentraft_ray._engine.observers import EventHook
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.source_digests import source_digests
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.actors import options
 from agentraft_ray.actors.controller.client import call_controller, changed_sources, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
@@ -30,6 +29,7 @@ from agentraft_ray.actors.driver import Joined
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.shards import deployment_lease
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster import _deployment as deployment

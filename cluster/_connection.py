@@ -13,12 +13,12 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
+from agentraft_ray._engine.connection import DriverPool, Submitted
+from agentraft_ray._engine.observers import EventHook, EventSink
+from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.connection import DriverPool, Submitted
-from agentraft_ray._runtime.lending import waits_for_run
-from agentraft_ray._runtime.observers import EventHook, EventSink
-from agentraft_ray._runtime.window import OnWaiting, RunWait
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster._client import ClusterClient, Subscriber
 from agentraft_ray.coordinator._coordinator import Coordinator, background_result

@@ -9,13 +9,13 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from agentraft_ray._engine.definitions import Definition, definition_in, document_name
 from agentraft_ray._providers.prices import checked_prices
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray._runtime.definitions import Definition, definition_in, document_name
-from agentraft_ray._runtime.rate_limits import checked_rate_limits
-from agentraft_ray._runtime.run_log import RunLogs, changed_between
+from agentraft_ray._providers.process_permits import checked_rate_limits
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray.checkpoint._log.run_log import RunLogs, changed_between
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig

@@ -6,9 +6,9 @@ import contextlib
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator, Sized
 
-from agentraft_ray._runtime.lending import waits_for_run
-from agentraft_ray._runtime.run_log import run_id_of
 from agentraft_ray._util.terminal import ProgressLine
+from agentraft_ray._worker.lending import waits_for_run
+from agentraft_ray.checkpoint._log.run_log import run_id_of
 from agentraft_ray.cluster._client import CLOSED, ClusterClient
 from agentraft_ray.cluster._progress import Progress, Tally, progress_text
 from agentraft_ray.coordinator._coordinator import Coordinator, window_of

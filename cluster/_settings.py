@@ -20,11 +20,11 @@ from pydantic_settings import (
     SettingsError,
 )
 
-from agentraft_ray._notify.destinations import INTERVAL_S, NotifySettings
 from agentraft_ray._util.locations import open_location
 from agentraft_ray._util.settings_files import CONFIG_FILE, settings_in_files
 from agentraft_ray.checkpoint.directories import default_directory
 from agentraft_ray.checkpoint.redis._url import redact
+from agentraft_ray.coordinator._notify.destinations import INTERVAL_S, NotifySettings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import MAX_RETENTION_S, Limits
 

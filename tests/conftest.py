@@ -55,7 +55,7 @@ RAY_GROUPS = {
 # install, so it does not import them.
 SLOW_PATHS = (
     "tests/browser",
-    "tests/deploy",
+    "tests/cluster/deploy",
     "tests/examples/test_addresses.py",
     "tests/hosts",
     "tests/ray/test_fleet.py",
@@ -67,13 +67,13 @@ SLOW_PATHS = (
 @pytest.fixture
 def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Poll the store every 10 ms."""
-    monkeypatch.setattr("agentraft_ray._runtime.log_watcher._POLL_S", 0.01)
+    monkeypatch.setattr("agentraft_ray.checkpoint._log.log_watcher._POLL_S", 0.01)
 
 
 @pytest.fixture
 def short_drain(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give up on a run that does not stop after half a second."""
-    monkeypatch.setattr("agentraft_ray._runtime.scheduler._DRAIN_S", 0.5)
+    monkeypatch.setattr("agentraft_ray._engine.scheduler._DRAIN_S", 0.5)
 
 
 @pytest.fixture(scope="session")

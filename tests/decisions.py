@@ -7,7 +7,7 @@ import uuid
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import open_waits
-from agentraft_ray._runtime.commands import stored_command
+from agentraft_ray.checkpoint._log.commands import stored_command
 from agentraft_ray.checkpoint.base import Command
 
 

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from agentraft_ray._providers.permits import Ticket
+from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._providers.rate_limiter import RateLimiter
-from agentraft_ray._runtime.rate_limits import process_permits
 
 
 @dataclass

@@ -19,7 +19,6 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray._util.source_digests import source_digest
@@ -33,6 +32,7 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.shards import deployment_lease
 from agentraft_ray.actors.wiring import cluster_store
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.telemetry.metrics import RESTARTS, collecting
 

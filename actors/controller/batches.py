@@ -11,12 +11,12 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors.controller.reconciler import ActorPool, Member
 from agentraft_ray.actors.load import SATURATED
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.batch._handover import Handover, StoredHandover
 from agentraft_ray.batch._table import batch_names
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import LogCorrupted
 
 __all__ = ["BatchAssigner"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.retries import retry
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.definitions import sources_of
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost

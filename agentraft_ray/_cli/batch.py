@@ -63,7 +63,7 @@ from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
 if TYPE_CHECKING:
-    from agentraft_ray._runtime.compiled_pipeline import RunSettings
+    from agentraft_ray._worker.compiled_pipeline import RunSettings
     from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.coordinator._coordinator import Coordinator

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.evaluation import AuditItem, VoteAudit
-    from agentraft_ray.evaluation._sampling import Judgment
+    from agentraft_ray.evaluation._audit.sampling import Judgment
     from agentraft_ray.verifier.calibration import LabelledCase
 
 __all__ = ["audit_command"]

@@ -42,12 +42,12 @@ from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
-    from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
+    from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
     from agentraft_ray.batch import BatchStatus
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.coordinator._coordinator import Coordinator
     from agentraft_ray.evaluation import EvaluationReport, Fault
-    from agentraft_ray.evaluation._jobs import Experiment
+    from agentraft_ray.evaluation._faults.jobs import Experiment
 
 __all__ = ["eval_command"]
 
@@ -240,7 +240,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
     """  # noqa: D301
     from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
     from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415
-    from agentraft_ray.evaluation._engine import Campaign, new_name, run_campaign  # noqa: PLC0415
+    from agentraft_ray.evaluation._faults.engine import Campaign, new_name, run_campaign  # noqa: PLC0415
 
     if not (options["tasks"] or options["run_ids"] or options["recent"]):
         raise click.UsageError("No tasks were given. Pass --tasks INPUT, --run ID or --recent N.")
@@ -321,9 +321,9 @@ def _experiment(
     path: str,
     command: str,
 ) -> Experiment:
-    from agentraft_ray.evaluation._engine import faults_named  # noqa: PLC0415
-    from agentraft_ray.evaluation._injection import Safety  # noqa: PLC0415
-    from agentraft_ray.evaluation._jobs import Experiment  # noqa: PLC0415
+    from agentraft_ray.evaluation._faults.engine import faults_named  # noqa: PLC0415
+    from agentraft_ray.evaluation._faults.injection import Safety  # noqa: PLC0415
+    from agentraft_ray.evaluation._faults.jobs import Experiment  # noqa: PLC0415
 
     stubs: Any = {} if options["stubs"] is None else import_object(options["stubs"])
     if not isinstance(stubs, Mapping):

@@ -11,13 +11,13 @@ import click
 from agentraft_ray._cli.kubernetes_job import cancel_job, run_job, run_until_signal
 from agentraft_ray._cli.options import check_outputs
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray.cluster.kubernetes._crds import render_crds
+from agentraft_ray.cluster.kubernetes._objects import Manifest
+from agentraft_ray.cluster.kubernetes._operator import OperatorSettings, run_operator
+from agentraft_ray.cluster.kubernetes._render import render_batch, render_components
+from agentraft_ray.cluster.kubernetes._render_secrets import generate_secrets
+from agentraft_ray.cluster.kubernetes._resources import AgentRaftBatch, AgentRaftCluster
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.kubernetes._crds import render_crds
-from agentraft_ray.kubernetes._objects import Manifest
-from agentraft_ray.kubernetes._operator import OperatorSettings, run_operator
-from agentraft_ray.kubernetes._render import render_batch, render_components
-from agentraft_ray.kubernetes._render_secrets import generate_secrets
-from agentraft_ray.kubernetes._resources import AgentRaftBatch, AgentRaftCluster
 
 __all__ = ["kubernetes"]
 

@@ -14,8 +14,8 @@ import click
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import INTERRUPTED
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
-from agentraft_ray.kubernetes._job_protocol import ScheduledBatch, batch_name
+from agentraft_ray.cluster.kubernetes._job import BatchJob, ray_jobs, unfinished_executions
+from agentraft_ray.cluster.kubernetes._job_protocol import ScheduledBatch, batch_name
 
 if TYPE_CHECKING:
     from agentraft_ray.client import Client

@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator, Sequence
 from types import TracebackType
 from typing import NamedTuple, Self
 
-from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
+from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
 from agentraft_ray._util.identity import check_run_id
+from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.cluster._pipeline_references import (
     PipelineReference,
     keep,

@@ -17,7 +17,7 @@ from agentraft_ray._cli.output import Printer
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
-    from agentraft_ray._runtime.compiled_pipeline import RunSettings
+    from agentraft_ray._worker.compiled_pipeline import RunSettings
     from agentraft_ray.client import Client
     from agentraft_ray.cluster._settings import ClusterSettings
 

@@ -44,7 +44,7 @@ from agentraft_ray.result import RunResult
 
 if TYPE_CHECKING:
     from agentraft_ray._cli.local_runs import RetryOptions
-    from agentraft_ray._runtime.compiled_pipeline import RunSettings
+    from agentraft_ray._worker.compiled_pipeline import RunSettings
     from agentraft_ray.cluster import Cluster
     from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.events import Event
@@ -293,7 +293,7 @@ def resolve_invocation(
     Raises:
         InvalidConfig: `pipeline` is neither an import path nor a configured name.
     """
-    from agentraft_ray._runtime.compiled_pipeline import RunSettings  # noqa: PLC0415
+    from agentraft_ray._worker.compiled_pipeline import RunSettings  # noqa: PLC0415
     from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
@@ -367,7 +367,7 @@ def cluster_of(deployment: ClusterSettings) -> Cluster:
 
 
 def _on_cluster(work: _Invocation, items: Sequence[Task | str]) -> tuple[list[RunResult], bool]:
-    from agentraft_ray._runtime.window import refused  # noqa: PLC0415
+    from agentraft_ray._engine.window import refused  # noqa: PLC0415
 
     results: list[RunResult] = []
     with cluster_of(work.deployment) as cluster:

@@ -10,12 +10,12 @@ import click
 
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
-from agentraft_ray._training.calibrate import calibrate, check_writable
-from agentraft_ray._training.cases import label_case, replay, review, show_cases
-from agentraft_ray._training.finetune import Settings
-from agentraft_ray._training.guard_replay import replay_chats
-from agentraft_ray._training.train import train
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.calibrate import calibrate, check_writable
+from agentraft_ray.evaluation._training.cases import label_case, replay, review, show_cases
+from agentraft_ray.evaluation._training.finetune import Settings
+from agentraft_ray.evaluation._training.guard_replay import replay_chats
+from agentraft_ray.evaluation._training.train import train
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases, save_cases
 

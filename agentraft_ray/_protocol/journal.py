@@ -2,7 +2,7 @@
 
 An entry is identified by a path: the path of the enclosing entry or scope, followed by one segment
 of `SEGMENT_BYTES`. The journal is part of `RunState`, so it is rebuilt from the log. This module
-also has the rules for discarding outcomes. `agentraft_ray._runtime.journal` executes and replays
+also has the rules for discarding outcomes. `agentraft_ray._worker.journal` executes and replays
 the calls.
 """
 

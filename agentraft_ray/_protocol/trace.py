@@ -2,7 +2,7 @@
 
 The trace consists of the outcomes in the step's journal, plus the step's effects that the journal
 does not contain: effects from before a rollback, and effects whose result the step never received.
-`agentraft_ray._runtime.traces` reads the selected records.
+`agentraft_ray.checkpoint._log.traces` reads the selected records.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Lossless serialization of step outputs and task inputs, without pickle.
 
 Values are encoded as msgpack, with extension types for values that JSON lacks. `encode_output` and
-`decode_output` handle every value that goes into a log. `_runtime.outputs` determines which class
+`decode_output` handle every value that goes into a log. `_log.outputs` determines which class
 an instance is restored as, and `_values.instances` converts instances to and from their fields.
 """
 

@@ -9,7 +9,7 @@ import threading
 from collections.abc import AsyncIterator
 from weakref import WeakValueDictionary
 
-from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._worker.journal.scopes import Scope
 
 __all__ = ["SubAgentLocks", "ToolLock"]
 

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray._providers.prices import load_catalogue
-from agentraft_ray._runtime.journal.scopes import agent_step
-from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._worker.journal.scopes import agent_step
+from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 

@@ -24,23 +24,23 @@ from dataclasses import dataclass, replace
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._runtime.journal.call import CallSpec, TrackedState
-from agentraft_ray._runtime.journal.effect_arguments import is_same
-from agentraft_ray._runtime.journal.effects import EffectSpec, GuardedAction
-from agentraft_ray._runtime.journal.failures import explicit_causes
-from agentraft_ray._runtime.journal.identity import EffectKey
-from agentraft_ray._runtime.journal.questions import approval_text, as_json, checked_question
-from agentraft_ray._runtime.journal.recording import TraceSpec
-from agentraft_ray._runtime.journal.scopes import Scope, current_scope
-from agentraft_ray._runtime.journal.step_journal import (
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.content import fields_of
+from agentraft_ray._worker.effects.arguments import is_same
+from agentraft_ray._worker.effects.effects import EffectSpec, GuardedAction
+from agentraft_ray._worker.effects.identity import EffectKey
+from agentraft_ray._worker.journal.call import CallSpec, TrackedState
+from agentraft_ray._worker.journal.failures import explicit_causes
+from agentraft_ray._worker.journal.questions import approval_text, as_json, checked_question
+from agentraft_ray._worker.journal.recording import TraceSpec
+from agentraft_ray._worker.journal.scopes import Scope, current_scope
+from agentraft_ray._worker.step_journal import (
     MAX_NAME_CHARS,
     StepJournal,
     digest_of_arguments,
     journal_of,
 )
-from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._values.codec import decode_output
-from agentraft_ray._values.content import fields_of
 from agentraft_ray.agents._arguments import Schema, normalized, with_declared_types
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from agentraft_ray._providers.responses import ProviderTool
-from agentraft_ray._runtime.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
+from agentraft_ray._worker.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
 from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TracedCall, TraceKind

@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
-from agentraft_ray._runtime.compiled_pipeline import StepFunction
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._values.comparison import UNKNOWN, comparison_digest, equality_digest
 from agentraft_ray._values.content import fields_of
+from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.errors import NonRetryableError, OutputMismatch
 from agentraft_ray.pipeline import Task
 

@@ -35,16 +35,14 @@ from typing import (
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from agentraft_ray._runtime.connection import DriverPool, ManagerConnection
-from agentraft_ray._runtime.definitions import importable_part
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.lending import waits_for_run
-from agentraft_ray._runtime.outputs import PastType
+from agentraft_ray._engine.connection import DriverPool, ManagerConnection
+from agentraft_ray._engine.definitions import importable_part
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
@@ -98,6 +96,8 @@ from agentraft_ray.batch._table import (
     batch_names,
 )
 from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.errors import (
     AgentRaftError,

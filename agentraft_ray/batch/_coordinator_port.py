@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.connection import ManagerConnection
-from agentraft_ray._runtime.observers import EventHook
+from agentraft_ray._engine.connection import ManagerConnection
+from agentraft_ray._engine.observers import EventHook
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.client import Client
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline

@@ -12,10 +12,10 @@ from agentraft_ray._protocol.records import (
     RunAdmitted,
     StepCommitted,
 )
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.intervals import Proportion
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._table import BatchTable
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import RunExpired, RunNotFound
 
 __all__ = ["warn_about_drift"]

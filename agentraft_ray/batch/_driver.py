@@ -18,9 +18,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._engine.window import RunWait, undecided
 from agentraft_ray._protocol.records import TaskRecord, Wait, waits_only_for_humans
-from agentraft_ray._runtime.notices import Notice
-from agentraft_ray._runtime.window import RunWait, undecided
 from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._generations import Generations
@@ -44,6 +43,7 @@ from agentraft_ray.batch._revisions import registered
 from agentraft_ray.batch._slots import RowSlots
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction, key_of
 from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,

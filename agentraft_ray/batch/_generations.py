@@ -13,22 +13,22 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from agentraft_ray._engine.forking import fork, replace_expired, step_identity
+from agentraft_ray._engine.recovery import unreadable_outputs
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.plan import Plan, identifying_part
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.compiled_pipeline import budget_spec
-from agentraft_ray._runtime.forking import fork, replace_expired, step_identity
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.lineage import require_task
-from agentraft_ray._runtime.recovery import unreadable_outputs
-from agentraft_ray._runtime.run_log import is_partial
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
 from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
 from agentraft_ray.batch._versions import PipelineVersion, version_after
+from agentraft_ray.checkpoint._log.commands import budget_spec
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.lineage import require_task
+from agentraft_ray.checkpoint._log.run_log import is_partial
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunNotFound, RunWaiting
 from agentraft_ray.limits import Budget
 

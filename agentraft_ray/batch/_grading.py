@@ -13,14 +13,14 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.impact import NO_REPLY
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._protocol.totals import MAX_OUTPUT_BYTES
-from agentraft_ray._runtime.compiled_pipeline import StepFunction
-from agentraft_ray._runtime.outputs import PastType
-from agentraft_ray._runtime.run_log import payloads_of
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.batch._answers import Compare, matches_answer
 from agentraft_ray.batch._outcomes import read_output
 from agentraft_ray.batch._table import BatchTable, Entry, Grade, Head
+from agentraft_ray.checkpoint._log.outputs import PastType
+from agentraft_ray.checkpoint._log.run_log import payloads_of
 from agentraft_ray.client import Client
 from agentraft_ray.errors import (
     LogCorrupted,

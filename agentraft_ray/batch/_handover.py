@@ -14,8 +14,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from agentraft_ray._runtime.connection import DriverPool
-from agentraft_ray._runtime.lease import Owner
+from agentraft_ray._engine.connection import DriverPool
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._driver import BatchDriver
@@ -25,6 +24,7 @@ from agentraft_ray.batch._input_queue import ABANDONED_S, InputQueue
 from agentraft_ray.batch._planner import Planner, corrections
 from agentraft_ray.batch._table import BatchTable, Head
 from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from agentraft_ray._runtime.definitions import Definition
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.stored_value import StoredValue
+from agentraft_ray._engine.definitions import Definition
 from agentraft_ray.batch._table import Head
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.stored_value import StoredValue
 
 QUEUE_TABLE_PREFIX = "input."
 

@@ -20,8 +20,6 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.records import TaskRecord
-from agentraft_ray._runtime.outputs import TASK_INPUTS
-from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
@@ -29,6 +27,8 @@ from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
 from agentraft_ray.batch._sources import Unreadable, open_source
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings, key_of
+from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
+from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task

@@ -16,12 +16,12 @@ import msgspec
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.stored_value import StoredValue
 from agentraft_ray.batch._handover_record import QUEUE_TABLE_PREFIX
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._table import BatchTable, Head
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.stored_value import StoredValue
 
 __all__ = ["ABANDONED_S", "InputQueue"]
 

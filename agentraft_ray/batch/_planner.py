@@ -16,8 +16,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from agentraft_ray._runtime.lineage import require_task
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
@@ -26,6 +24,8 @@ from agentraft_ray.batch._revisions import claimed, compared, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
 from agentraft_ray.batch._table import BatchTable, Change, Correction, Entry, Head, Redo
+from agentraft_ray.checkpoint._log.lineage import require_task
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
 __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]

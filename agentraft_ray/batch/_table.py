@@ -36,6 +36,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from agentraft_ray._engine.budgets.batch_account import stored_account
 from agentraft_ray._protocol.impact import (
     AGREED,
     AT_ONCE,
@@ -45,13 +46,12 @@ from agentraft_ray._protocol.impact import (
     FirstReply,
 )
 from agentraft_ray._protocol.records import TaskRecord
-from agentraft_ray._runtime.inherited_retention import RETENTION_FIELD
-from agentraft_ray._runtime.metering.batch_account import stored_account
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount, Counters, Increment
 from agentraft_ray.batch._key_list import PAGE_KEYS, KeyList, key_page, listed
 from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowOutcome, RowStatus
+from agentraft_ray.checkpoint._log.inherited_retention import RETENTION_FIELD
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, VERSION, TableChange
 from agentraft_ray.checkpoint.encryption import NoCipher

@@ -3,7 +3,7 @@
 A `RunStore` holds run logs that only their owner can extend. A `CheckpointStore` is simpler and
 only receives a copy of each committed step output.
 
-To add a store, implement `RunStore`, test it with `agentraft_ray.testing.store_conformance`, and
+To add a store, implement `RunStore`, test it with `tests.conformance.stores`, and
 pass it as `wrap(store=...)`. The reference implementations of the ownership check (fencing) are in
 `redis/lua/transition.lua` and `memory.py`.
 

@@ -10,9 +10,9 @@ from typing import TypeVar
 
 import msgspec
 
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL
 from agentraft_ray.client._views import RunSummary
 from agentraft_ray.errors import ForeignKey, LogCorrupted

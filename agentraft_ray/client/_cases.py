@@ -26,9 +26,9 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.traces import CallReader
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.verifier._prompt import request_text

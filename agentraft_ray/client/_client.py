@@ -12,10 +12,16 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
 
+from agentraft_ray._engine.forking import fork
+from agentraft_ray._engine.observers import logged_events
+from agentraft_ray._engine.recovery import changed_pipeline, check_outputs_readable
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.commands import (
+from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._holds import prune
+from agentraft_ray.checkpoint._log.commands import (
     added_parents,
     cancel_command,
     end_children,
@@ -23,18 +29,12 @@ from agentraft_ray._runtime.commands import (
     push,
     reopen,
 )
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.forking import fork
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.log_watcher import LogWatcher
-from agentraft_ray._runtime.observers import logged_events
-from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
-from agentraft_ray._runtime.recovery import changed_pipeline, check_outputs_readable
-from agentraft_ray._runtime.run_log import RunLogs, is_partial
-from agentraft_ray._runtime.traces import ActionCache, CallReader
-from agentraft_ray._runtime.wait_index import batch_of
-from agentraft_ray._util.identity import check_new_run_id, check_run_id
-from agentraft_ray.checkpoint._holds import prune
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
+from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
+from agentraft_ray.checkpoint._log.run_log import RunLogs, is_partial
+from agentraft_ray.checkpoint._log.traces import ActionCache, CallReader
+from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint.base import (
     ArchiveReport,
     Command,
@@ -43,7 +43,7 @@ from agentraft_ray.checkpoint.base import (
     RunStore,
 )
 from agentraft_ray.checkpoint.encryption import Cipher
-from agentraft_ray.client import _audit as auditing
+from agentraft_ray.client import _log_check as auditing
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed

@@ -10,10 +10,12 @@ from dataclasses import KW_ONLY, dataclass
 import msgspec
 from msgspec.structs import replace
 
+from agentraft_ray._engine.entities.table import release_unknown
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import CommandTaken
 from agentraft_ray._protocol.waits import DecisionKind, OpenWait, find_wait, objection, open_waits
-from agentraft_ray._runtime.commands import (
+from agentraft_ray._util.identity import check_run_id, digest_of_parts
+from agentraft_ray.checkpoint._log.commands import (
     MAX_ANSWER_CHARS,
     command_event,
     push,
@@ -21,12 +23,10 @@ from agentraft_ray._runtime.commands import (
     stored_command,
     wake_parent,
 )
-from agentraft_ray._runtime.edits import parse_edit
-from agentraft_ray._runtime.entities.table import release_unknown
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.sanitize import plain_text
-from agentraft_ray._runtime.wait_index import index_entries
-from agentraft_ray._util.identity import check_run_id, digest_of_parts
+from agentraft_ray.checkpoint._log.edits import parse_edit
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, require_run

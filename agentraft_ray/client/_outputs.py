@@ -27,12 +27,12 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.untrusted_text import written_out
 from agentraft_ray._values.codec import Kept, decode_output, decode_raw
 from agentraft_ray._values.quoting import MAX_QUOTED_CHARS, offending_values
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._views import OutputView, json_value, verdict_view
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 

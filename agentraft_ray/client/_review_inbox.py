@@ -10,10 +10,15 @@ from dataclasses import dataclass
 from typing import get_args
 
 from agentraft_ray._protocol.records import WaitCause
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.stored_value import StoredValue
-from agentraft_ray._runtime.wait_index import cursor_of, index_entries, list_names, location_of
 from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.stored_value import StoredValue
+from agentraft_ray.checkpoint._log.wait_index import (
+    cursor_of,
+    index_entries,
+    list_names,
+    location_of,
+)
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_items import ReviewEntry, ReviewItem, review_entry, review_item
 from agentraft_ray.client._views import WaitView

@@ -12,13 +12,13 @@ from typing import Any
 from agentraft_ray._protocol.records import Certificate, Payload, abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait
-from agentraft_ray._runtime.commands import MAX_ANSWER_CHARS
-from agentraft_ray._runtime.edits import edit_text
-from agentraft_ray._runtime.outputs import RunOutputs, types_in_log
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.wait_index import batch_of, cursor_of
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
+from agentraft_ray.checkpoint._log.edits import edit_text
+from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.wait_index import batch_of, cursor_of
 from agentraft_ray.client._batch_rows import row_ids
 from agentraft_ray.client._outputs import display_text, highlights, payload_data
 from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view

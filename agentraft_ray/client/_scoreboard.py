@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
     SuspectCleared,
     decode_record,
 )
-from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunPlace
 from agentraft_ray.errors import ArchiveFileMissing, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, CostView

@@ -9,6 +9,7 @@ from collections import OrderedDict
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
+from agentraft_ray._engine.observers import events_after, location_of, rewound_before
 from agentraft_ray._protocol.records import (
     CallRecorded,
     Certificate,
@@ -19,9 +20,8 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.log_watcher import LogWatcher
-from agentraft_ray._runtime.observers import events_after, location_of, rewound_before
-from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound
 from agentraft_ray.events import Event

@@ -13,8 +13,8 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.trace import Trace
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.traces import CallReader
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.trace import TracedCall
 

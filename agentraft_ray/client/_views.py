@@ -44,10 +44,10 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import DecisionKind, OpenWait, WaitSubject, open_waits
-from agentraft_ray._runtime.journal.step_journal import MAX_NAME_CHARS
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
+from agentraft_ray._worker.step_journal import MAX_NAME_CHARS
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client._subscriptions import RunFold, require_run
 from agentraft_ray.errors import InvalidConfig, LogCorrupted

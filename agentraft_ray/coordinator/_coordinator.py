@@ -14,17 +14,17 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.connection import ManagerConnection, Submitted
-from agentraft_ray._runtime.lending import waits_for_run
-from agentraft_ray._runtime.observers import EventHook, EventSink
-from agentraft_ray._runtime.run_log import run_id_of
-from agentraft_ray._runtime.window import OnWaiting, RunWindow, undecided
+from agentraft_ray._engine.connection import ManagerConnection, Submitted
+from agentraft_ray._engine.observers import EventHook, EventSink
+from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._batch import AsyncBatch, Batch
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._table import checked_settings
+from agentraft_ray.checkpoint._log.run_log import run_id_of
 from agentraft_ray.client import CandidateView, Decision
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting

@@ -15,30 +15,30 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._notify.destinations import NotifySettings
+from agentraft_ray._engine.connection import Submitted
+from agentraft_ray._engine.definitions import DefinitionRecorder
+from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
+from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._engine.manager import RunManager
+from agentraft_ray._engine.observers import EventHook, EventSequencer, Mirror
+from agentraft_ray._engine.recovery import changed_pipeline
+from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import TaskRecord, needs_human
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.commands import end_unattended
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, budget_spec
-from agentraft_ray._runtime.connection import Submitted
-from agentraft_ray._runtime.definitions import DefinitionRecorder
-from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
-from agentraft_ray._runtime.manager import RunManager
-from agentraft_ray._runtime.notices import Notices
-from agentraft_ray._runtime.observers import EventHook, EventSequencer, Mirror
-from agentraft_ray._runtime.recovery import changed_pipeline
-from agentraft_ray._runtime.run_log import Acknowledged, AcknowledgedLogs, task_record
-from agentraft_ray._runtime.window import OnWaiting, RunWait
 from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._util.in_evaluation import in_evaluation, reject_in_evaluation
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._log.commands import budget_spec, end_unattended
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.notices import Notices
+from agentraft_ray.checkpoint._log.run_log import Acknowledged, AcknowledgedLogs, task_record
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import background_result
+from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,
@@ -612,7 +612,7 @@ class LocalConnection:
         )
         host = _Host(manager, self._make_pipeline())
         if self._notify is not None:
-            from agentraft_ray._notify.background import notify_for  # noqa: PLC0415 - slow import
+            from agentraft_ray.coordinator._notify.background import notify_for  # noqa: PLC0415 - slow import
 
             host.stop_notifying = notify_for(host, logs, self._notify)
         return host

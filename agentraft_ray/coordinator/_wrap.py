@@ -12,26 +12,25 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Protocol, TypedDict
 
-from agentraft_ray._notify.destinations import NotifySettings, settings_for
+from agentraft_ray._engine.definitions import DefinitionRecorder
+from agentraft_ray._engine.executor import LocalPipeline
+from agentraft_ray._engine.observers import EventHook, Mirror
+from agentraft_ray._engine.provider_guard import ProcessGuard
 from agentraft_ray._providers.connections import guard_process
 from agentraft_ray._providers.prices import checked_prices
-from agentraft_ray._runtime.child_runs import ChildRuns
-from agentraft_ray._runtime.compiled_pipeline import (
+from agentraft_ray._providers.process_permits import checked_rate_limits
+from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.settings_files import setting_text
+from agentraft_ray._worker.child_runs import ChildRuns
+from agentraft_ray._worker.compiled_pipeline import (
     ROLLBACK_DEPTH,
     CompiledPipeline,
     RunSettings,
     compile_pipeline,
 )
-from agentraft_ray._runtime.definitions import DefinitionRecorder
-from agentraft_ray._runtime.executor import LocalPipeline
-from agentraft_ray._runtime.local_breakers import LocalBreakers
-from agentraft_ray._runtime.observers import EventHook, Mirror
-from agentraft_ray._runtime.provider_guard import ProcessGuard
-from agentraft_ray._runtime.rate_limits import checked_rate_limits
-from agentraft_ray._runtime.step_runner import StepRunner
-from agentraft_ray._runtime.step_threads import StepThreads
-from agentraft_ray._util.import_paths import import_object
-from agentraft_ray._util.settings_files import setting_text
+from agentraft_ray._worker.local_breakers import LocalBreakers
+from agentraft_ray._worker.step_runner import StepRunner
+from agentraft_ray._worker.step_threads import StepThreads
 from agentraft_ray.breaker import CircuitBreaker
 from agentraft_ray.checkpoint.base import CheckpointStore, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
@@ -40,6 +39,7 @@ from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.coordinator._coordinator import Coordinator, Rewrap
 from agentraft_ray.coordinator._local import LocalConnection
+from agentraft_ray.coordinator._notify.destinations import NotifySettings, settings_for
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.limits import (

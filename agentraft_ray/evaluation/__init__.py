@@ -1,23 +1,23 @@
 """Tools to inject faults into your own pipeline, and to measure the error rate of a batch."""
 
 from agentraft_ray._util.intervals import Estimate
-from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
-from agentraft_ray.evaluation._bound.audit import VoteAudit
-from agentraft_ray.evaluation._bound.certification import PolicyOutcomes
-from agentraft_ray.evaluation._bound.report import BoundReport, PolicyResult
-from agentraft_ray.evaluation._engine import evaluate
-from agentraft_ray.evaluation._faults import (
+from agentraft_ray.evaluation._audit.audit import VoteAudit
+from agentraft_ray.evaluation._audit.certification import PolicyOutcomes
+from agentraft_ray.evaluation._audit.error_rate import AuditItem, BatchAudit
+from agentraft_ray.evaluation._audit.report import BoundReport, PolicyResult
+from agentraft_ray.evaluation._audit.sampling import AuditEstimate
+from agentraft_ray.evaluation._faults.engine import evaluate
+from agentraft_ray.evaluation._faults.fault import (
     NOT_APPLICABLE,
     Disruption,
     Fault,
     FaultContext,
     FaultSite,
 )
-from agentraft_ray.evaluation._library import FAULTS
-from agentraft_ray.evaluation._report import EvaluationReport
-from agentraft_ray.evaluation._sampling import AuditEstimate
-from agentraft_ray.evaluation._summary import Comparison, EvaluationSummary
-from agentraft_ray.evaluation._trials import Trial
+from agentraft_ray.evaluation._faults.library import FAULTS
+from agentraft_ray.evaluation._faults.report import EvaluationReport
+from agentraft_ray.evaluation._faults.summary import Comparison, EvaluationSummary
+from agentraft_ray.evaluation._faults.trials import Trial
 
 __all__ = [
     "FAULTS",

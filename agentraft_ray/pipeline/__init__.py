@@ -1,6 +1,6 @@
 """Tasks, steps and pipelines, and the context that a step function receives.
 
-This package defines and validates them. The `_runtime` package executes them.
+This package defines and validates them. The `_engine` and `_worker` packages execute them.
 """
 
 from agentraft_ray.pipeline._context import StepContext

@@ -9,8 +9,8 @@ from fastapi import APIRouter, Depends, Path
 from pydantic import BaseModel, ConfigDict
 
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.evaluation._batch_audit import AuditItem, BatchAudit
-from agentraft_ray.evaluation._sampling import AuditEstimate, Judgment
+from agentraft_ray.evaluation._audit.error_rate import AuditItem, BatchAudit
+from agentraft_ray.evaluation._audit.sampling import AuditEstimate, Judgment
 from agentraft_ray.serve._auth import check_pipeline_access
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import RunId, problems

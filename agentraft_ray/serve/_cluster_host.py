@@ -7,8 +7,8 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
+from agentraft_ray._engine.definitions import definition_in, document_name
 from agentraft_ray._protocol.plan import PlanSpec
-from agentraft_ray._runtime.definitions import definition_in, document_name
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.periodic import repeat

@@ -10,8 +10,8 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._protocol.waits import DecisionKind
-from agentraft_ray._runtime.commands import MAX_ANSWER_CHARS
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
 from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES

@@ -15,10 +15,10 @@ from fastapi.security import HTTPBearer
 from pydantic import AfterValidator
 
 from agentraft_ray import __version__
+from agentraft_ray._engine.observers import location_of
 from agentraft_ray._protocol.plan import PlanSpec, fingerprint_of
 from agentraft_ray._protocol.waits import DecisionKind
-from agentraft_ray._runtime.commands import push, wake_command
-from agentraft_ray._runtime.observers import location_of
+from agentraft_ray.checkpoint._log.commands import push, wake_command
 from agentraft_ray.client import (
     AuditReport,
     Decision,

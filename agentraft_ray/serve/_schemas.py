@@ -11,7 +11,7 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
-from agentraft_ray._runtime.commands import MAX_ANSWER_CHARS
+from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
 from agentraft_ray.client import NodeView
 from agentraft_ray.errors import (
     AgentRaftError,

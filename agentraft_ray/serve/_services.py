@@ -12,22 +12,22 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
-from agentraft_ray._notify.notifier import Notifier
+from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
+from agentraft_ray._engine.managed_run import RunRequest
+from agentraft_ray._engine.manager import AtCapacity, RunManager
 from agentraft_ray._protocol.plan import Plan, PlanSpec
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.executor import LocalExecutor, LocalPipeline
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.managed_run import RunRequest
-from agentraft_ray._runtime.manager import AtCapacity, RunManager
-from agentraft_ray._runtime.run_log import task_record
 from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.outages import SCOPE
 from agentraft_ray._util.periodic import repeat
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.breaker import BreakerState, ScopeStatus
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference
 from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster._stores import cipher_of, store_of
+from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.coordinator._wrap import pipeline_factory
 from agentraft_ray.errors import (
     AgentRaftError,

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 from pydantic_settings import SettingsConfigDict
 
-from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.cluster._pipeline_references import with_settings
 from agentraft_ray.cluster._settings import LayeredSettings
 from agentraft_ray.errors import InvalidConfig

@@ -1,4 +1,4 @@
-"""Replay tests for pipelines, and conformance suites for stores, verifiers and adapters."""
+"""Replay tests for pipelines, and a scripted model server."""
 
 from typing import TYPE_CHECKING
 

@@ -9,10 +9,10 @@ from typing import Any
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, StepContext, Task
 from agentraft_ray._protocol.records import CallRecorded, decode_record
-from agentraft_ray._runtime.journal.bridges import AttemptOver
-from agentraft_ray._runtime.journal.scopes import current_scope
-from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray._util.running_step import running_step
+from agentraft_ray._worker.journal.bridges import AttemptOver
+from agentraft_ray._worker.journal.scopes import current_scope
+from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.checkpoint.base import AppendEntry
 from agentraft_ray.testing._crashes import CrashingHost, MakeCoordinator, Reviewer
 

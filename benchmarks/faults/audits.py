@@ -10,7 +10,7 @@ from typing import NamedTuple
 import click
 
 from agentraft_ray._util.intervals import Proportion
-from agentraft_ray.evaluation._sampling import (
+from agentraft_ray.evaluation._audit.sampling import (
     Judgment,
     Sampler,
     Stratum,

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from agentraft_ray import Pipeline, RunResult, wrap
 from agentraft_ray._protocol.records import RolledBack
-from agentraft_ray.evaluation._sandbox import Sandbox
+from agentraft_ray.evaluation._faults.sandbox import Sandbox
 from agentraft_ray.verifier.base import Verifier
 from benchmarks.faults.scenario import TRUTH, Kind, Scenario, TrialModel
 from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, policy_of, task_of

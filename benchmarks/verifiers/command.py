@@ -11,8 +11,8 @@ from pathlib import Path
 import click
 
 from agentraft_ray import Verifier
-from agentraft_ray._training.train import training_documents
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.train import training_documents
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 from benchmarks.harness import options

@@ -29,12 +29,10 @@ from typing import Any
 from redis.exceptions import ConnectionError as ConnectionLost
 
 from agentraft_ray import Event, Pipeline, RulesVerifier, RunResult, Step, Task, Verifier
+from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._protocol.records import Record, RunFinished, StepCommitted, decode_record
 from agentraft_ray._protocol.state import RunState, fold
-from agentraft_ray._runtime.commands import cancel_command
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray._runtime.definitions import Definition
-from agentraft_ray._runtime.run_log import task_record
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.actors.breaker.actor import BreakerActor
 from agentraft_ray.actors.breaker.messages import BreakerSettings
 from agentraft_ray.actors.checkpoint_store import (
@@ -52,6 +50,8 @@ from agentraft_ray.actors.rpc.peer import Channel, PeerLost, Receiver
 from agentraft_ray.actors.rpc.timings import BreakerTimings, Timings
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
+from agentraft_ray.checkpoint._log.commands import cancel_command
+from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore

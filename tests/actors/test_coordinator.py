@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Budget, RetryPolicy, RulesVerifier, Step, Task, Vote
+from agentraft_ray._engine.forking import fork
 from agentraft_ray._protocol.records import OwnerClaimed, Wait
-from agentraft_ray._runtime.forking import fork
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors.rpc.names import group_of
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Event, EventType, Step
+from agentraft_ray._engine.observers import announcements_of
 from agentraft_ray._protocol.records import AttemptFailed, OwnerClaimed
-from agentraft_ray._runtime.observers import announcements_of
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray.actors import shards
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.checkpoint import NewRun
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.pipeline import StepContext

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._protocol.messages import StepRaised, StepReturned
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors import hosting, pipelines
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.pipelines import LoadedPipeline, LoadedPipelines

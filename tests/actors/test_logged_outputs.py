@@ -20,10 +20,10 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._protocol.messages import StepRaised, StepReturned
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
-from agentraft_ray._runtime.outputs import AncestorOutputs, History
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.hosting import LoggedOutputs, LoggedRuns
+from agentraft_ray.checkpoint._log.outputs import AncestorOutputs, History
 from agentraft_ray.checkpoint.base import RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import LogCorrupted
@@ -222,7 +222,7 @@ async def store(request: pytest.FixtureRequest, server: TestServer) -> AsyncIter
 async def test_worker_reads_missing_inputs_from_store(
     store: RunStore, key: bytes | None, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", 2_000)
+    monkeypatch.setattr("agentraft_ray._worker.compiled_pipeline._MAX_INLINE_BYTES", 2_000)
 
     async def looks(ctx: StepContext) -> Any:
         return [len(ctx.outputs[name]) for name in "aed"], ctx.task.inputs, len(ctx.outputs)

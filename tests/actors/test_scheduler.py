@@ -17,6 +17,8 @@ from agentraft_ray import (
     Verifier,
     VerifyInput,
 )
+from agentraft_ray._engine.managed_run import ManagedRun
+from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -28,15 +30,13 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.records import OwnerClaimed, RunAdmitted, Wait, encode_record
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.commands import cancel_command
-from agentraft_ray._runtime.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
-from agentraft_ray._runtime.local_breakers import LocalBreakers
-from agentraft_ray._runtime.managed_run import ManagedRun
-from agentraft_ray._runtime.scheduler import Scheduler
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray._worker.compiled_pipeline import HostedPipeline, RunSettings, compile_pipeline
+from agentraft_ray._worker.local_breakers import LocalBreakers
 from agentraft_ray.actors.remote_executor import LiveRun, RemoteExecutor
 from agentraft_ray.actors.rpc.messages import Answered
+from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint.base import Answer, AnswerKind
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore

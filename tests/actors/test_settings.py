@@ -43,10 +43,10 @@ from agentraft_ray import (
     step,
     wrap,
 )
+from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._providers.base import ProviderConfig, SdkClient
 from agentraft_ray._providers.models import Thinking, traits_of
-from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray._runtime.definitions import Definition
+from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors.checkpoint_store import open_store
 from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.definitions import load_compiled
@@ -348,15 +348,15 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "test_high_criticality_step_requires_calibration_on_cluster",
         ),
         "keep_rejected": ShownBy(
-            "runtime/test_fork_resume.py",
+            "engine/test_fork_resume.py",
             "test_run_resumes_after_keep_rejected_is_enabled",
         ),
         "redact": ShownBy(
-            "runtime/journal/test_trace.py",
+            "worker/journal/test_trace.py",
             "test_redaction_masks_arguments_without_changing_identity",
         ),
         "on_event": ShownBy(
-            "runtime/journal/test_trace.py", "test_events_report_calls_without_values"
+            "worker/journal/test_trace.py", "test_events_report_calls_without_values"
         ),
         "store": ShownBy(
             "checkpoint/test_durable_runs.py",
@@ -366,10 +366,10 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "checkpoint/archive/test_schedule.py", "test_wrap_passes_the_archive_to_its_store"
         ),
         "durability": ShownBy(
-            "runtime/test_edge_cases.py", "test_durability_setting_is_rejected_for_custom_store"
+            "engine/test_edge_cases.py", "test_durability_setting_is_rejected_for_custom_store"
         ),
         "encryption_key": ShownBy(
-            "runtime/journal/test_trace.py",
+            "worker/journal/test_trace.py",
             "test_large_arguments_are_encrypted_and_kept_by_forks",
         ),
         "cluster": ShownBy(
@@ -420,7 +420,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             pauses_after_a_fault, limits(verifier_retry_delay_s=0.6), True, None
         ),
         "max_step_blocks": ShownBy(
-            "runtime/journal/test_guards.py",
+            "worker/effects/test_guards.py",
             "test_limit_on_blocked_calls_counts_all_attempts_of_a_step",
         ),
         "max_step_threads": ShownBy(
@@ -428,22 +428,22 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         ),
         "max_worker_losses": here("test_worker_loss_beyond_max_worker_losses_fails_the_step"),
         "max_claims": ShownBy(
-            "runtime/test_fork_resume.py",
+            "engine/test_fork_resume.py",
             "test_repeated_crashes_without_progress_mark_run_as_poisoned",
         ),
         "verifier_wait_s": ShownBy(
             "providers/test_runs.py", "test_submitted_run_resumes_after_rate_limit"
         ),
         "verifier_park_retry_s": ShownBy(
-            "runtime/test_edge_cases.py",
+            "engine/test_edge_cases.py",
             "test_submitted_run_retries_failed_verifier_after_delay",
         ),
         "outage_retry_s": ShownBy(
-            "runtime/journal/test_outages.py",
+            "engine/test_outages.py",
             "test_long_outage_suspends_the_step_after_its_other_calls",
         ),
         "replay_idle_s": ShownBy(
-            "runtime/journal/test_order.py",
+            "worker/journal/test_order.py",
             "test_replay_waits_for_a_timeout_that_covers_several_calls",
         ),
         "retention_s": EXPIRY,
@@ -459,32 +459,32 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
     },
     "Step": {
         "goal": ShownBy(
-            "runtime/test_fork_resume.py",
+            "engine/test_fork_resume.py",
             "test_fork_after_rollback_requires_compatible_pipeline",
         ),
         "criticality": ShownBy("verifier/test_tiered.py", "test_criticality_selects_the_tier"),
         "max_retries": Runs(attempts_with_a_step_limit, {}, 1, None),
-        "after": ShownBy("runtime/test_dag.py", "test_independent_steps_run_concurrently"),
+        "after": ShownBy("engine/test_dag.py", "test_independent_steps_run_concurrently"),
         "timeout_s": ShownBy(
-            "runtime/journal/test_replay.py",
+            "worker/journal/test_replay.py",
             "test_timeout_replays_the_whole_journal_and_keeps_the_hint",
         ),
         "max_errors": ShownBy(
-            "runtime/test_failures.py",
+            "worker/test_failures.py",
             "test_errors_count_toward_max_retries_unless_max_errors_is_set",
         ),
         "needs_approval": ShownBy(
-            "runtime/journal/test_children.py", "test_approval_of_the_child_wakes_the_parent"
+            "worker/journal/test_children.py", "test_approval_of_the_child_wakes_the_parent"
         ),
         "approve_before": ShownBy(
             "protocol/test_costs.py", "test_log_validation_rejects_commit_without_approval_to_run"
         ),
         "vote": ShownBy(
-            "runtime/journal/test_trace.py",
+            "worker/journal/test_trace.py",
             "test_vote_is_verified_with_the_calls_of_a_winning_sample",
         ),
         "version": ShownBy(
-            "runtime/test_fork_resume.py",
+            "engine/test_fork_resume.py",
             "test_fingerprint_covers_step_version_but_not_function",
         ),
         "isolate": ShownBy("ray/test_runs.py", "test_worker_traceback_is_in_the_result"),
@@ -498,7 +498,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "test_steps_follow_their_resources_when_node_is_lost",
         ),
         "verifier": ShownBy(
-            "runtime/test_step_verifier.py",
+            "engine/test_step_verifier.py",
             "test_require_model_accepts_model_in_step_verifier",
         ),
         "may_be_empty": ShownBy(

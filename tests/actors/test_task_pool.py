@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray._runtime.step_runner import TaskPool
+from agentraft_ray._worker.step_runner import TaskPool
 from agentraft_ray.actors.hosting import Request
 from agentraft_ray.actors.rpc.messages import Returning
 

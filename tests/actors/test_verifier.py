@@ -23,9 +23,9 @@ from agentraft_ray import (
 )
 from agentraft_ray._protocol.messages import VerdictReturned
 from agentraft_ray._protocol.records import Payload, StepCommitted, decode_record
-from agentraft_ray._runtime import step_runner
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray._worker import step_runner
 from agentraft_ray.actors import hosting
 from agentraft_ray.actors.rpc.messages import DefinitionMissing, Returning
 from agentraft_ray.errors import StoreUnavailable
@@ -238,7 +238,7 @@ async def test_blamed_outputs_tasks_and_ancestors_are_read_from_the_store(
     max_inline_bytes: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "agentraft_ray._runtime.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes
+        "agentraft_ray._worker.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes
     )
 
     async def inspects(request: VerifyInput) -> Any:

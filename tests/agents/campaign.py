@@ -13,12 +13,12 @@ from typing import Any
 
 import click
 
-from agentraft_ray.testing.adapter_conformance import (
+from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
+from tests.conformance.agents import (
     ConformanceReport,
     check_agent,
     generate_agents,
 )
-from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
 
 
 def check_framework(

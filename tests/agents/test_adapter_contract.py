@@ -20,9 +20,9 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.testing import check_replay
-from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit, PlannedCall
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.drivers import FRAMEWORKS, driver_for
+from tests.conformance.agents import AgentSpec, Kit, PlannedCall
 
 pytestmark = pytest.mark.parametrize("framework", FRAMEWORKS)
 

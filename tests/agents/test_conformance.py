@@ -10,7 +10,8 @@ import pytest
 
 from agentraft_ray import StepContext
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.adapter_conformance import (
+from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
+from tests.conformance.agents import (
     INTERRUPTIONS,
     AgentSpec,
     Kit,
@@ -19,7 +20,6 @@ from agentraft_ray.testing.adapter_conformance import (
     check_agent,
     generate_agents,
 )
-from tests.agents.drivers import FRAMEWORKS, WIRES, driver_for
 
 SAMPLE_SIZE = 6
 

@@ -20,7 +20,7 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray._runtime.compiled_pipeline import RunSettings, compile_pipeline
+from agentraft_ray._worker.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.agents.adapter import step_function, within
 from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.errors import InvalidConfig

@@ -34,10 +34,10 @@ from agentraft_ray.errors import ActionBlocked, InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay
 from agentraft_ray.testing._crashes import CrashingHost
-from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.drivers import FRAMEWORKS
+from tests.conformance.agents import AgentSpec, Kit
 
 Call = tuple[str, dict[str, Any]]
 TASK = Task("Please refund my order", id="r")

@@ -9,9 +9,9 @@ import genai_prices
 import pytest
 
 from agentraft_ray import ErrorType, Pipeline, RunResult, Step, Task, VerificationResult, wrap
-from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit, PlannedCall
 from agentraft_ray.verifier import CallableVerifier, GroundingVerifier
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE, WIRES, driver_for
+from tests.conformance.agents import AgentSpec, Kit, PlannedCall
 
 pytestmark = pytest.mark.slow
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from agentraft_ray import VerificationResult, VerifyInput
-from agentraft_ray.testing.adapter_conformance import AgentSpec, Kit, PlannedCall, check_agent
-from agentraft_ray.testing.adapter_conformance import _runner as runner
 from agentraft_ray.trace import TracedCall
 from tests.agents.drivers import FRAMEWORKS, driver_for
+from tests.conformance.agents import AgentSpec, Kit, PlannedCall, check_agent
+from tests.conformance.agents import _runner as runner
 
 AGENT = AgentSpec(
     (

@@ -107,7 +107,7 @@ def test_worker_does_not_import_verifiers_or_engines() -> None:
     loaded = subprocess.run(
         [sys.executable, "-c", code], capture_output=True, text=True, check=True
     ).stdout
-    assert "agentraft_ray._runtime.step_runner" in loaded
+    assert "agentraft_ray._worker.step_runner" in loaded
     assert not [
         name
         for name in ("rules", "grounding", "llm", "faithfulness")

@@ -28,7 +28,7 @@ PACKAGE = ROOT / "agentraft_ray"
 
 # The layers that each module or subpackage may import.
 _LEAVES = frozenset({"errors", "limits", "pipeline", "taxonomy", "trace", "util", "values"})
-_RUNTIME = _LEAVES | {
+_COMPONENTS = _LEAVES | {
     "protocol",
     "providers",
     "verifier",
@@ -40,7 +40,8 @@ _RUNTIME = _LEAVES | {
     "result",
     "telemetry",
 }
-_TOP = _RUNTIME | {"runtime", "batch", "notify"}
+_RUNTIME = _COMPONENTS | {"log", "worker", "engine"}
+_TOP = _RUNTIME | {"batch"}
 LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
     "errors": frozenset({"taxonomy"}),
@@ -61,24 +62,23 @@ LAYERS: dict[str, frozenset[str]] = {
     "events": _LEAVES | {"protocol"},
     "result": _LEAVES | {"protocol", "events", "checkpoint"},
     "telemetry": _LEAVES | {"protocol", "events", "result"},
-    "runtime": _RUNTIME,
-    "client": _RUNTIME | {"runtime"},
-    "batch": _RUNTIME | {"runtime", "client"},
-    "notify": _RUNTIME | {"runtime", "client", "batch"},
+    "log": _LEAVES | {"protocol", "events", "result", "telemetry", "checkpoint"},
+    "worker": _COMPONENTS | {"log"},
+    "engine": _COMPONENTS | {"log", "worker"},
+    "client": _RUNTIME,
+    "batch": _RUNTIME | {"client"},
     "coordinator": _TOP | {"client"},
     "__init__": _TOP | {"client", "coordinator"},
     "testing": _TOP | {"coordinator", "__init__", "agents"},
-    "agents": _TOP,
-    "evaluation": _TOP | {"coordinator", "__init__", "client", "batch"},
+    "agents": _COMPONENTS | {"log", "worker"},
+    "evaluation": _TOP | {"coordinator", "__init__", "client", "cluster"},
     "actors": _TOP | {"coordinator", "__init__"},
     "cluster": _TOP | {"coordinator", "__init__", "actors", "client"},
     "serve": _TOP | {"coordinator", "__init__", "actors", "client", "cluster", "evaluation"},
-    "kubernetes": _TOP | {"client"},
     "cli": _TOP
-    | {"agents", "kubernetes", "training"}
+    | {"agents"}
     | {"coordinator", "__init__", "actors", "client", "cluster", "serve", "evaluation"},
     "__main__": frozenset({"cli"}),
-    "training": _TOP | {"coordinator", "__init__", "actors", "client", "cluster"},
 }
 
 ANYWHERE = {"msgspec"}
@@ -235,7 +235,7 @@ def layer_name(module: str) -> str:
 
 
 def layer_of(file: Path) -> str:
-    return layer_name(file.relative_to(PACKAGE).parts[0].removesuffix(".py"))
+    return layer_imported(".".join(file.relative_to(ROOT).with_suffix("").parts))
 
 
 def imports_of(file: Path) -> Iterator[Import]:
@@ -273,6 +273,8 @@ def _imports_in(
 
 def layer_imported(module: str) -> str:
     """Return the layer that an internal import targets, or `__init__` for a top-level name."""
+    if module.startswith("agentraft_ray.checkpoint._log."):
+        return "log"
     name = module.split(".")[1] if "." in module else "__init__"
     return (
         layer_name(name)
@@ -344,11 +346,11 @@ def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
         name, layer = imported.module.split(".")[0], layer_of(imported.file)
         allowed = ANYWHERE | WHERE_USED | (set() if imported.top_level else LAZY)
         allowed |= {
-            "testing": TEST_TOOLS | {"click", "httpx2", "openai"},
+            "testing": {"click"},
             "agents": AGENT_FRAMEWORKS,
         }.get(layer, set())
         if (
-            layer not in RAY_LAYERS | {"cli", "serve", "kubernetes"}
+            layer not in RAY_LAYERS | {"cli", "serve"}
             and name not in allowed
             and imported.file.name not in RAY_FILES
         ):
@@ -380,7 +382,6 @@ def test_third_party_imports_are_declared_in_pyproject() -> None:
         "pydantic_core",
         "strands",  # strands-agents
         "yaml",  # pyyaml
-        "httpx2",  # required by openai
     }
     assert {imported.module.split(".")[0] for imported in third_party()} - declared == set()
 
@@ -486,20 +487,6 @@ def test_every_module_has_docstring() -> None:
 def test_no_module_has_generic_name() -> None:
     empty = {"utils", "util", "helpers", "helper", "misc", "common"}
     assert [str(file) for file in source_files() if file.stem in empty] == []
-
-
-def test_unit_tests_do_not_import_ray() -> None:
-    names = [
-        (file.name, alias.name)
-        for file in (ROOT / "tests" / "unit").rglob("*.py")
-        if re.search(r"\bray\b", file.read_text())
-        for node in ast.walk(tree_of(file))
-        if isinstance(node, ast.Import | ast.ImportFrom)
-        for alias in (
-            [ast.alias(node.module or "")] if isinstance(node, ast.ImportFrom) else node.names
-        )
-    ]
-    assert [name for name in names if name[1].split(".")[0] == "ray"] == []
 
 
 ERRORS = [

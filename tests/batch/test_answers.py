@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, StepContext, Task, keys
-from agentraft_ray._runtime.compiled_pipeline import StepFunction
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.batch._answers import matches_answer
 from agentraft_ray.errors import InvalidConfig
 from tests.batch.shop import Reply, batch_of, coordinator_of, tickets

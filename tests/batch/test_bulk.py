@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from agentraft_ray import NonRetryableError, Pipeline, RedisCheckpointStore, Step, StepContext, Task
-from agentraft_ray._runtime.commands import cancel_command, push
-from agentraft_ray._runtime.forking import fork
+from agentraft_ray._engine.forking import fork
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.checkpoint._log.commands import cancel_command, push
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 from tests.expiry import delete_finished

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, StepContext
-from agentraft_ray._runtime.connection import DriverPool
+from agentraft_ray._engine.connection import DriverPool
 from agentraft_ray.batch import _driver, _handover
 from agentraft_ray.batch._handover import StoredHandover
 from agentraft_ray.batch._planner import Planner

@@ -20,7 +20,7 @@ from agentraft_ray import (
     Task,
     VerificationResult,
 )
-from agentraft_ray._runtime.window import undecided
+from agentraft_ray._engine.window import undecided
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CallableVerifier

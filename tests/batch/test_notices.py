@@ -11,8 +11,8 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from tests.runtime.test_manager_losses import until
-from tests.runtime.test_unloading import wrapped
+from tests.engine.test_manager_losses import until
+from tests.engine.test_unloading import wrapped
 
 pytestmark = pytest.mark.slow
 
@@ -67,7 +67,7 @@ async def test_released_row_continues_while_other_rows_run(
     case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if case == "lost notice":
-        monkeypatch.setattr("agentraft_ray._runtime.notices.Notices.send", lambda *_: None)
+        monkeypatch.setattr("agentraft_ray.checkpoint._log.notices.Notices.send", lambda *_: None)
     has_sent, run_ids = asyncio.Event(), []
 
     async def draft(ctx: StepContext) -> str:

@@ -22,8 +22,8 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray._runtime.compiled_pipeline import RunSettings, plan_of_pipeline
-from agentraft_ray._runtime.run_log import RunLogs, task_record
+from agentraft_ray._worker.compiled_pipeline import RunSettings, plan_of_pipeline
+from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._settings import load_settings

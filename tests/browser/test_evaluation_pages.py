@@ -15,7 +15,7 @@ from agentraft_ray import Step
 from agentraft_ray.evaluation import EvaluationReport
 from tests.batch.shop import batch_of, coordinator_of, tickets
 from tests.browser.conftest import Page, Threaded
-from tests.evaluation.records import evaluation, trial
+from tests.evaluation.faults.records import evaluation, trial
 from tests.serve.served import BOSS, READER, TOKENS
 
 pytestmark = pytest.mark.slow

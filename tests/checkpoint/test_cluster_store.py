@@ -20,15 +20,15 @@ from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import (
+from tests.checkpoint.actor_peer import ActorPeer
+from tests.checkpoint.servers import LossyProxy, binaries, running
+from tests.conformance.stores import (
     LogWriter,
     StoreConformance,
     create_run,
     get_meta,
     new_run_id,
 )
-from tests.checkpoint.actor_peer import ActorPeer
-from tests.checkpoint.servers import LossyProxy, binaries, running
 
 pytestmark = pytest.mark.server
 

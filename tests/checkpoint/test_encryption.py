@@ -19,9 +19,9 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray._runtime.commands import cancel_command
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken, chain, digest_of_parts
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint.base import AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, audit_file

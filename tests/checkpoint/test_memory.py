@@ -16,7 +16,7 @@ from agentraft_ray.checkpoint import (
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.errors import OutputNotEncodable, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import StoreConformance
+from tests.conformance.stores import StoreConformance
 
 
 class TestInMemoryStore(StoreConformance):

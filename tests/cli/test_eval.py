@@ -190,7 +190,7 @@ def test_missing_report_extra_is_reported_before_any_run(
 ) -> None:
     monkeypatch.setitem(sys.modules, "jinja2", None)
     monkeypatch.setattr(
-        "agentraft_ray.evaluation._engine.run_campaign", lambda *_: pytest.fail("a task ran")
+        "agentraft_ray.evaluation._faults.engine.run_campaign", lambda *_: pytest.fail("a task ran")
     )
     outcome = agentraft(
         "eval", "evaluated:pipeline", "--tasks", tasks, "--report", "a.HTML", code=2

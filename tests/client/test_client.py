@@ -404,7 +404,7 @@ async def test_interrupted_fork_does_not_run_until_repeated(
             self.appends_left -= 1
             return await super().append(entry)
 
-    monkeypatch.setattr("agentraft_ray._runtime.forking._MAX_COPY_RECORDS", 2)
+    monkeypatch.setattr("agentraft_ray._engine.forking._MAX_COPY_RECORDS", 2)
     store, calls = Breaking(limits=QUICK), []
     steps = [
         Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.step_name) for name in "abcd"

@@ -30,7 +30,7 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray._runtime import forking
+from agentraft_ray._engine import forking
 from agentraft_ray._util.locations import _Directory
 from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
@@ -39,7 +39,8 @@ from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, KeyMismatch, RunExpired, RunNotFound
-from agentraft_ray.evaluation import BatchAudit, VoteAudit, _engine, evaluate
+from agentraft_ray.evaluation import BatchAudit, VoteAudit, evaluate
+from agentraft_ray.evaluation._faults import engine
 
 GONE, KEPT = "Erasable", "Neighbour"
 ROWS = [{"id": name, "goal": name} for name in (GONE, KEPT)]
@@ -503,7 +504,7 @@ async def test_evaluation_in_an_earlier_format_is_named_and_erased() -> None:
 
 @pytest.mark.slow
 async def test_evaluation_that_starts_during_an_erasure_fails() -> None:
-    read = _engine.read_recording
+    read = engine.read_recording
 
     async def read_early(*args: Any, **options: Any) -> Any:
         recording = await read(*args, **options)
@@ -513,7 +514,7 @@ async def test_evaluation_that_starts_during_an_erasure_fails() -> None:
     async with on(store := InMemoryCheckpointStore()) as coordinator:
         await run_both(coordinator)
         with (
-            patch.object(_engine, "read_recording", read_early),
+            patch.object(engine, "read_recording", read_early),
             pytest.raises(RunExpired, match="erase --evaluation late"),
         ):
             await evaluate(PLAIN, runs=["a"], name="late", store=store, verifier=RulesVerifier())

@@ -11,8 +11,8 @@ import sys
 import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
+from agentraft_ray._engine.window import undecided
 from agentraft_ray._protocol.records import Wait, needs_human
-from agentraft_ray._runtime.window import undecided
 
 SHOW = """
 from agentraft_ray._util.terminal import ProgressLine

@@ -16,14 +16,14 @@ from pydantic import BaseModel
 
 from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, Vote, wrap
 from agentraft_ray._protocol.messages import CommandReceived
-from agentraft_ray._runtime.commands import push, stored_command
-from agentraft_ray._runtime.edits import edit_text, typed_edit
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint._log.commands import push, stored_command
+from agentraft_ray.checkpoint._log.edits import edit_text, typed_edit
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
-from agentraft_ray.evaluation._batch_audit import BatchAudit
+from agentraft_ray.evaluation._audit.error_rate import BatchAudit
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 

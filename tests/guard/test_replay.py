@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, GuardTrace, LLMVerifier
-from agentraft_ray._training.chats import Chat, trace_of_chat
-from agentraft_ray._training.guard_replay import checks_of
+from agentraft_ray.evaluation._training.chats import Chat, trace_of_chat
+from agentraft_ray.evaluation._training.guard_replay import checks_of
 from examples import airline_guard
+from tests.evaluation.training.command import verifier_command
 from tests.guard.chats import answer, tool_call, user
-from tests.training.command import verifier_command
 
 
 @dataclass

@@ -28,7 +28,7 @@ import redis
 
 from agentraft_ray._protocol.records import RunFinished, RunParked, StepCommitted
 from agentraft_ray.checkpoint.embedded import find_server, settings
-from agentraft_ray.kubernetes._ray_tls import generate_authority, write_pod_certificate
+from agentraft_ray.cluster.kubernetes._ray_tls import generate_authority, write_pod_certificate
 from benchmarks.chaos.campaign import Audited, Case, Runs, audit, cases
 from benchmarks.chaos.work import Line, read_all
 from tests.hosts.network import Host, Network, missing

@@ -18,7 +18,7 @@ from unittest.mock import patch
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
-from agentraft_ray._runtime.journal.execution import Backoff
+from agentraft_ray._worker.journal.execution import Backoff
 from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore, RunStore
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, ORDERS, SPARE_ORDER, Refund
@@ -31,13 +31,13 @@ from tests.operations.world import Counts, Reply, Trouble, World
 
 _HUNG_S = 120
 _DELAYS = (
-    "child_runs._POLL_S",
-    "entities.leases._POLL_S",
-    "journal.delivery.IDLE_TICK_S",
-    "journal.effects.IDLE_TICK_S",
-    "journal.effects._POLL_S",
-    "journal.execution._SUSPEND_DELAY_S",
-    "log_watcher._POLL_S",
+    "_worker.child_runs._POLL_S",
+    "_engine.entities.leases._POLL_S",
+    "_worker.journal.delivery.IDLE_TICK_S",
+    "_worker.effects.effects.IDLE_TICK_S",
+    "_worker.effects.effects._POLL_S",
+    "_worker.journal.execution._SUSPEND_DELAY_S",
+    "checkpoint._log.log_watcher._POLL_S",
 )
 
 refunds = st.builds(
@@ -122,7 +122,7 @@ class Machine(RuleBasedStateMachine):
         self.has_failed = False
         self.stack = stack = ExitStack()
         for name in _DELAYS:
-            stack.enter_context(patch(f"agentraft_ray._runtime.{name}", 0.002))
+            stack.enter_context(patch(f"agentraft_ray.{name}", 0.002))
         stack.enter_context(patch.object(Backoff.__init__, "__defaults__", (0.0, 0.002)))
         stack.callback(logging.disable, logging.root.manager.disable)
         logging.disable(logging.CRITICAL)

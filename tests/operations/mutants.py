@@ -8,24 +8,26 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from agentraft_ray._engine import forking
+from agentraft_ray._engine.entities import table
 from agentraft_ray._protocol.plan import StepSpec
-from agentraft_ray._runtime import forking, lineage, pipeline_code, traces
-from agentraft_ray._runtime.entities import table
-from agentraft_ray._runtime.inherited_retention import InheritedRetention
-from agentraft_ray._runtime.journal import effects, guarded_effects
-from agentraft_ray._runtime.journal.effects import EffectCall, EffectHistory
-from agentraft_ray._runtime.journal.entity_lease import EntityLease
-from agentraft_ray._runtime.journal.fence import LineageFence
-from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
-from agentraft_ray._runtime.journal.identity import EffectIds
-from agentraft_ray._runtime.journal.step_journal import StepJournal
-from agentraft_ray._runtime.journal.write_requests import WriteRequests
 from agentraft_ray._util.static_prompts import References
+from agentraft_ray._worker import pipeline_code
+from agentraft_ray._worker.effects import effects, guarded_effects
+from agentraft_ray._worker.effects.effects import EffectCall, EffectHistory
+from agentraft_ray._worker.effects.entity_lease import EntityLease
+from agentraft_ray._worker.effects.fence import LineageFence
+from agentraft_ray._worker.effects.guarded_effects import GuardedEffectCall
+from agentraft_ray._worker.effects.identity import EffectIds
+from agentraft_ray._worker.effects.write_requests import WriteRequests
+from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.batch import _batch, _generations, _planner
 from agentraft_ray.batch._erasure import eraser, scope
 from agentraft_ray.batch._export import Exporter
 from agentraft_ray.batch._table import BatchTable, Entry
 from agentraft_ray.checkpoint import _holds
+from agentraft_ray.checkpoint._log import lineage, traces
+from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._calls import CallQuery
 from tests.operations.agent import Agent

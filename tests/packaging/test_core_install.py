@@ -138,7 +138,6 @@ def test_library_reports_missing_extras(python: Python) -> None:
         "from agentraft_ray.serve.app import create_app": "serve",
         "from agentraft_ray.serve._server import run": "serve",
         "from agentraft_ray.serve.configured import application": "ray-serve",
-        "from agentraft_ray.testing.adapter_conformance import check_agent": "openai",
         "GroundingVerifier()": "grounding",
         "CompletenessVerifier(sections=['Risks'])": "grounding",
         "RecomputeVerifier(len)": "grounding",

@@ -26,7 +26,7 @@ def checkout_files() -> set[str]:
         "*.lua",
         "py.typed",
         "_cli/project/*",
-        "evaluation/templates/*",
+        "evaluation/_faults/templates/*",
         "serve/static/*",
         "verifier/grounding/data/*",
     )

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from agentraft_ray._engine.provider_guard import ProcessGuard
 from agentraft_ray._providers.connections import guard_process, loop_connections
-from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits

@@ -9,9 +9,9 @@ from email.utils import formatdate
 
 import pytest
 
+from agentraft_ray._engine.provider_guard import ProcessGuard
 from agentraft_ray._providers import PROVIDERS as PROVIDERS_KNOWN
 from agentraft_ray._providers.connections import guard_process
-from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import Advice, FaultKind, VerdictKind, VerifierFault
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply

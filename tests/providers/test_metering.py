@@ -36,8 +36,8 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._providers.hooks import exchange
-from agentraft_ray._runtime.metering import step_meter
-from agentraft_ray._runtime.rate_limits import process_permits
+from agentraft_ray._providers.process_permits import process_permits
+from agentraft_ray._worker.meter import step_meter
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import VerifyInput
 from tests.actors.local_cluster import until

@@ -19,9 +19,9 @@ from agentraft_ray import (
     TieredVerifier,
     wrap,
 )
+from agentraft_ray._engine.provider_guard import ProcessGuard
 from agentraft_ray._protocol.records import RunParked, RunResumed, decode_record
 from agentraft_ray._providers.connections import guard_process
-from agentraft_ray._runtime.provider_guard import ProcessGuard
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.limits import ProviderLimits
@@ -127,7 +127,7 @@ async def test_long_retry_after_returns_a_waiting_run(
 async def test_endless_rate_limit_returns_a_waiting_run(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._worker.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.02))
     steps = Steps()
     async with asyncio.timeout(20):
@@ -141,7 +141,7 @@ async def test_endless_rate_limit_returns_a_waiting_run(
 async def test_submitted_run_resumes_after_rate_limit(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._worker.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(limited(0.8), Reply(verdict=PASS))
     steps = Steps()
     limits = Limits(verifier_wait_s=0.01, verifier_park_retry_s=3600.0)
@@ -156,7 +156,7 @@ async def test_submitted_run_resumes_after_rate_limit(
 async def test_verifier_retries_do_not_grow_the_log(
     server: ModelServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray._runtime.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
+    monkeypatch.setattr("agentraft_ray._worker.compiled_pipeline._VERIFIER_HOLD_S", 0.0)
     server.script = Answers(*[limited(0.02)] * 6, Reply(verdict=PASS))
     steps = Steps()
     result = await steps.coordinator(server).run(Task("t", id="run"))

@@ -12,8 +12,8 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.testing.adapter_conformance import AgentSpec, PlannedCall, check_agent
 from tests.agents.drivers import FRAMEWORKS, driver_for
+from tests.conformance.agents import AgentSpec, PlannedCall, check_agent
 from tests.ray.conftest import named
 
 pytestmark = pytest.mark.ray

@@ -26,7 +26,7 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
-from agentraft_ray._runtime.compiled_pipeline import RunSettings
+from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.cluster._pipeline_references import load_reference
 from agentraft_ray.cluster._settings import load_settings

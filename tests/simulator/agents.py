@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec.structs import replace
 
+from agentraft_ray._engine import forking
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._protocol.messages import (
     CallAcknowledged,
@@ -33,7 +34,6 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray._protocol.state import fold
-from agentraft_ray._runtime import forking
 from agentraft_ray._util.identity import digest
 from agentraft_ray.taxonomy import Cost
 from tests.simulator.tally import EffectInFlight, Execution, Violation

@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._engine.managed_run import ManagedRun
+from agentraft_ray._engine.manager import RunManager
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
     AnyEvent,
@@ -20,10 +22,8 @@ from agentraft_ray._protocol.messages import (
     Verify,
 )
 from agentraft_ray._protocol.records import StepCommitted
-from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray._runtime.managed_run import ManagedRun
-from agentraft_ray._runtime.manager import RunManager
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray._worker.compiled_pipeline import HostedPipeline
 from agentraft_ray.breaker import Permit
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult

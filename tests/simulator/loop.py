@@ -20,7 +20,7 @@ from heapq import heappop, heappush
 from typing import Any
 from unittest.mock import patch
 
-from agentraft_ray._util.loop_watchdog import WatchedLoop
+from agentraft_ray._worker.loop_watchdog import WatchedLoop
 
 __all__ = ["Clock", "VirtualLoop", "virtual_environment"]
 

@@ -13,6 +13,13 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._engine import append_queue, forking
+from agentraft_ray._engine.manager import RunManager
+from agentraft_ray._engine.manager.orphans import OrphanFinder
+from agentraft_ray._engine.manager.ownership import OwnershipChecks
+from agentraft_ray._engine.manager.unloading import RunUnloader
+from agentraft_ray._engine.recovery import Recovered, Recovery
+from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol import calls, commands, dispatch, transitions, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
@@ -42,16 +49,10 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._protocol.waits import open_waits
-from agentraft_ray._runtime import append_queue, forking, run_log
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.manager import RunManager
-from agentraft_ray._runtime.manager.orphans import OrphanFinder
-from agentraft_ray._runtime.manager.ownership import OwnershipChecks
-from agentraft_ray._runtime.manager.unloading import RunUnloader
-from agentraft_ray._runtime.recovery import Recovered, Recovery
-from agentraft_ray._runtime.scheduler import Scheduler
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.breaker import ScopedBreakers
+from agentraft_ray.checkpoint._log import run_log
+from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
 from agentraft_ray.errors import ErrorType

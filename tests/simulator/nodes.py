@@ -7,15 +7,15 @@ import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
+from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
+from agentraft_ray._engine.manager import RunManager
 from agentraft_ray._protocol.messages import Announce, AnyEvent, PermitDenied, PermitGranted
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._runtime.compiled_pipeline import HostedPipeline
-from agentraft_ray._runtime.lease import Owner
-from agentraft_ray._runtime.managed_run import ManagedRun, RunReport, RunRequest
-from agentraft_ray._runtime.manager import RunManager
-from agentraft_ray._runtime.run_log import RunLogs
+from agentraft_ray._worker.compiled_pipeline import HostedPipeline
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import (

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
+from agentraft_ray._engine.managed_run import RunRequest
 from agentraft_ray._protocol.plan import BudgetSpec, plan_of
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.waits import DecisionKind, open_waits
-from agentraft_ray._runtime.commands import command_event, push, wake_command
-from agentraft_ray._runtime.managed_run import RunRequest
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray.checkpoint._log.commands import command_event, push, wake_command
 from agentraft_ray.checkpoint.base import Command, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client, Decision

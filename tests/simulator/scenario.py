@@ -12,8 +12,8 @@ import msgspec
 from agentraft_ray import Pipeline, Step, StepContext
 from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, StepSpec
 from agentraft_ray._protocol.records import TaskRecord
-from agentraft_ray._runtime.compiled_pipeline import CompiledPipeline
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.limits import Limits
 from agentraft_ray.verifier.base import Verifier

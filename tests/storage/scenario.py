@@ -27,8 +27,6 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray._notify.destinations import NotifySettings
-from agentraft_ray._notify.notifier import Notifier
 from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.batch._handover import Handover, StoredHandover
 from agentraft_ray.batch._input import InputRow
@@ -36,6 +34,8 @@ from agentraft_ray.batch._input_queue import InputQueue
 from agentraft_ray.batch._spool import Spool
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client, Decision
+from agentraft_ray.coordinator._notify.destinations import NotifySettings
+from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.errors import ActionBlocked, CallFailed
 from agentraft_ray.evaluation import BatchAudit, evaluate
 

@@ -11,9 +11,9 @@ import pytest
 from pydantic import BaseModel
 
 from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, wrap
-from agentraft_ray._runtime.compiled_pipeline import RunSettings
-from agentraft_ray._runtime.journal.failures import unavailable_service
-from agentraft_ray._runtime.journal.masked_values import MaskedValues
+from agentraft_ray._worker.compiled_pipeline import RunSettings
+from agentraft_ray._worker.journal.failures import unavailable_service
+from agentraft_ray._worker.journal.masked_values import MaskedValues
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.cluster._pipeline_references import load_reference
 from agentraft_ray.errors import CallFailed, FingerprintMismatch, InvalidConfig

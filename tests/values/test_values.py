@@ -821,7 +821,7 @@ import pydantic
 from agentraft_ray import Pipeline
 from agentraft_ray.actors.definitions import definition_of
 from agentraft_ray.actors.rpc.messages import encode
-from agentraft_ray._runtime.compiled_pipeline import RunSettings, compile_pipeline
+from agentraft_ray._worker.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.verifier import SchemaVerifier
 
 @dataclasses.dataclass

@@ -7,7 +7,6 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, Task
-from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import (
     CompletionVerifier,
@@ -16,6 +15,7 @@ from agentraft_ray.verifier import (
     VerifyInput,
     offending_values,
 )
+from tests.conformance.verifiers import VerifierConformance
 
 
 def pay(status: Any = "succeeded", amount: int | str = 98, **fields: Any) -> TracedCall:

@@ -24,8 +24,8 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
+from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.graphs import (

@@ -25,10 +25,10 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
-from agentraft_ray._runtime.journal.call import CallSpec
-from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.blocks import answering_blocks, unanswered_calls
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts

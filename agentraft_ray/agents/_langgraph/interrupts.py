@@ -20,10 +20,10 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, is_invalid_resume
 from langgraph.types import Interrupt
 
-from agentraft_ray._runtime.journal.answers import HumanAnswer
-from agentraft_ray._runtime.journal.call import CallSpec
-from agentraft_ray._runtime.journal.questions import AnswerForm, checked_question
-from agentraft_ray._runtime.journal.scopes import Scope
+from agentraft_ray._worker.journal.answers import HumanAnswer
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.questions import AnswerForm, checked_question
+from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, GraphRun, has_event_loop, resolved, setting
 from agentraft_ray.agents.agent_run import as_json

@@ -29,7 +29,7 @@ from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray._providers.responses import ModelResponse, ToolCall
 from agentraft_ray._providers.responses.stops import first_incomplete
-from agentraft_ray._runtime.journal.call import CallSpec
+from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop, resolved
 from agentraft_ray.agents._langgraph.values import fingerprint

@@ -16,13 +16,13 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Literal, NoReturn, TypeVar
 
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._runtime.journal.call import CallSpec
-from agentraft_ray._runtime.journal.effects import EffectSpec
-from agentraft_ray._runtime.journal.recording import TraceSpec
-from agentraft_ray._runtime.journal.scopes import Scope, current_scope
 from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._worker.effects.effects import EffectSpec
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.recording import TraceSpec
+from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph.values import GraphCodec
 from agentraft_ray.agents.adapter import running_step
 from agentraft_ray.agents.agent_run import AgentRun, as_json, unwrap_failure

@@ -16,9 +16,9 @@ from langchain_core.utils.pydantic import model_json_schema
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
-from agentraft_ray._runtime.journal.call import CallSpec
-from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport
-from agentraft_ray._runtime.journal.scopes import Scope, current_scope
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.recording import ErrorResult, ToolReport
+from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import (

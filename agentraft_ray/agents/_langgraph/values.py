@@ -24,9 +24,9 @@ from langgraph.graph.message import add_messages
 from langgraph.types import Command, Overwrite, Send
 from pydantic import BaseModel
 
-from agentraft_ray._runtime.journal.answers import HumanAnswer
 from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._values.codec import Codec
+from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._state import LoadedClasses
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 

@@ -32,7 +32,7 @@ from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_
 from agents.tool_context import ToolContext
 
 from agentraft_ray._providers.responses import ProviderTool, interpret
-from agentraft_ray._runtime.journal.failures import explicit_causes, is_final
+from agentraft_ray._worker.journal.failures import explicit_causes, is_final
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.model import JournaledProvider, JournaledSdkModel, Request
 from agentraft_ray.agents._openai.tools import (

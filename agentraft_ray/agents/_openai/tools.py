@@ -28,10 +28,10 @@ from agents import (
 from agents.function_schema import function_schema
 from agents.tool_context import ToolContext
 
-from agentraft_ray._runtime.journal.recording import ToolReport
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec
 from agentraft_ray._values.instances import TypeMismatch
+from agentraft_ray._worker.journal.recording import ToolReport
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._state import LoadedClasses
 from agentraft_ray.agents.adapter import awaited

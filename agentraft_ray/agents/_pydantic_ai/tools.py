@@ -29,7 +29,7 @@ from pydantic_ai.toolsets import ToolsetTool, WrapperToolset
 from pydantic_ai.usage import RunUsage
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
-from agentraft_ray._runtime.journal.recording import ToolReport
+from agentraft_ray._worker.journal.recording import ToolReport
 from agentraft_ray.agents._pydantic_ai.private import PendingMessage
 from agentraft_ray.errors import NonRetryableError
 

@@ -8,12 +8,12 @@ from typing import NamedTuple, TypedDict
 
 from agentraft_ray._protocol.records import CallRecorded, Question
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._runtime.journal.call import CallOutcome
-from agentraft_ray._runtime.journal.effects import request_answer, wait_while_active
-from agentraft_ray._runtime.journal.scopes import Scope
-from agentraft_ray._runtime.journal.step_journal import StepJournal
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.effects.effects import request_answer, wait_while_active
+from agentraft_ray._worker.journal.call import CallOutcome
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.agents._recorded.conversations import Position
 from agentraft_ray.errors import NonRetryableError
 

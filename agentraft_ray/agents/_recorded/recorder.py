@@ -11,12 +11,12 @@ from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._runtime.journal.call import CallSpec
-from agentraft_ray._runtime.journal.recording import TraceSpec
-from agentraft_ray._runtime.journal.scopes import Scope
 from agentraft_ray._util.blocking import run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.recording import TraceSpec
+from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.matching import CONTINUING, OPENING, Matcher, StoredCall
 from agentraft_ray.agents._recorded.prompts import Hint, Prompt, digest_of

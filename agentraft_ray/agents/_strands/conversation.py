@@ -34,11 +34,11 @@ from strands.tools.decorator import DecoratedFunctionTool
 from strands.tools.mcp import MCPAgentTool
 from strands.vended_interventions.hitl import HumanInTheLoop
 
-from agentraft_ray._runtime.journal.answers import HumanAnswer
-from agentraft_ray._runtime.journal.interception import InjectedError
-from agentraft_ray._runtime.journal.recording import ErrorResult, ToolReport
-from agentraft_ray._runtime.journal.step_journal import journal_of
 from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._worker.journal.answers import HumanAnswer
+from agentraft_ray._worker.journal.interception import InjectedError
+from agentraft_ray._worker.journal.recording import ErrorResult, ToolReport
+from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.agents._locks import SubAgentLocks, ToolLock
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents._strands import private

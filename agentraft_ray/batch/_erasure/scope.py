@@ -13,13 +13,13 @@ from typing import NamedTuple
 import msgspec
 
 from agentraft_ray._protocol.records import RunAdmitted, decode_record
-from agentraft_ray._runtime.child_runs import outermost_run
-from agentraft_ray._runtime.lineage import forks_of
-from agentraft_ray._runtime.run_log import RunLogs
-from agentraft_ray._runtime.wait_index import batch_of
 from agentraft_ray._util.identity import CHILD_RUN_ID
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
+from agentraft_ray._worker.child_runs import outermost_run
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names, key_of
+from agentraft_ray.checkpoint._log.lineage import forks_of
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted
 

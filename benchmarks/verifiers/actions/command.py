@@ -10,9 +10,9 @@ from pathlib import Path
 
 import click
 
-from agentraft_ray._training.chats import BadLine, Chat, read_chats
 from agentraft_ray._util.intervals import clustered_rate
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.chats import BadLine, Chat, read_chats
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results

@@ -23,10 +23,10 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray._training.chats import Chat
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import Message, ModelView
 from agentraft_ray.errors import AgentRaftError, CallFailed, EffectNotPerformed
+from agentraft_ray.evaluation._training.chats import Chat
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier, CompletionVerifier, GroundingVerifier

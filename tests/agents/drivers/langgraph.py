@@ -16,8 +16,8 @@ from langgraph.types import Command
 
 from agentraft_ray.agents import langgraph
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.adapter_conformance import Kit, State, ToolError
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+from tests.conformance.agents import Kit, State, ToolError
 
 
 def make_model(kit: Kit) -> Any:

@@ -18,7 +18,7 @@ from agents.tool_context import ToolContext
 
 from agentraft_ray.agents import openai_agents
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.adapter_conformance import Kit, State
+from tests.conformance.agents import Kit, State
 
 
 def make_model(kit: Kit) -> Any:

@@ -17,8 +17,8 @@ from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults
 
 from agentraft_ray.agents import pydantic_ai
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.adapter_conformance import Kit, State, ToolError
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+from tests.conformance.agents import Kit, State, ToolError
 
 
 def make_model(kit: Kit) -> Any:

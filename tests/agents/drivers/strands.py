@@ -15,8 +15,8 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray import agents
 from agentraft_ray.pipeline import StepFunction
-from agentraft_ray.testing.adapter_conformance import Kit, State
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE
+from tests.conformance.agents import Kit, State
 
 separate_sub_agents = True  # A Strands agent serves one request at a time.
 

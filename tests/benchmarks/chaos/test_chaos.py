@@ -13,8 +13,8 @@ import pytest
 
 from agentraft_ray import Task, wrap
 from agentraft_ray._protocol.records import OwnerClaimed, Record, StepCommitted
-from agentraft_ray._runtime.run_log import RunLogs
 from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from benchmarks.chaos import campaign as report

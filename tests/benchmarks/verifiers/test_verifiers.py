@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray._training.dataset import read_outputs
+from agentraft_ray.evaluation._training.dataset import read_outputs
 from agentraft_ray.verifier import VerdictKind
 from benchmarks.__main__ import main
 from benchmarks.environments import VLLM

@@ -39,9 +39,9 @@ from agentraft_ray.errors import (
     StoreUnavailable,
 )
 from agentraft_ray.evaluation import evaluate
-from agentraft_ray.testing.store_conformance import get_meta, until
 from tests.checkpoint.archive.runs import LONG, PIPELINE, coordinator, finish, listed, task
 from tests.checkpoint.servers import TestServer, running_cluster
+from tests.conformance.stores import get_meta, until
 
 pytestmark = pytest.mark.server
 

@@ -12,8 +12,8 @@ from agentraft_ray import Limits, Pipeline, RedisCheckpointStore, Step, Task, wr
 from agentraft_ray.checkpoint import embedded
 from agentraft_ray.client import Client, RunFilter
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.testing.store_conformance import create_run, until
 from tests.checkpoint.servers import TestServer
+from tests.conformance.stores import create_run, until
 
 pytestmark = pytest.mark.server
 

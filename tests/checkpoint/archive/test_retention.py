@@ -29,8 +29,8 @@ from agentraft_ray.checkpoint._holds import lineage_table, sweep
 from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.errors import PlanRejected
 from agentraft_ray.evaluation import evaluate
-from agentraft_ray.testing.store_conformance import create_run, get_meta, until
 from tests.checkpoint.servers import TestServer
+from tests.conformance.stores import create_run, get_meta, until
 from tests.operations.lifetimes import DAY_S, SETTINGS, pass_a_month, stored_runs
 
 Open = Callable[..., RedisCheckpointStore]
@@ -181,7 +181,7 @@ async def test_evaluation_inherits_the_retention_of_its_runs() -> None:
 async def test_interrupted_evaluation_expires_with_its_runs(
     kind: str, open_store: Open, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agentraft_ray.evaluation._engine._MIN_JOBS_RETENTION_S", 0)
+    monkeypatch.setattr("agentraft_ray.evaluation._faults.engine._MIN_JOBS_RETENTION_S", 0)
     store = InMemoryCheckpointStore() if kind == "memory" else open_store(600)
     is_stuck, may_end, delays = asyncio.Event(), asyncio.Event(), {}
     schedule = store.schedule_sweeps

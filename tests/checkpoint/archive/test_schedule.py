@@ -20,10 +20,10 @@ from agentraft_ray.checkpoint.redis._archived_runs import archive_settings
 from agentraft_ray.checkpoint.redis._archiver import Archiver
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, MissingExtra, StoreUnavailable
-from agentraft_ray.testing.store_conformance import get_meta, until
 from tests.checkpoint.actor_peer import ActorPeer
 from tests.checkpoint.archive.runs import PIPELINE, coordinator, finish, task
 from tests.checkpoint.servers import TestServer, binaries, running
+from tests.conformance.stores import get_meta, until
 
 pytestmark = pytest.mark.server
 

@@ -24,19 +24,19 @@ from agentraft_ray.checkpoint.redis._connections import ConnectionLost, StoreRet
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreFull, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import (
-    LogWriter,
-    StoreConformance,
-    create_run,
-    get_meta,
-    new_run_id,
-)
 from tests.checkpoint.servers import (
     LossyProxy,
     TestServer,
     binaries,
     free_cluster_port,
     running,
+)
+from tests.conformance.stores import (
+    LogWriter,
+    StoreConformance,
+    create_run,
+    get_meta,
+    new_run_id,
 )
 from tests.ports import free_port
 

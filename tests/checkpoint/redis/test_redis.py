@@ -23,14 +23,14 @@ from agentraft_ray.checkpoint import (
 from agentraft_ray.checkpoint.base import AppendEntry, RunStore
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import (
+from tests.checkpoint.servers import TestServer, binaries, running
+from tests.conformance.stores import (
     LogWriter,
     StoreConformance,
     create_run,
     get_meta,
     new_run_id,
 )
-from tests.checkpoint.servers import TestServer, binaries, running
 
 pytestmark = pytest.mark.server
 

@@ -16,8 +16,8 @@ from agentraft_ray.checkpoint.base import NewRun
 from agentraft_ray.checkpoint.redis._connections import StoreRetries
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import LogWriter, create_run, new_run_id
 from tests.checkpoint.servers import TestServer, binaries, running, running_cluster
+from tests.conformance.stores import LogWriter, create_run, new_run_id
 from tests.ports import free_port
 
 pytestmark = pytest.mark.server

@@ -7,8 +7,8 @@ import pytest
 from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.limits import Limits
-from agentraft_ray.testing.store_conformance import create_run
 from tests.checkpoint.redis.failovers import campaign, sentinel_group
+from tests.conformance.stores import create_run
 
 pytestmark = pytest.mark.server
 

@@ -27,20 +27,20 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
-from agentraft_ray._runtime import step_runner
-from agentraft_ray._runtime.child_runs import ChildRuns
-from agentraft_ray._runtime.journal import effects, step_journal
-from agentraft_ray._runtime.journal.bridges import Bridge
-from agentraft_ray._runtime.journal.call import StepCall
-from agentraft_ray._runtime.journal.cancellation import DeferredCancellation
-from agentraft_ray._runtime.journal.delivery import DeliveryOrder
-from agentraft_ray._runtime.journal.effects import EffectHistory
-from agentraft_ray._runtime.journal.execution import Execution
-from agentraft_ray._runtime.journal.gate import Gate
-from agentraft_ray._runtime.journal.guarded_effects import GuardedEffectCall
-from agentraft_ray._runtime.journal.scopes import Scope
-from agentraft_ray._runtime.journal.step_journal import StepJournal
-from agentraft_ray._runtime.step_runner import RunningStep
+from agentraft_ray._worker import step_journal, step_runner
+from agentraft_ray._worker.child_runs import ChildRuns
+from agentraft_ray._worker.effects import effects
+from agentraft_ray._worker.effects.effects import EffectHistory
+from agentraft_ray._worker.effects.gate import Gate
+from agentraft_ray._worker.effects.guarded_effects import GuardedEffectCall
+from agentraft_ray._worker.journal.bridges import Bridge
+from agentraft_ray._worker.journal.call import StepCall
+from agentraft_ray._worker.journal.cancellation import DeferredCancellation
+from agentraft_ray._worker.journal.delivery import DeliveryOrder
+from agentraft_ray._worker.journal.execution import Execution
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray._worker.step_journal import StepJournal
+from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents.agent_run import Turn
 from agentraft_ray.guard import Guard, RuleVerdict
 from agentraft_ray.taxonomy import FailureCause

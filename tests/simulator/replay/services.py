@@ -9,7 +9,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from agentraft_ray._protocol.run import EFFECT_GRACE_S
-from agentraft_ray._runtime.journal import write_requests
+from agentraft_ray._worker.effects import write_requests
 from agentraft_ray.errors import EffectNotPerformed, NonRetryableError
 
 if TYPE_CHECKING:

@@ -97,7 +97,7 @@ class World:
         """A digest of everything that has happened."""
         return self._digest.hexdigest()
 
-    @mock.patch("agentraft_ray._runtime.log_watcher._POLL_S", 2.0)
+    @mock.patch("agentraft_ray.checkpoint._log.log_watcher._POLL_S", 2.0)
     def run(self) -> None:
         """Start processes until the run has succeeded. Raises Violation."""
         self.note("program", list(self.program), "child", list(self.child_program))

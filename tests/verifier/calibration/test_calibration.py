@@ -21,7 +21,6 @@ from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.limits import FreshCalibration
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
-from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.verifier import (
     AllOf,
     CachedVerifier,
@@ -44,7 +43,8 @@ from agentraft_ray.verifier.calibration._conformal import (
     min_examples,
     score_of,
 )
-from tests.training.command import verifier_command
+from tests.conformance.verifiers import VerifierConformance
+from tests.evaluation.training.command import verifier_command
 from tests.verifier.scripted_models import Model, judge, request, verdict_json
 
 _UNSCORED = {

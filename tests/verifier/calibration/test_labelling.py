@@ -12,7 +12,7 @@ import pytest
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.verifier import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._cases import with_labels_of, write_cases
-from tests.training.command import verifier_command
+from tests.evaluation.training.command import verifier_command
 
 
 def case(

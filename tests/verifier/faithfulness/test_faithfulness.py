@@ -1,6 +1,6 @@
 """Tests for `FaithfulnessVerifier` without a neural network.
 
-The tests with real models are in tests/training/with_torch.
+The tests with real models are in tests/evaluation/training/with_torch.
 """
 
 from __future__ import annotations

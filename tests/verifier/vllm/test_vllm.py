@@ -32,7 +32,6 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
-from agentraft_ray.testing.verifier_conformance import VerifierConformance
 from agentraft_ray.verifier import (
     AllOf,
     CachedVerifier,
@@ -51,6 +50,7 @@ from agentraft_ray.verifier.vllm._prompts import (
     label_shares,
     without_specials,
 )
+from tests.conformance.verifiers import VerifierConformance
 from tests.verifier.vllm.test_served_models import model
 
 

@@ -1,0 +1,1 @@
+"""The coordinator, which claims runs, schedules their steps, keeps budgets and appends to logs."""

@@ -1,0 +1,1 @@
+"""The budget accounts that runs, their children and batches share."""

@@ -1,0 +1,92 @@
+"""The stored account of a batch's budget, and its rules for starting attempts and calls."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from typing import Literal
+
+import msgspec
+
+from agentraft_ray._protocol import budget
+from agentraft_ray._protocol.messages import Quote
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.stored_value import StoredValue
+from agentraft_ray.taxonomy import FREE, Cost
+
+Decision = Literal["start", "wait"] | tuple[str, float]
+"""The reply to a request. A tuple has the resource and the limit that are exhausted."""
+
+
+class Holds(msgspec.Struct):
+    """One owner's work in progress.
+
+    Attributes:
+        write: The id of the owner's last change, so that a repeated write is charged once.
+        calls: The highest expected cost of its calls in flight.
+        until: The time after which other calls no longer wait for these calls.
+        attempts: The number of its running attempts of each step.
+    """
+
+    write: bytes = b""
+    calls: Cost = FREE
+    until: float = 0.0
+    attempts: dict[str, int] = {}
+
+
+class BatchAccount(msgspec.Struct):
+    """The limits and the spending of the batch with the given `uid`.
+
+    `steps` has the number of measured attempts of each step, and their largest cost.
+    """
+
+    uid: str
+    limits: BudgetSpec
+    spent: Cost = FREE
+    owners: dict[str, Holds] = {}
+    steps: dict[str, tuple[int, Cost]] = {}
+
+    def measure(self, step: str, cost: Cost) -> None:
+        """Note the cost of an attempt that has ended."""
+        count, largest = self.steps.get(step, (0, FREE))
+        self.steps[step] = (count + 1, larger(largest, cost))
+
+    def decide_call(self, quote: Quote | None) -> Decision:
+        """Decide on a call. Calls never wait for attempts, which may be waiting for them."""
+        least = quote.least if quote else FREE
+        if exhausted := budget.batch_shortfall(self.limits, self.spent, least):
+            return exhausted
+        if quote is None or not quote.may_queue:
+            return "start"
+        now = time.time()
+        held = sum((holds.calls for holds in self.owners.values() if holds.until > now), FREE)
+        is_full = held != FREE and budget.shortfall(self.limits, self.spent + held, quote.most)
+        return "wait" if is_full else "start"
+
+    def decide_attempt(self, step: str) -> Decision:
+        """Decide on an attempt. This limits the costs that have no quote, such as `ctx.spend`."""
+        reserve = self.limits.reserved
+        if exhausted := budget.batch_shortfall(self.limits, self.spent, reserve):
+            return exhausted
+        running = sum((Counter(holds.attempts) for holds in self.owners.values()), Counter[str]())
+        if not running:
+            return "start"
+        if reserve == FREE and running[step] > self.steps.get(step, (0, FREE))[0]:
+            return "wait"  # The estimate is based on too few attempts.
+        running[step] += 1
+        needed = FREE
+        for name, count in running.items():
+            each = larger(reserve, self.steps.get(name, (0, FREE))[1])
+            needed += Cost(count * each.tokens, count * each.usd_at_least)
+        return "wait" if budget.shortfall(self.limits, self.spent, needed) else "start"
+
+
+def larger(one: Cost, other: Cost) -> Cost:
+    """Return the larger number of tokens and the larger known price."""
+    return Cost(max(one.tokens, other.tokens), max(one.usd_at_least, other.usd_at_least))
+
+
+def stored_account(logs: RunLogs, batch: str) -> StoredValue[BatchAccount]:
+    """Return a batch's account in the store. It exists only while the batch has a budget."""
+    return StoredValue(logs, f"batch-budget.{batch}", "account", BatchAccount)

@@ -1,0 +1,100 @@
+"""The interface through which coordinators and batches reach a `RunManager`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+from agentraft_ray._engine.definitions import Definition
+from agentraft_ray._engine.observers import EventHook
+from agentraft_ray._engine.window import OnWaiting
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray.checkpoint._log.notices import Notices
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Task
+from agentraft_ray.result import RunResult
+
+T = TypeVar("T")
+
+MapDataset = Callable[[object, str, Mapping[str, Any], Sequence[str], int, int, int], Any]
+"""A function of ``(dataset, name, settings, keep_columns, actors, max_concurrency, known)``."""
+
+
+class Submitted(NamedTuple):
+    """A submitted run: whether it was newly created, and a function that awaits its result."""
+
+    created: bool
+    result: Callable[[], Awaitable[RunResult]]
+
+
+class DriverPool(NamedTuple):
+    """The batch drivers of a named deployment, as one pipeline uses them.
+
+    Attributes:
+        name: The name of the deployment.
+        lease: The lease that the deployment holds while it runs.
+        definition: The pipeline's definition if it may be stored, or else None.
+        announce: Sends the name of a batch and the id of its handover to the controller.
+    """
+
+    name: str
+    lease: str
+    definition: Definition | None
+    announce: Callable[[str, str], Awaitable[None]]
+
+
+class ManagerConnection(Protocol):
+    """A coordinator's connection to the manager that executes its pipeline.
+
+    In the methods below, a `task` of None refers to a run that must already exist.
+    """
+
+    notices: Notices
+
+    @property
+    def map_dataset(self) -> MapDataset | None:
+        """The function behind `Batch.map_dataset`, or None without a cluster."""
+
+    @property
+    def drivers(self) -> DriverPool | None:
+        """The drivers that run batches, or None unless a deployment outlives this program."""
+
+    async def run(
+        self,
+        run_id: str,
+        task: Task | TaskRecord | None,
+        budget: Budget | None,
+        hook: EventHook | None,
+        on_waiting: OnWaiting | None = None,
+    ) -> RunResult:
+        """Start or resume a run, and return its result when it finishes or has to wait.
+
+        If `on_waiting` is given, it is called when the run has to wait, and this call does not
+        return at that point.
+        """
+
+    async def submit(
+        self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None
+    ) -> Submitted:
+        """Start or resume a run in the background."""
+
+    async def call(self, work: Coroutine[Any, Any, T]) -> T:
+        """Await a call to the coordinator's client on an event loop where its store is open."""
+
+    async def check_code(self) -> None:
+        """Raise InvalidConfig if steps would run with other code than this process has."""
+
+    def follows(self, run_id: str) -> bool:
+        """Return True if a caller of this connection is waiting for the run."""
+
+    async def changed(self, run_id: str, *, created: bool = False) -> None:
+        """Notify a manager in this process that the client has changed or created a run."""
+
+    def block_on(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
+        """Run a coroutine to completion from synchronous code.
+
+        `may_block_loop` allows this even if an event loop is running in the calling thread.
+        """
+
+    async def close(self) -> None:
+        """Suspend the runs that execute in this process, or stop waiting for runs on a cluster."""

@@ -1,0 +1,169 @@
+"""Pipeline definitions, which let other processes load a pipeline by its fingerprint."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from dataclasses import replace
+from types import ModuleType
+
+import msgspec
+
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._util.import_paths import path_of
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
+from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.errors import StoreFull
+from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.verifier.base import Verifier
+
+__all__ = [
+    "Definition",
+    "DefinitionRecorder",
+    "application_modules",
+    "definition_in",
+    "document_name",
+    "importable_part",
+    "step_modules",
+    "with_redact_path",
+]
+
+
+class Definition(msgspec.Struct, frozen=True, array_like=True):
+    """The import paths and settings of a wrapped pipeline.
+
+    Definitions are read from the store, so this type must never have a field that holds code.
+
+    If it specifies no verifier, each process chooses the default as `wrap` does. Processes that
+    choose differently get different fingerprints.
+
+    Attributes:
+        pipeline: The pipeline's import path, or "" if it has none.
+        verifier: The verifier's import path, or "" if it has none.
+        settings: The settings of `wrap`.
+    """
+
+    pipeline: str
+    verifier: str
+    settings: RunSettings
+
+
+def document_name(fingerprint: bytes) -> str:
+    """Return the store key of the definition with this fingerprint."""
+    return f"definition:{fingerprint.hex()}"
+
+
+async def definition_in(store: RunStore, fingerprint: bytes) -> Definition | None:
+    """Return a pipeline's stored definition, or None if it is missing or invalid.
+
+    Raises:
+        StoreError: The store cannot be read.
+    """
+    data = await store.document(document_name(fingerprint))
+    try:
+        return None if data is None else msgspec.msgpack.decode(data, type=Definition)
+    except msgspec.DecodeError:
+        return None
+
+
+def step_modules(pipeline: Pipeline) -> list[str]:
+    """Return the names of the modules that define the step functions."""
+    return [
+        name
+        for step in pipeline.block
+        if isinstance(name := getattr(step.fn, "__module__", None), str)
+    ]
+
+
+def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings | None:
+    """Replace the redaction hook with its import path, or return None if it has no path."""
+    redact = settings.redact
+    if redact is None or isinstance(redact, str):
+        return settings
+    path = path_of(redact, [*filter(None, [getattr(redact, "__module__", None)]), *modules])
+    return replace(settings, redact=path) if path else None
+
+
+def importable_part(compiled: CompiledPipeline) -> Definition:
+    """Return a definition with only the pipeline's settings and known import paths."""
+    if compiled.definition:
+        return msgspec.msgpack.decode(compiled.definition, type=Definition)
+    modules = application_modules(step_modules(compiled.pipeline))
+    settings = with_redact_path(compiled.settings, modules) or replace(
+        compiled.settings, redact=None
+    )
+    return Definition(path_of(compiled.pipeline, modules), "", settings)
+
+
+class DefinitionRecorder:
+    """A writer that stores an in-process pipeline's definition for `agentraft resume RUN`.
+
+    Nothing is written if the pipeline, an explicit verifier or the redaction hook is not a variable
+    of an importable module. An existing definition is kept, because a cluster may rely on it.
+    """
+
+    def __init__(
+        self,
+        pipeline: Pipeline | str,
+        verifier: Verifier | str | None,
+        settings: RunSettings,
+        plan: Plan,
+    ) -> None:
+        self._pipeline = pipeline
+        self._verifier = verifier
+        self._settings = settings
+        self._plan = plan
+        self._is_done = False
+
+    async def record(self, store: RunStore) -> None:
+        """Write the definition on the first call. May raise StoreError."""
+        if self._is_done:
+            return
+        definition = self._definition()
+        if definition is not None and await definition_in(store, self._plan.fingerprint) is None:
+            # Ignore a full store, so that its runs can still be read.
+            with contextlib.suppress(StoreFull):
+                await store.put_document(
+                    document_name(self._plan.fingerprint), msgspec.msgpack.encode(definition)
+                )
+        self._is_done = True
+
+    def _definition(self) -> Definition | None:
+        modules = application_modules(
+            [] if isinstance(self._pipeline, str) else step_modules(self._pipeline)
+        )
+        pipeline = (
+            self._pipeline if isinstance(self._pipeline, str) else path_of(self._pipeline, modules)
+        )
+        settings = with_redact_path(self._settings, modules)
+        if settings is None:
+            return None
+        if self._verifier is None:
+            return Definition(pipeline, "", settings) if pipeline else None
+        verifier = (
+            self._verifier if isinstance(self._verifier, str) else path_of(self._verifier, modules)
+        )
+        return Definition(pipeline, verifier, settings) if pipeline and verifier else None
+
+
+def application_modules(first: list[str]) -> list[str]:
+    """Return the names of the modules to search for a pipeline's import path.
+
+    The order is `first`, the loaded modules in the same packages or outside site-packages, and the
+    main program.
+    """
+    packages = {name.partition(".")[0] for name in first}
+    found = []
+    for name, module in sys.modules.copy().items():
+        package = name.partition(".")[0]
+        # Attribute access would load a lazy module.
+        if type(module) is not ModuleType or package in sys.stdlib_module_names:
+            continue
+        if package in ("sitecustomize", "usercustomize"):  # These belong to each machine's Python.
+            continue
+        file = vars(module).get("__file__")
+        if file and (
+            package in packages or not ("site-packages" in file or "dist-packages" in file)
+        ):
+            found.append(name)
+    return [*(name for name in (*first, *found) if name != "__main__"), "__main__"]

@@ -1,0 +1,631 @@
+"""Forks: new runs that share the start of another run's log, and may change its pipeline."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import Plan, plan_of
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    AttemptStarted,
+    CallRecorded,
+    CallsForgotten,
+    CommandTaken,
+    CostBooked,
+    CostReported,
+    OutputProposed,
+    OwnerClaimed,
+    Record,
+    RolledBack,
+    RunAdmitted,
+    RunFinished,
+    RunReopened,
+    SampleRecorded,
+    StepCommitted,
+    SuspectCleared,
+    TaskRecord,
+    encode_record,
+)
+from agentraft_ray._protocol.state import RunState, fold
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray.checkpoint._holds import join_lineage
+from agentraft_ray.checkpoint._log.labels import encode_label
+from agentraft_ray.checkpoint._log.lineage import add_fork, add_successor, inherited
+from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, changed_between, is_partial
+from agentraft_ray.checkpoint.base import (
+    ERASED,
+    Admission,
+    AnswerKind,
+    AppendEntry,
+    NewRun,
+    RunMeta,
+)
+from agentraft_ray.errors import (
+    FingerprintMismatch,
+    LogCorrupted,
+    RunExpired,
+    RunIdConflict,
+    StoreError,
+)
+from agentraft_ray.taxonomy import FREE
+from agentraft_ray.telemetry._tracing import current_trace, tracing
+
+__all__ = ["fork", "replace_expired", "step_identity"]
+
+NOTHING = CostBooked(FREE, 0.0)
+"""The record that a fork stores in place of a record that it omits from the original run."""
+
+_OF_A_STEP = (
+    AttemptStarted
+    | SampleRecorded
+    | OutputProposed
+    | StepCommitted
+    | AttemptRejected
+    | AttemptFailed
+    | CommandTaken
+    | CallRecorded
+    | CallsForgotten
+    | CostReported
+)
+
+
+class Sharing:
+    """The selection of the records that a fork at step `at` of `plan` copies from `origin`.
+
+    Steps are matched by name, because the fork's plan may add, remove or change steps.
+
+    Raises:
+        FingerprintMismatch: A committed step before `at` has changed.
+    """
+
+    def __init__(
+        self, origin: RunState, records: list[Record], plan: Plan, at: int, changed: Collection[str]
+    ) -> None:
+        self._changed = changed
+        self._origin, self._records, self._plan = origin, records, plan
+        old = origin.plan
+        self._new_indexes = {step: plan.index_of(old.name(step)) for step in range(old.size)}
+        self._rerun_steps = {at, *plan.descendants(at)}
+        self._cut = self._first_record_of(at)
+        committed = sorted(filter(origin.is_committed, range(old.size)), key=origin.position)
+        self._check_unchanged(committed, {at, *plan.ancestors(at)}, at)
+        accused = {step for record in records[self._cut :] for step in _accused_in(record)}
+        self._later = self._unchanged(committed, accused)
+        self._left_out = self._removed_or_changed()
+        # The commits before the fork point that a later rollback has removed.
+        self._undone = {
+            position
+            for record in records[self._cut :]
+            if isinstance(record, RolledBack)
+            for _, position in record.removed
+        }
+
+    def candidates(self) -> Iterator[list[Record]]:
+        """Yield the lists of records that the fork could copy, in order of preference.
+
+        The first list includes the commits of parallel branches, and the second omits them.
+        """
+        last = max(map(self._origin.position, self._later), default=-1)
+        if last >= self._cut:
+            yield [*self._before(), *self._of_other_branches(last + 1)]
+        yield list(self._before())
+
+    def _first_record_of(self, at: int) -> int:
+        """Return the log position where the step first ran on its current inputs.
+
+        If the origin does not have the step, use the first record of a step that depends on it.
+        """
+        origin, plan = self._origin, self._plan
+        present = origin.plan.index_of(plan.name(at))
+        needed: Iterable[int | None]
+        needed = (
+            origin.plan.parents(present)
+            if present is not None
+            else (origin.plan.index_of(plan.name(parent)) for parent in plan.parents(at))
+        )
+        start = (
+            max(
+                (
+                    origin.position(entry)
+                    for entry in needed
+                    if entry is not None and origin.is_committed(entry)
+                ),
+                default=0,
+            )
+            + 1
+        )
+        for position in range(start, len(self._records)):
+            record = self._records[position]
+            if (
+                isinstance(record, RunFinished)
+                or self._new_indexes.get(_step_of(record)) in self._rerun_steps
+            ):
+                return position
+        return len(self._records)
+
+    def _is_same(self, step: int) -> bool:
+        new_index = self._new_indexes[step]
+        if new_index is None or self._plan.name(new_index) in self._changed:
+            return False
+        if self._origin.plan.step(step).had_other_keys(self._plan.step(new_index).output_keys):
+            return False
+        return step_identity(self._plan, new_index) == step_identity(self._origin.plan, step)
+
+    def _check_unchanged(self, committed: list[int], needed: set[int], at: int) -> None:
+        for step in committed:
+            new_index = self._new_indexes[step]
+            if new_index in needed and new_index != at and not self._is_same(step):
+                name = self._origin.plan.name(step)
+                raise FingerprintMismatch(
+                    f"run {self._origin.run_id!r} cannot be forked at this step, because the "
+                    f"earlier step {name!r} differs in this pipeline. Fork at {name!r} or before "
+                    "it.",
+                    run_id=self._origin.run_id,
+                    changed=name,
+                )
+
+    def _unchanged(self, committed: list[int], accused: set[int]) -> set[int]:
+        """Return the parallel steps that committed after the fork point and can be kept.
+
+        A step can be kept if it and all its ancestors are unchanged in the fork.
+        """
+        kept: set[int] = set()
+        for step in committed:
+            is_kept = (
+                self._new_indexes[step] not in self._rerun_steps
+                and step not in accused
+                and self._is_same(step)
+            )
+            if is_kept and kept.issuperset(self._origin.plan.parents(step)):
+                kept.add(step)
+        return {step for step in kept if self._origin.position(step) >= self._cut}
+
+    def _removed_or_changed(self) -> set[int]:
+        """Return the steps that the fork removes or changes, and the steps that depend on them.
+
+        The records of these steps are not copied to the fork.
+        """
+        found: set[int] = set()
+        for step, new_index in self._new_indexes.items():
+            if new_index is None or (
+                new_index not in self._rerun_steps and not self._is_same(step)
+            ):
+                found |= {
+                    step,
+                    *(
+                        descendant
+                        for descendant in self._origin.plan.descendants(step)
+                        if self._new_indexes[descendant] not in self._rerun_steps
+                    ),
+                }
+        return found
+
+    def _before(self) -> Iterator[Record]:
+        left_out = set(self._left_out)
+        for position, record in enumerate(self._records[1 : self._cut], 1):
+            # The fork must also omit everything that depends on this commit.
+            if position in self._undone:
+                left_out |= {_step_of(record), *self._origin.plan.descendants(_step_of(record))}
+            yield self._renumbered(record) if left_out.isdisjoint(_steps_of(record)) else NOTHING
+
+    def _of_other_branches(self, end: int) -> Iterator[Record]:
+        for record in self._records[self._cut : end]:
+            is_kept = isinstance(record, _OF_A_STEP) and _step_of(record) in self._later
+            yield self._renumbered(record) if is_kept else NOTHING
+
+    def _renumbered(self, record: Record) -> Record:
+        """Return the record with the fork's step numbers and without the origin's budget."""
+        new_indexes: dict[Any, Any] = self._new_indexes
+        if isinstance(record, RunReopened):
+            return replace(
+                record, steps=tuple(new_indexes[step] for step in record.steps), budget=None
+            )
+        if all(new_indexes[step] == step for step in _steps_of(record)):
+            return record
+        changed: dict[str, Any] = {
+            name: new_indexes[getattr(record, name)]
+            for name in ("step", "suspect", "accuser")
+            if hasattr(record, name)
+        }
+        if isinstance(record, AttemptRejected) and record.blame >= 0:
+            changed["blame"] = new_indexes[record.blame]
+        if isinstance(record, RolledBack):
+            changed["removed"] = tuple(
+                sorted((new_indexes[step], position) for step, position in record.removed)
+            )
+        if isinstance(record, CostBooked):
+            for name in ("given_up", "unmade"):
+                changed[name] = tuple(
+                    (new_indexes[step], attempt, sample)
+                    for step, attempt, sample in getattr(record, name)
+                )
+        certificate = getattr(record, "certificate", None)
+        if certificate is not None:
+            changed["certificate"] = replace(certificate, step=new_indexes[certificate.step])
+        return replace(record, **changed)
+
+
+def _step_of(record: Record) -> int:
+    """Return the step that a record belongs to, or -1."""
+    certificate = getattr(record, "certificate", None)
+    found: int = certificate.step if certificate is not None else getattr(record, "step", -1)
+    return found
+
+
+def _steps_of(record: Record) -> Iterator[int]:
+    """Return all steps that a record refers to."""
+    found = [
+        _step_of(record),
+        *(getattr(record, name, -1) for name in ("suspect", "accuser", "blame")),
+    ]
+    if isinstance(record, RolledBack):
+        found += [step for step, _ in record.removed]
+    if isinstance(record, CostBooked):
+        found += [key[0] for key in (*record.given_up, *record.unmade)]
+    return (step for step in found if step >= 0)
+
+
+def _accused_in(record: Record) -> Iterator[int]:
+    """Yield the steps involved if a record blames, clears or rolls back an earlier step.
+
+    A fork must copy the records of these steps together.
+    """
+    if isinstance(record, RolledBack | SuspectCleared) or (
+        isinstance(record, AttemptRejected) and record.blame >= 0
+    ):
+        yield from _steps_of(record)
+
+
+def step_identity(plan: Plan, step: int) -> tuple[Any, ...]:
+    """Return the properties that identify a step across plans, excluding its code.
+
+    The pipeline's verifier is excluded too, because earlier verdicts stay valid under a new
+    verifier.
+    """
+    return (
+        tuple(map(plan.name, plan.parents(step))),
+        plan.goal(step),
+        plan.policy_digest(step, ""),
+        plan.step(step).version,
+    )
+
+
+_MAX_COPY_RECORDS = 500
+_MAX_COPY_BYTES = 1024 * 1024
+
+
+async def fork(
+    logs: RunLogs,
+    run_id: str,
+    step: str,
+    new_id: str,
+    plan: Plan | None,
+    owner: str,
+    *,
+    new_keys: bool = False,
+    task: TaskRecord | None = None,
+    changed: Collection[str] = (),
+) -> RunState:
+    """Create a run that copies the log of `run_id` up to the point where `step` started.
+
+    The fork also keeps the commits of parallel branches. Repeating the call completes a fork whose
+    copy was interrupted.
+
+    Args:
+        logs: The store and its cipher.
+        run_id: The run to fork.
+        step: The name of the first step to run again.
+        new_id: The id of the fork.
+        plan: The fork's plan, or None to keep the original plan.
+        owner: The owner that claims the fork.
+        new_keys: Whether the fork gets its own idempotency keys instead of the original run's.
+        task: A corrected task. The fork then copies only the effects.
+        changed: Steps whose outputs must not be kept, although `plan` shows no difference.
+
+    Raises:
+        RunNotFound: The original run does not exist.
+        RunIdConflict: A different run already has the id `new_id`.
+        FingerprintMismatch: `plan` cannot continue from the copied records. Nothing is created.
+    """
+    await logs.admitted(run_id)
+    origin, records = await _read(logs, run_id)
+    plan = plan or origin.plan
+    plan.check_redaction(origin.plan.policies.redacts, f"Run {run_id!r}")
+    index = plan.index_of(step)
+    if index is None:
+        raise FingerprintMismatch(plan.unknown_step(step), run_id=run_id, changed=step)
+    spans = tracing()
+    span = (
+        spans.admission(plan, new_id, current_trace(), forked_from=origin.trace)
+        if spans is not None
+        else None
+    )
+    admitted = RunAdmitted(
+        new_id,
+        task or origin.task,
+        plan.spec,
+        plan.fingerprint,
+        time.time(),
+        (run_id, 0),
+        span.context if span is not None else "",
+        _former_verifiers(origin, plan),
+        "" if new_keys else origin.keys_of or run_id,
+        step,
+    )
+    # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
+    admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index, changed)
+    state, (created, meta) = await _admit(logs, admitted)
+    if not created:
+        state = await _interrupted_fork(logs, state, meta)
+    elif span is not None:
+        span.end()
+    # An erasure finds every fork that was created before the origin's tombstone.
+    if (await logs.meta(run_id)).outcome == ERASED:
+        await logs.store.erase_runs([new_id])
+        await logs.store.erase_files([new_id], dry_run=False)
+        raise RunExpired(f"run {run_id!r} was erased.", run_id=run_id, outcome=ERASED)
+    if state.keys_of:
+        await add_fork(logs, origin, new_id)
+    await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
+    return state
+
+
+async def replace_expired(
+    logs: RunLogs,
+    root: str,
+    origin: str,
+    new_id: str,
+    task: TaskRecord,
+    plan: Plan,
+    *,
+    is_read: bool,
+) -> bool:
+    """Continue the lineage of an expired run with a new run. See `add_successor`.
+
+    Return False if `new_id` belongs to a run with another task, or to an expired run.
+    """
+    await add_successor(logs, root, origin, new_id, is_read=is_read)
+    admitted = RunAdmitted(new_id, task, plan.spec, plan.fingerprint, time.time(), keys_of=root)
+    state, (_, meta) = await _admit(logs, admitted)
+    return not meta.expired and meta.admission == logs.admission_of(state)
+
+
+async def _admit(logs: RunLogs, admitted: RunAdmitted) -> tuple[RunState, Admission]:
+    state = RunState(admitted.run)
+    first = logs.cipher.encrypt(admitted.run, 0, encode_record(admitted))
+    state.apply(admitted, first)
+    label = encode_label(logs.cipher, state)
+    origin = admitted.forked_from[0] if admitted.forked_from else admitted.keys_of
+    retention = (await logs.retentions.of({admitted.run: origin}))[admitted.run]
+    # A fork with new keys starts its own lineage, but may still share its origin's child runs.
+    await join_lineage(logs.store, admitted.keys_of or origin, admitted.run)
+    [answer] = await logs.store.admit_many(
+        [
+            NewRun(
+                admitted.run,
+                logs.admission_of(state),
+                first,
+                state.head,
+                label=label,
+                retention=retention,
+            )
+        ]
+    )
+    if isinstance(answer, StoreError):
+        raise answer
+    return state, answer
+
+
+async def _read(logs: RunLogs, run_id: str) -> tuple[RunState, list[Record]]:
+    """Return a run's state and records from a single read, so that they are consistent."""
+    records: list[Record] = []
+    state = await logs.fold(run_id, lambda _, record: records.append(record))
+    return state, records
+
+
+async def _interrupted_fork(logs: RunLogs, wanted: RunState, meta: RunMeta) -> RunState:
+    """Return the state of an existing run if it is an incomplete copy of the fork `wanted`.
+
+    Otherwise raise RunIdConflict, because the id belongs to a different run.
+    """
+    run_id, forked_from = wanted.run_id, wanted.forked_from
+    if is_partial(forked_from, meta) and meta.status != "finished":
+        state = await logs.fold(run_id)
+        if (state.forked_from, state.task, state.plan.fingerprint) == (
+            forked_from,
+            wanted.task,
+            wanted.plan.fingerprint,
+        ):
+            return state
+    raise RunIdConflict(
+        f"run {run_id!r} already exists. Choose another id for the fork.", run_id=run_id
+    )
+
+
+async def _copy(
+    logs: RunLogs,
+    origin: RunState,
+    shared: Sequence[Record],
+    state: RunState,
+    present: OwnerToken,
+    owner: str,
+) -> None:
+    """Append the remaining `shared` records to a fork, and claim it for `owner`.
+
+    An incomplete fork is marked as waiting, so any process may complete or cancel it.
+    """
+    token = OwnerToken(max(origin.token.epoch, present.epoch) + 1, owner)
+    expected: OwnerToken | None = present
+    todo: deque[Record] = deque([*shared, OwnerClaimed(token.epoch, token.owner, time.time())])
+    while todo:
+        index, head, size = state.index, state.head, 0
+        stored: list[bytes] = []
+        blobs: list[tuple[bytes, bytes]] = []
+        while todo and len(stored) < _MAX_COPY_RECORDS and size < _MAX_COPY_BYTES:
+            record = todo.popleft()
+            data = logs.cipher.encrypt(state.run_id, state.index, encode_record(record), state.head)
+            state.apply(record, data)
+            stored.append(data)
+            blobs += (copied := await _copied_blobs(logs, origin.run_id, state.run_id, record))
+            size += len(data) + sum(len(blob) for _, blob in copied)
+        answer = await logs.store.append(
+            AppendEntry(
+                state.run_id,
+                token,
+                state.head,
+                index,
+                head,
+                tuple(stored),
+                state.head,
+                claim=expected,
+                blobs=tuple(blobs),
+                status="parked" if todo else "open",
+                committed=state.committed,
+            )
+        )
+        if answer.kind is not AnswerKind.APPENDED:
+            raise RunIdConflict(
+                f"run {state.run_id!r} is being forked by another process. Try again later.",
+                run_id=state.run_id,
+            )
+        expected = None
+
+
+async def _copied_blobs(
+    logs: RunLogs, source: str, target: str, record: Record
+) -> list[tuple[bytes, bytes]]:
+    copied = []
+    for digest in blobs_of(record):
+        data = await logs.blob(source, digest)
+        if data is not None:
+            name = logs.cipher.blob_name(digest)
+            copied.append((name, logs.cipher.encrypt_blob(target, name, data)))
+        elif not isinstance(record, AttemptRejected):
+            raise LogCorrupted(
+                f"run {source} cannot be forked at this step, because a blob of its log is "
+                "missing.",
+                run_id=source,
+                index=-1,
+            )
+    return copied
+
+
+def _shared(
+    origin: RunState, records: list[Record], admitted: RunAdmitted, at: int, edited: Collection[str]
+) -> tuple[RunAdmitted, list[Record]]:
+    """Return a fork's first record and the longest valid list of records to copy after it.
+
+    Work that is in progress at the end of those records is charged only to the origin.
+
+    Raises:
+        FingerprintMismatch: No candidate list is valid under the fork's plan.
+    """
+    plan = plan_of(admitted.plan)
+    problem: LogCorrupted | None = None
+    candidates: Iterable[list[Record]] = [[]]
+    if admitted.task == origin.task:
+        candidates = Sharing(origin, records, plan, at, edited).candidates()
+    for shared in candidates:
+        if admitted.keys_of:
+            shared += _later_effects(origin, records, shared, plan, at)  # noqa: PLW2901
+        else:
+            shared = _without_effects(shared, {at, *plan.descendants(at)})  # noqa: PLW2901
+        begun = replace(admitted, forked_from=(origin.run_id, 1 + len(shared)))
+        try:
+            open_now = _folded(begun, shared).reservations
+            if open_now:
+                shared = [  # noqa: PLW2901
+                    NOTHING
+                    if isinstance(record, AttemptStarted) and _key(record) in open_now
+                    else record
+                    for record in shared
+                ]
+                _folded(begun, shared)
+        except LogCorrupted as error:
+            problem = error
+        else:
+            return begun, shared
+    changed = changed_between(origin.plan, plan)
+    raise FingerprintMismatch(
+        f"run {origin.run_id!r} cannot be forked at this step: {changed}, and the steps that the "
+        "fork would keep ran before that change. Fork at an earlier step, or undo the change.",
+        run_id=origin.run_id,
+        changed=changed,
+    ) from problem
+
+
+def _later_effects(
+    origin: RunState, records: list[Record], shared: list[Record], plan: Plan, at: int
+) -> list[Record]:
+    """Return records for the effects that the original run performed after the fork point.
+
+    These records keep the fork from repeating the effects. They carry no cost.
+    """
+    calls = [
+        record
+        for record in shared
+        if isinstance(record, CallRecorded) and record.stage not in ("reused", "waived")
+    ]
+    known = {record.id: record for record in calls if record.kind in ("effect", "run")}
+    last = [
+        record
+        for position in origin.effect_positions
+        if isinstance(record := records[position], CallRecorded)
+    ]
+    # The shared records can end while a parallel branch's effect is in flight or between retries.
+    missing = [
+        record
+        for record in last
+        if (one := known.get(record.id)) is None or not (_has_succeeded(one) or one == record)
+    ]
+    return [inherited(record, origin.plan, plan, at) for record in missing]
+
+
+def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:
+    """Turn the effects that only `steps` requested into plain calls, so that they run again.
+
+    Their cost is kept. Such effects precede the point of the fork if a rollback or an earlier fork
+    removed their step.
+    """
+    effects = [
+        record
+        for record in shared
+        if isinstance(record, CallRecorded) and record.kind in ("effect", "run")
+    ]
+    repeated = {effect.id for effect in effects} - {
+        effect.id for effect in effects if effect.step not in steps
+    }
+    return [
+        replace(record, id=b"", kind="call", path=b"", is_delivered=False)
+        if isinstance(record, CallRecorded) and record.id in repeated
+        else record
+        for record in shared
+    ]
+
+
+def _has_succeeded(record: CallRecorded) -> bool:
+    return record.stage == "ended" and record.error is None
+
+
+def _folded(admitted: RunAdmitted, shared: list[Record]) -> RunState:
+    """Return the run state that results from a fork's records. Do not use its log hash."""
+    return fold(admitted.run, [(record, b"") for record in (admitted, *shared)])
+
+
+def _key(record: AttemptStarted) -> tuple[int, int, int]:
+    return record.step, record.attempt, record.sample
+
+
+def _former_verifiers(kept: RunState, plan: Plan) -> tuple[str, ...]:
+    """Return the verifiers whose verdicts a fork copies, except the verifier of `plan`."""
+    verifiers = (kept.plan.policies.verifier, *kept.former_verifiers)
+    return tuple(
+        verifier for verifier in dict.fromkeys(verifiers) if verifier != plan.policies.verifier
+    )

@@ -1,0 +1,266 @@
+"""The runs that a `RunManager` holds, and the interface through which it reports on them."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Awaitable
+from dataclasses import dataclass, field
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+
+import msgspec
+
+from agentraft_ray._engine.budgets.accounts import Quotes
+from agentraft_ray._engine.scheduler import ActiveRun
+from agentraft_ray._protocol.messages import Announce
+from agentraft_ray._protocol.plan import BudgetSpec, Plan
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._worker.compiled_pipeline import HostedPipeline
+from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.result import Commits
+from agentraft_ray.telemetry._tracing import RunTrace
+
+__all__ = [
+    "Follower",
+    "ManagedRun",
+    "P",
+    "PendingRun",
+    "PipelineFinder",
+    "RunReport",
+    "RunRequest",
+    "UnloadedRun",
+]
+
+P = TypeVar("P", bound=HostedPipeline)
+P_co = TypeVar("P_co", bound=HostedPipeline, covariant=True)
+
+
+class PipelineFinder(Protocol[P_co]):
+    """A function that finds the pipeline for a run, given only the plan in its log."""
+
+    def __call__(self, admitted: Plan, /) -> Awaitable[P_co]:
+        """Return a pipeline with the fingerprint of `admitted`, or raise FingerprintMismatch."""
+
+
+class RunReport(NamedTuple):
+    """The report that the callers waiting for a run receive when it has finished.
+
+    Attributes:
+        output: The encoded output of the last step, if the run succeeded.
+        commits: The verdict of each committed step, if the manager collects them.
+        run: The run as this manager executed it, or None if it was read from the log.
+    """
+
+    state: RunState
+    output: bytes | None
+    commits: Commits | None
+    run: ManagedRun[Any] | None
+
+
+class Follower(Protocol):
+    """A caller that is notified about a run.
+
+    The methods must not block or raise. `finished` or `failed` is the last call.
+    """
+
+    @property
+    def is_cancelled(self) -> bool:
+        """True while the task that waits for the run is being cancelled."""
+
+    @property
+    def allows_unloading(self) -> bool:
+        """False if the follower keeps using the run that was passed to `waiting`."""
+
+    def attached(self, run_id: str, index: int, admitted: RunState | None) -> None:
+        """Start receiving events from log position `index`. Earlier events are in the log.
+
+        `admitted` is the run's state if it was just created.
+        """
+
+    def event(self, run_id: str, announce: Announce) -> None:
+        """Receive an event."""
+
+    def waiting(self, run: ManagedRun[Any]) -> bool:
+        """Handle a run that has started a long wait, or that the manager has given up.
+
+        Return True to keep receiving notifications about the run.
+        """
+
+    def finished(self, report: RunReport) -> None:
+        """Handle a run whose end has been recorded."""
+
+    def failed(self, run_id: str, error: Exception, run: ManagedRun[Any] | None) -> None:
+        """Handle an error that stops the manager from continuing the run, which can be resumed."""
+
+
+@dataclass(slots=True)
+class RunRequest(Generic[P]):
+    """A request to start or continue a run.
+
+    Attributes:
+        hosted: The pipeline. Required with a task; otherwise None lets the manager find it.
+        task: The task of the run, or None if the run must already exist.
+        listening: Whether the follower receives events.
+        budget: The budget of a new run, instead of the pipeline's.
+        trace: The context of the caller's span, or "".
+        restart: Whether to claim the run again if it is waiting in this manager, so that its
+            verifiers and services are tried again.
+        passive: Whether to leave the run unclaimed while it waits for an operator, or for a
+            decision under another live owner.
+    """
+
+    run_id: str
+    hosted: P | None
+    task: TaskRecord | None = None
+    follower: Follower | None = None
+    listening: bool = False
+    budget: BudgetSpec | None = None
+    trace: str = ""
+    restart: bool = False
+    passive: bool = False
+
+    def followers(self) -> dict[Follower, bool]:
+        """Return ``{follower: listening}``, or an empty dict if the request has no follower."""
+        return {} if self.follower is None else {self.follower: self.listening}
+
+
+@dataclass(slots=True, eq=False)
+class PendingRun(Generic[P]):
+    """A run that a manager is restoring, or watching until it can take ownership.
+
+    Attributes:
+        rewound: A description of the records that the log has lost, or "".
+        passive: See `RunRequest`.
+        yields_until: The event loop time until which a passive run is left to another live owner,
+            whatever it waits for.
+        is_released: Whether the last caller that followed the run has stopped following it.
+        was_held: Whether the run was active or unloaded in this manager until now.
+        is_stale: Whether the run has changed during the current attempt to take ownership.
+        watch: The wait for a change in the store, while the run cannot be claimed.
+    """
+
+    run_id: str
+    followers: dict[Follower, bool]
+    hosted: P | None = None
+    context: contextvars.Context = field(default_factory=contextvars.copy_context)
+    rewound: str = ""
+    passive: bool = False
+    yields_until: float = 0.0
+    is_released: bool = False
+    was_held: bool = False
+    is_stale: bool = False
+    has_warned: bool = False
+    watch: asyncio.Future[None] | None = None
+    task: asyncio.Task[None] | None = None
+
+    def wake(self) -> None:
+        """Trigger another attempt to take ownership of the run."""
+        self.is_stale = True
+        if self.watch is not None and not self.watch.done():
+            self.watch.set_result(None)
+
+
+class ManagedRun(ActiveRun, Generic[P]):
+    """A run that a `RunManager` owns and executes.
+
+    Attributes:
+        followers: The callers to notify, and whether each has requested events.
+        listeners: The followers that currently receive events.
+        joining: The new followers that start receiving events once the run's pending events are
+            sent, in order.
+        is_reported: Whether all followers have been notified of the current wait.
+        context: The context variables of the submitter, which steps in the same process see.
+        lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
+        quotes: The paid calls in flight, if the run has a budget.
+        rewound_at: The length of the log when a loss of records was detected, or 0.
+        stopping: The tasks of cancelled steps and verifiers in this process, which may still be
+            cleaning up.
+    """
+
+    __slots__ = (
+        "context",
+        "followers",
+        "is_reported",
+        "joining",
+        "lapses",
+        "listeners",
+        "quotes",
+        "rewound_at",
+        "stopping",
+    )
+    hosted: P
+
+    def __init__(
+        self,
+        hosted: P,
+        state: RunState,
+        store: RunStore,
+        cipher: Cipher,
+        trace: RunTrace | None = None,
+        *,
+        followers: dict[Follower, bool] | None = None,
+        context: contextvars.Context | None = None,
+        listening: bool = False,
+    ) -> None:
+        self.followers = {} if followers is None else followers
+        self.listeners = [follower for follower, listens in self.followers.items() if listens]
+        super().__init__(
+            hosted, state, store, cipher, trace, listening=listening or bool(self.listeners)
+        )
+        self.context = contextvars.copy_context() if context is None else context
+        self.lapses = self.rewound_at = 0
+        self.is_reported = False
+        self.quotes: Quotes = {}
+        self.joining: list[Follower] = []
+        self.stopping: list[asyncio.Task[None]] = []
+
+    @property
+    def is_cancelled(self) -> bool:
+        """Whether a caller that waits for the run is being cancelled, for example at shutdown."""
+        return any(follower.is_cancelled for follower in self.followers)
+
+    def remove(self, follower: Follower) -> None:
+        """Stop notifying a follower."""
+        self.followers.pop(follower, None)
+        if follower in self.listeners:
+            self.listeners = [other for other in self.listeners if other != follower]
+
+
+class UnloadedRun(msgspec.Struct, Generic[P]):
+    """A waiting run that a manager owns, but whose state is only in its log.
+
+    `epoch`, `index` and `head` describe the last acknowledged write. A single follower without
+    events is stored directly in `notified`, because a dict would double the size.
+    """
+
+    hosted: P
+    context: contextvars.Context
+    notified: Follower | dict[Follower, bool]
+    epoch: int
+    index: int
+    head: bytes
+    admitted_at: float
+    wake_at: float | None
+
+    @classmethod
+    def of(cls, run: ManagedRun[P]) -> UnloadedRun[P]:
+        """Return the unloaded form of a run."""
+        log, is_single = run.acknowledged, list(run.followers.values()) == [False]
+        notified = next(iter(run.followers)) if is_single else dict(run.followers)
+        return cls(
+            run.hosted,
+            run.context,
+            notified,
+            log.token.epoch,
+            log.index,
+            log.head,
+            run.state.admitted_at,
+            run.machine.wake_at,
+        )
+
+    @property
+    def followers(self) -> dict[Follower, bool]:
+        """The callers to notify, and whether each has requested events."""
+        return self.notified if isinstance(self.notified, dict) else {self.notified: False}

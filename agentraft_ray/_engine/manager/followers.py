@@ -1,0 +1,252 @@
+"""Notification of the callers that follow runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+from collections.abc import Callable, Sequence
+from typing import Generic
+
+from agentraft_ray._engine.append_queue import AppendQueue
+from agentraft_ray._engine.managed_run import (
+    Follower,
+    ManagedRun,
+    P,
+    PendingRun,
+    RunReport,
+    RunRequest,
+)
+from agentraft_ray._engine.manager.held_runs import CHUNK_RUNS, HeldRuns
+from agentraft_ray._engine.manager.inboxes import InboxReader
+from agentraft_ray._engine.manager.ownership import OwnershipChecks
+from agentraft_ray._engine.manager.restoring import RunRestorer
+from agentraft_ray._engine.manager.tasks import BackgroundTasks
+from agentraft_ray._engine.manager.unloading import RunUnloader
+from agentraft_ray._engine.scheduler import Scheduler
+from agentraft_ray._protocol.messages import Announce
+from agentraft_ray._protocol.records import needs_human
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.errors import StoreError
+
+# The type of a marker in a run's event stream. New listeners receive the events after it.
+_ATTACHED = "attached"
+
+
+class RunFollowers(Generic[P]):
+    """The reporter of each run's events, waits and end to its followers."""
+
+    def __init__(
+        self,
+        logs: RunLogs,
+        scheduler: Scheduler[ManagedRun[P]],
+        appends: AppendQueue[ManagedRun[P]],
+        tasks: BackgroundTasks,
+        held: HeldRuns[P],
+        inboxes: InboxReader[P],
+        restorer: RunRestorer[P],
+        ownership: OwnershipChecks[P],
+        unloader: RunUnloader[P],
+        on_event: Callable[[str, Announce], None] | None,
+    ) -> None:
+        self._logs = logs
+        self._scheduler = scheduler
+        self._appends = appends
+        self._tasks = tasks
+        self._held = held
+        self._inboxes = inboxes
+        self._restorer = restorer
+        self._ownership = ownership
+        self._unloader = unloader
+        self._on_event = on_event
+        # Runs with an unreported wait, and whether to check each one's owner.
+        self._unreported: dict[ManagedRun[P], bool] = {}
+        self._reporter: asyncio.Task[None] | None = None
+
+    def attach(self, request: RunRequest[P]) -> bool:
+        """Follow an existing run, restoring it if needed. Return False, as no run is created."""
+        if request.restart:
+            self._restorer.reload(request.run_id, request.hosted)
+        elif request.follower is None and request.run_id in self._held.unloaded:
+            return False
+        run = self._held.active.get(request.run_id)
+        if (
+            run is not None
+            and request.restart
+            and run.state.parked is not None
+            and not run.is_draining
+        ):
+            self._restorer.restart(request.run_id, request.hosted)
+            run = None
+        if run is None or (run.is_draining and not self._scheduler.is_draining):
+            self._restorer.add(
+                PendingRun(
+                    request.run_id, request.followers(), request.hosted, passive=request.passive
+                )
+            )
+        elif request.follower is not None:
+            self._attach_active(run, request.follower, request.listening)
+        return False
+
+    def _attach_active(self, run: ManagedRun[P], follower: Follower, listening: bool) -> None:
+        run.followers[follower] = listening or run.followers.get(follower, False)
+        if listening:
+            # Earlier decisions were not announced and may not be in the log yet. The marker passes
+            # through the machine, so the log has everything before it and the machine announces
+            # everything after it.
+            run.machine.listening = True
+            run.machine.announce(_ATTACHED, -1, 0, "")
+            run.joining.append(follower)
+            self._appends.after(self._scheduler.take, run.run_id, ())
+        if run.announced_waits is not None and run.ready is None and not run.is_gone:
+            self._report_wait_soon(run, checks_owner=True)
+        else:
+            # If the run still waits after its current append, all followers are notified.
+            run.announced_waits = None
+
+    def release(self, run_id: str, follower: Follower) -> bool:
+        """If this is a run's only follower, suspend the run gracefully and return True.
+
+        The follower is notified when the run has been released.
+        """
+        pending, run = self._held.pending.get(run_id), self._held.active.get(run_id)
+        if pending is not None and list(pending.followers) == [follower]:
+            pending.is_released = True
+            pending.wake()
+            return True
+        if run is not None and list(run.followers) == [follower]:
+            self._appends.after(self._scheduler.release, run)
+            return True
+        return False
+
+    def unfollow(self, run_id: str, follower: Follower) -> None:
+        """Stop notifying a follower.
+
+        Unless the manager is persistent, a run without followers is dropped as if its owner had
+        died.
+        """
+        pending, run = self._held.pending.get(run_id), self._held.active.get(run_id)
+        if pending is not None and follower in pending.followers:
+            del pending.followers[follower]
+            if not pending.followers and not self._held.persistent:
+                self._held.remove_pending(pending.run_id)
+                if pending.task is not None:
+                    pending.task.cancel()
+        if run is not None and follower in run.followers:
+            run.remove(follower)
+            self._drop_if_unfollowed(run)
+        if (unloaded := self._held.unloaded.get(run_id)) is not None:
+            unloaded.notified = followers = unloaded.followers
+            followers.pop(follower, None)
+            if not followers and not self._held.persistent:
+                self._restorer.remove_unloaded(run_id)
+
+    def _drop_if_unfollowed(self, run: ManagedRun[P]) -> None:
+        if not run.followers and not self._held.persistent:
+            self._scheduler.drop(run)
+            self._restorer.left(run)
+
+    def on_event(self, run: ManagedRun[P], announce: Announce) -> None:
+        """Pass an event of a run to its followers."""
+        if announce.type == _ATTACHED:
+            follower = run.joining.pop(0)
+            if follower in run.followers:
+                if follower not in run.listeners:
+                    run.listeners = [*run.listeners, follower]
+                follower.attached(run.run_id, run.acknowledged.index, None)
+            return
+        if self._on_event is not None:
+            self._on_event(run.run_id, announce)
+        for follower in run.listeners:
+            follower.event(run.run_id, announce)
+
+    def on_finished(self, run: ManagedRun[P]) -> None:
+        """Report a finished run to its followers."""
+        state, last = run.state, run.state.plan.size - 1
+        assert state.finished is not None
+        self._held.note(self._held.ended, run.run_id, None)
+        self._restorer.left(run)
+        if not run.followers:
+            return
+        has_output = state.finished.outcome == "succeeded"
+        output = run.outputs.cached_outputs((last,)).get(last) if has_output else None
+        if has_output and output is None:  # The output was too large to stay in memory.
+            self._restorer.add(
+                PendingRun(run.run_id, dict.fromkeys(run.followers, False), run.hosted)
+            )
+            return
+        report = RunReport(state, output, run.commits, run)
+        for follower in run.followers:
+            follower.finished(report)
+
+    def on_waiting(self, run: ManagedRun[P]) -> None:
+        """Notify a run's followers that it has started a long wait or was released."""
+        if not run.is_gone:
+            self._report_wait_soon(run, checks_owner=False)
+            return
+        self._restorer.left(run)
+        for follower in run.followers:
+            if follower.waiting(run):
+                follower.failed(run.run_id, self._held.closed_error(run.run_id), run)
+
+    def _report_wait_soon(self, run: ManagedRun[P], *, checks_owner: bool) -> None:
+        run.is_reported = False
+        self._unreported[run] = checks_owner or self._unreported.get(run, False)
+        if self._reporter is None or self._reporter.done():
+            self._reporter = self._tasks.spawn(self._report_waits())
+
+    async def _report_waits(self) -> None:
+        """Check and report new waits in batches, so that the reads do not delay commands."""
+        while self._unreported:
+            batch = {
+                run: self._unreported.pop(run)
+                for run in list(itertools.islice(self._unreported, CHUNK_RUNS))
+            }
+            inboxes: dict[str, list[Command]] = {}
+            with contextlib.suppress(StoreError):
+                inboxes = await self._logs.store.inboxes(
+                    [run.run_id for run in batch if run.followers]
+                )
+                await self._ownership.check_waiting(
+                    run.run_id for run, checks_owner in batch.items() if checks_owner
+                )
+            for run in batch:
+                if (
+                    not run.is_gone
+                    and run.announced_waits is not None
+                    and run not in self._unreported
+                ):
+                    self._report_wait(run, inboxes.get(run.run_id, []))
+
+    def _report_wait(self, run: ManagedRun[P], commands: Sequence[Command]) -> None:
+        """Notify followers that a run is waiting, unless a pending command will end the wait."""
+        if (
+            run.ready is not None
+            or not run.machine.idle
+            or any(command.id not in (run.seen or ()) for command in commands)
+        ):
+            run.announced_waits = None  # the scheduler reports the wait again if it persists
+            self._inboxes.wake_parent_soon(run, commands)
+            self._appends.after(self._scheduler.take, run.run_id, commands)
+            return
+        run.is_reported = True
+        for follower in list(run.followers):
+            if not follower.waiting(run):
+                run.remove(follower)
+        self._drop_if_unfollowed(run)
+        if not run.is_gone:
+            self._rest(run)
+            self._unloader.offer(run)
+
+    def _rest(self, run: ManagedRun[P]) -> None:
+        if needs_human(run.state.parked or (), run.machine.wake_at):
+            self._held.rest(run)
+        elif run.machine.wake_at is None:
+            asyncio.get_running_loop().call_later(
+                run.hosted.compiled.limits.verifier_park_retry_s, self._retry_verifier, run
+            )
+
+    def _retry_verifier(self, run: ManagedRun[P]) -> None:
+        if not run.is_gone and run.state.parked is not None and not run.is_draining:
+            self._restorer.restart(run.run_id)

@@ -1,0 +1,470 @@
+"""Restoration of existing runs: waiting for their owners, claiming them and reading their logs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import random
+from collections.abc import Callable, Iterable
+from typing import Any, Generic, NamedTuple
+
+from agentraft_ray._engine.managed_run import (
+    ManagedRun,
+    P,
+    PendingRun,
+    PipelineFinder,
+    RunReport,
+    UnloadedRun,
+)
+from agentraft_ray._engine.manager.held_runs import HeldRuns
+from agentraft_ray._engine.manager.parking import RunParker
+from agentraft_ray._engine.manager.starting import RunStarter
+from agentraft_ray._engine.manager.tasks import OUTAGES, BackgroundTasks
+from agentraft_ray._engine.recovery import Recovery, check_outputs_readable
+from agentraft_ray._engine.scheduler import Scheduler
+from agentraft_ray._protocol.plan import Plan, plan_of
+from agentraft_ray._protocol.records import needs_operator, waits_only_for_humans
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.log_watcher import Condition, LogWatcher
+from agentraft_ray.checkpoint._log.outputs import RunOutputs
+from agentraft_ray.checkpoint._log.run_log import Acknowledged, RunLogs
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, RunMeta
+from agentraft_ray.errors import (
+    FingerprintMismatch,
+    LogRewound,
+    OwnershipLost,
+    RunExpired,
+    RunNotFound,
+)
+from agentraft_ray.result import Commits
+from agentraft_ray.telemetry._tracing import RunTrace, traced
+
+_log = logging.getLogger("agentraft_ray")
+
+_MAX_RECOVERIES = 64  # The number of logs that are read concurrently.
+_CLAIM_PAUSE_S = 0.05
+
+
+class _Watch(NamedTuple):
+    """The change in the store to wait for before trying again to take ownership of a run."""
+
+    condition: Condition
+    timeout_s: float | None = None
+
+
+class RunRestorer(Generic[P]):
+    """The driver of pending runs, each of which has a task until it starts or is given up."""
+
+    def __init__(
+        self,
+        logs: RunLogs,
+        owner: Owner,
+        scheduler: Scheduler[ManagedRun[P]],
+        recovery: Recovery,
+        watcher: LogWatcher,
+        tasks: BackgroundTasks,
+        held: HeldRuns[P],
+        parker: RunParker[P],
+        starter: RunStarter[P],
+        find_pipeline: PipelineFinder[P],
+    ) -> None:
+        self._logs = logs
+        self._owner = owner
+        self._scheduler = scheduler
+        self._recovery = recovery
+        self._watcher = watcher
+        self._tasks = tasks
+        self._held = held
+        self._parker = parker
+        self._starter = starter
+        self._find_pipeline = find_pipeline
+        self._recoveries = asyncio.Semaphore(_MAX_RECOVERIES)
+        self._has_watched = False
+
+    def recover(
+        self, run_ids: Iterable[str], hosted: P | None = None, *, passive: bool = False
+    ) -> int:
+        """Restore runs as soon as this manager can own them, and return how many are new to it.
+
+        See `RunRequest` for `passive`.
+        """
+        return sum(
+            self.add(PendingRun(run_id, {}, hosted, passive=passive))
+            for run_id in run_ids
+            if run_id not in self._held.active and run_id not in self._held.unloaded
+        )
+
+    def restart(self, run_id: str, hosted: P | None = None) -> None:
+        """Stop an active run and restore it from its log, optionally with another pipeline."""
+        run = self._held.active.get(run_id)
+        if run is not None:
+            self._scheduler.drop(run)
+            self.recover_again(run, hosted=hosted)
+
+    def reload(self, run_id: str, hosted: P | None = None) -> None:
+        """Restore a run if it is unloaded, optionally with another pipeline."""
+        if run_id in self._held.unloaded:
+            run = self.remove_unloaded(run_id)
+            pending = PendingRun(
+                run_id, run.followers, hosted or run.hosted, run.context, passive=True
+            )
+            self._add_again(pending, run.hosted)
+
+    def remove_unloaded(self, run_id: str) -> UnloadedRun[P]:
+        """Remove and return an unloaded run, and remember where its log ended."""
+        run = self._held.unloaded.pop(run_id)
+        token = OwnerToken(run.epoch, self._owner.id)
+        self._recovery.known.remember(
+            run_id, Acknowledged(token, run.index, run.head, run.admitted_at)
+        )
+        return run
+
+    def recover_again(
+        self,
+        run: ManagedRun[P],
+        rewound: str = "",
+        *,
+        passive: bool = False,
+        hosted: P | None = None,
+    ) -> None:
+        """Restore a run that the scheduler has dropped, and keep notifying the same callers."""
+        # Remember the log's state, because an apparent new owner or an unavailable store may hide a
+        # loss of records.
+        self._remember(run)
+        pending = PendingRun(
+            run.run_id,
+            run.followers,
+            hosted or run.hosted,
+            run.context,
+            rewound,
+            passive,
+            is_released=run.is_draining,
+        )
+        self._add_again(pending, run.hosted)
+
+    def _add_again(self, pending: PendingRun[P], hosted: P) -> None:
+        pending.was_held = True
+        pending.yields_until = (
+            asyncio.get_running_loop().time() + hosted.compiled.limits.verifier_park_retry_s
+        )
+        self.add(pending)
+
+    def add(self, new: PendingRun[P]) -> bool:
+        """Start restoring a run and return True, or merge `new` into a restoration in progress."""
+        self.reload(new.run_id)
+        pending = self._held.pending.setdefault(new.run_id, new)
+        if pending is not new:
+            pending.hosted, pending.rewound = (
+                pending.hosted or new.hosted,
+                pending.rewound or new.rewound,
+            )
+            pending.is_released = pending.is_released and new.is_released
+            for follower, listens in new.followers.items():
+                pending.followers[follower] = listens or pending.followers.get(follower, False)
+            if pending.passive and not new.passive:
+                pending.passive = False
+                pending.wake()
+        self._start_restoring(pending)
+        return pending is new
+
+    def left(self, run: ManagedRun[P]) -> None:
+        """Handle a run that has left the scheduler, and restore it if a caller is waiting."""
+        if run.state.finished is not None and run.acknowledged.index == run.state.index:
+            self._recovery.known.forget(run.run_id)
+        else:
+            self._remember(run)
+        self._held.left(run)
+        if (successor := self._held.pending.get(run.run_id)) is not None:
+            self._start_restoring(successor)
+
+    def _start_restoring(self, pending: PendingRun[P]) -> None:
+        # If the run is still draining, restoring starts when it has been released.
+        if pending.task is None and pending.run_id not in self._held.active:
+            pending.task = self._tasks.spawn(self._restore(pending))
+            # Notify the followers if the task is cancelled.
+            pending.task.add_done_callback(
+                lambda _: self.give_up(pending, self._held.closed_error(pending.run_id))
+            )
+
+    async def _restore(self, pending: PendingRun[P]) -> None:
+        run_id = pending.run_id
+        while self._held.pending.get(run_id) is pending:
+            hosted, pending.is_stale = pending.hosted, False
+            try:
+                async with self._recoveries:
+                    watch = await self._try_claim(pending)
+                if watch is not None:
+                    await self._watch(pending, watch)
+            except OwnershipLost:
+                continue
+            except FingerprintMismatch as error:
+                # If the pipelines differ, a follower has supplied another pipeline in the meantime.
+                if pending.hosted is hosted:
+                    self._held.note(self._held.stuck, run_id, str(error))
+                    self.give_up(pending, error)
+            except Exception as error:  # noqa: BLE001 - reported to the followers
+                if (
+                    not isinstance(error, OUTAGES)
+                    or not (self._held.persistent or pending.passive)
+                    or self._is_leaving(pending)
+                ):
+                    self.give_up(pending, self._explained(run_id, error))
+                    self._parker.park_soon(run_id, error)
+                    continue
+                if not pending.has_warned:
+                    _log.warning(
+                        "run %s is waiting for its store: %s",
+                        run_id,
+                        error,
+                        extra={"run_id": run_id},
+                    )
+                pending.has_warned = True
+                await asyncio.sleep(self._watcher.poll_s)
+
+    def _enters_service(self, pending: PendingRun[P]) -> bool:
+        """Return True if a service takes up a run, whose code or id may have been replaced."""
+        return self._held.persistent and not pending.was_held
+
+    def _is_leaving(self, pending: PendingRun[P]) -> bool:
+        return pending.is_released or self._scheduler.is_draining
+
+    def _explained(self, run_id: str, error: Exception) -> Exception:
+        """Convert RunNotFound to LogRewound if this process has seen the run's log before.
+
+        A persistent manager (a service) returns the error unchanged, because its clients submit
+        such a run again.
+        """
+        known = self._recovery.known.get(run_id)
+        if not isinstance(error, RunNotFound) or known is None or self._held.persistent:
+            return error
+        message = (
+            f"run {run_id}: its log of {known.index} records has disappeared from the store. "
+            "Restore the store from a backup."
+        )
+        return LogRewound(message, run_id=run_id, acknowledged=known.index, found=0)
+
+    async def _try_claim(self, pending: PendingRun[P]) -> _Watch | None:
+        """Try once to take ownership of a run and start it.
+
+        If the run has another owner, return the change in the store to wait for.
+        """
+        run_id = pending.run_id
+        meta = await self._logs.meta(run_id)
+        if meta.status == "finished":
+            await self._report_from_log(pending, meta)
+            return None
+        if pending.is_released or (self._scheduler.is_draining and self._held.persistent):
+            self.give_up(pending, self._held.closed_error(run_id))
+            return None
+        admitted = await self._logs.admitted(run_id)
+        if self._enters_service(pending):
+            self._recovery.forget_earlier_run(run_id, admitted.at)
+        hosted = await self._pipeline_for(pending, plan_of(admitted.plan))
+        pending.rewound = pending.rewound or self._recovery.lost(run_id, meta)
+        if (
+            pending.passive
+            and not pending.rewound
+            and (watch := await self._reason_to_yield(pending, meta)) is not None
+        ):
+            return watch
+        trace, lapses = traced(hosted.plan, run_id, admitted.trace), self._owner.lapses
+        code = hosted.owner_code(run_id, is_new=False)
+        answer = await self._recovery.claim(run_id, meta, trace, code)
+        if answer.kind is AnswerKind.LEASED:
+            return self._wait_for_owner(pending, answer.token.owner)
+        if answer.kind is AnswerKind.FOREIGN:
+            raise self._logs.foreign_key_error(run_id)
+        if answer.kind is AnswerKind.APPENDED:
+            await self._start_claimed(pending, hosted, answer, trace, lapses)
+        else:
+            await asyncio.sleep(_CLAIM_PAUSE_S * random.uniform(0.5, 1.5))  # noqa: S311 - jitter
+        return None
+
+    async def _pipeline_for(self, pending: PendingRun[P], admitted: Plan) -> P:
+        """Return the pipeline with which to resume a run.
+
+        Raises:
+            FingerprintMismatch: No pipeline matches, or it cannot read the run's outputs.
+        """
+        hosted, run_id = pending.hosted, pending.run_id
+        if hosted is None or hosted.fingerprint != admitted.fingerprint:
+            try:
+                hosted = await self._find_pipeline(admitted)
+            except FingerprintMismatch as error:
+                raise FingerprintMismatch(
+                    f"run {run_id}: {error}", **error.fields | {"run_id": run_id}
+                ) from error
+        if self._enters_service(pending) or self._recovery.known.get(run_id) is None:
+            await check_outputs_readable(self._logs, run_id, hosted.compiled)
+        return hosted
+
+    async def _reason_to_yield(self, pending: PendingRun[P], meta: RunMeta) -> _Watch | None:
+        """Decide whether to leave a waiting run to another owner.
+
+        If so, return the change in the store to wait for. Return None if this manager should take
+        ownership of the run.
+        """
+        if meta.status != "parked":
+            return None
+        state = await self._logs.fold(pending.run_id)
+        waits, owner = state.parked or (), state.token.owner
+        changed = Condition(lambda now: now.index != state.index)
+        if needs_operator(waits):
+            return _Watch(changed)
+        is_free = (
+            owner == self._owner.id or not waits or any(wait.kind == "drained" for wait in waits)
+        )
+        if (
+            is_free
+            or not await self._logs.store.lease_alive(owner)
+            or await self._logs.store.inbox(pending.run_id)
+        ):
+            return None
+        has_default = any(
+            question.until for asked in state.questions.values() for question in asked.values()
+        )
+        left_s = (
+            math.inf
+            if waits_only_for_humans(waits) and not has_default
+            else pending.yields_until - asyncio.get_running_loop().time()
+        )
+        if left_s <= 0:
+            return None
+        # The owner may have stopped holding the run without giving up its lease, so commands are
+        # watched for as well.
+        return _Watch(
+            changed._replace(owner=owner, commands=True), None if left_s == math.inf else left_s
+        )
+
+    def _wait_for_owner(self, pending: PendingRun[P], owner: str) -> _Watch | None:
+        run_id = pending.run_id
+        # The run's owner will continue it, or else the manager that watches that owner.
+        if not pending.followers and not pending.passive:
+            self._held.note(self._held.yielded, run_id, None)
+            self._held.remove_pending(run_id)
+            return None
+        if not pending.has_warned and not pending.passive:
+            pending.has_warned = True
+            message = (
+                "run %s is owned by coordinator %s, which may have just died; waiting until its "
+                "lease expires"
+            )
+            _log.log(
+                logging.INFO if self._held.persistent else logging.WARNING,
+                message,
+                run_id,
+                owner,
+                extra={"run_id": run_id},
+            )
+        reports_outage = not self._held.persistent and not pending.passive
+        return _Watch(
+            Condition(
+                lambda meta: meta.status != "open" or meta.token.owner != owner,
+                owner,
+                outage=reports_outage,
+            )
+        )
+
+    async def _watch(self, pending: PendingRun[P], watch: _Watch) -> None:
+        if self._is_leaving(pending):
+            self.give_up(pending, self._held.closed_error(pending.run_id))
+        elif not pending.is_stale:
+            self._has_watched = True
+            pending.watch = self._watcher.until(pending.run_id, watch.condition)
+            try:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(watch.timeout_s):
+                        await pending.watch
+            finally:
+                pending.watch = None
+
+    async def _start_claimed(
+        self,
+        pending: PendingRun[P],
+        hosted: P,
+        claimed: Answer,
+        trace: RunTrace | None,
+        lapses: int,
+    ) -> None:
+        commits, run_id = self._starter.new_commits(), pending.run_id
+        recovered = await self._recovery.restore(
+            run_id, claimed, None if commits is None else _noting(commits)
+        )
+        # Another owner may have claimed the run since the log was read.
+        if self._owner.lapses != lapses:
+            return
+        del self._held.pending[run_id]
+        self._held.stuck.pop(run_id, None)
+        self._starter.start_restored(pending, hosted, recovered, trace, commits)
+
+    async def _report_from_log(self, pending: PendingRun[P], meta: RunMeta) -> None:
+        run_id = pending.run_id
+        if pending.followers:
+            if meta.expired:
+                message = (
+                    f"run {run_id!r} has {meta.outcome} and its log has expired. Use a new run id "
+                    "to run it again."
+                )
+                raise RunExpired(message, run_id=run_id, outcome=meta.outcome)
+            commits = self._starter.new_commits()
+            state = await self._logs.fold(run_id, None if commits is None else _noting(commits))
+            if state.finished is None:  # Another process has reopened the run in the meantime.
+                return
+            last, outputs = (
+                state.plan.size - 1,
+                RunOutputs(state, (None,), self._logs.store, self._logs.cipher, 0),
+            )
+            output = (
+                (await outputs.fetch((last,)))[last]
+                if state.finished.outcome == "succeeded"
+                else None
+            )
+            for follower, listens in list(pending.followers.items()):
+                if listens:
+                    follower.attached(run_id, state.index, None)
+                follower.finished(RunReport(state, output, commits, None))
+        self._recovery.known.forget(run_id)
+        self._held.note(self._held.yielded, run_id, None)
+        self._held.remove_pending(run_id)
+
+    def give_up(self, pending: PendingRun[P], error: Exception) -> None:
+        """Stop restoring a run, and report the error to its followers."""
+        run_id = pending.run_id
+        if self._held.pending.get(run_id) is not pending:
+            return
+        self._held.remove_pending(run_id)
+        for follower in list(pending.followers):
+            follower.failed(run_id, error, None)
+        if not pending.followers and not self._is_leaving(pending):
+            # A passive search finds the runs of all pipelines that share the store.
+            is_foreign = (
+                pending.passive
+                and isinstance(error, FingerprintMismatch)
+                and "changed" not in error.fields
+            )
+            _log.log(
+                logging.DEBUG if is_foreign else logging.WARNING,
+                "run %s: cannot resume: %s",
+                run_id,
+                error,
+                extra={"run_id": run_id},
+            )
+
+    def _remember(self, run: ManagedRun[P]) -> None:
+        # Keep track of a loss of records until the log itself records that loss.
+        if run.acknowledged.index > run.rewound_at:
+            self._recovery.remember(run)
+
+    async def stop_if_idle(self) -> None:
+        """Stop polling the store if no run is pending."""
+        if self._has_watched and not self._held.pending:
+            self._has_watched = False
+            await self._watcher.close()
+
+
+def _noting(commits: Commits) -> Callable[[RunState, Any], None]:
+    return lambda _, record: commits.note(record)

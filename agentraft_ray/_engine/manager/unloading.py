@@ -1,0 +1,119 @@
+"""Removal from memory of runs that wait for a human. See decision 0089."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from typing import Generic
+
+from agentraft_ray._engine.append_queue import AppendQueue
+from agentraft_ray._engine.managed_run import ManagedRun, P, UnloadedRun
+from agentraft_ray._engine.manager.held_runs import HeldRuns
+from agentraft_ray._engine.manager.restoring import RunRestorer
+from agentraft_ray._engine.scheduler import Scheduler
+from agentraft_ray._protocol.records import waits_only_for_humans
+from agentraft_ray.checkpoint._log.run_log import AcknowledgedLogs
+from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.errors import StoreError
+from agentraft_ray.taxonomy import FREE
+
+# The latest waiting runs stay loaded, so that a dialog does not read its log for every answer.
+_MAX_LOADED = 32
+_MIN_WAIT_S = 10.0  # A shorter wait is not worth a claim and a read of the log.
+
+
+class RunUnloader(Generic[P]):
+    """The keeper of unloaded runs, which reloads each on a command, a deadline or a changed log."""
+
+    def __init__(
+        self,
+        store: RunStore,
+        scheduler: Scheduler[ManagedRun[P]],
+        appends: AppendQueue[ManagedRun[P]],
+        known: AcknowledgedLogs,
+        held: HeldRuns[P],
+        restorer: RunRestorer[P],
+        max_loaded: int | None,
+    ) -> None:
+        self._store = store
+        self._scheduler = scheduler
+        self._appends = appends
+        self._known = known
+        self._held = held
+        self._restorer = restorer
+        self._max_loaded = _MAX_LOADED if max_loaded is None else max_loaded
+        self._latest: dict[str, None] = {}
+        self._deadlines: list[tuple[float, str]] = []
+
+    def offer(self, run: ManagedRun[P]) -> None:
+        """Queue a run for unloading if it waits for a human, and unload the oldest such run."""
+        if not self._can_unload(run):
+            return
+        self._latest[run.run_id] = None
+        if len(self._latest) > self._max_loaded:
+            run_id = next(iter(self._latest))
+            del self._latest[run_id]
+            if (oldest := self._held.active.get(run_id)) and self._can_unload(oldest):
+                self._unload(oldest)
+
+    def _can_unload(self, run: ManagedRun[P]) -> bool:
+        machine, waits = run.machine, run.state.parked
+        if not waits or not waits_only_for_humans(waits) or run.is_gone or run.is_draining:
+            return False
+        return (
+            run.is_reported
+            and run.announced_waits == waits
+            and run.ready is None
+            and machine.is_restorable
+            and (machine.wake_at is None or machine.wake_at > self._scheduler.clock() + _MIN_WAIT_S)
+            and not run.calls
+            and all(task.done() for task in run.stopping)
+            and all(follower.allows_unloading for follower in run.followers)
+            and run.run_id not in self._held.pending
+        )
+
+    def _unload(self, run: ManagedRun[P]) -> None:
+        if run.machine.late is not FREE:
+            run.machine.record_late_costs()
+            run.announced_waits = None  # The run is offered again after the append.
+            self._appends.after(self._scheduler.take, run.run_id, ())
+            return
+        self._held.unloaded[run.run_id] = unloaded = UnloadedRun.of(run)
+        self._scheduler.drop(run)
+        self._scheduler.prune_timers()
+        self._known.forget(run.run_id)
+        self._held.left(run)
+        if unloaded.wake_at is not None:
+            if len(self._deadlines) > 2 * len(self._held.unloaded):
+                self._deadlines = sorted(set(filter(self._is_current, self._deadlines)))
+            heapq.heappush(self._deadlines, (unloaded.wake_at, run.run_id))
+            self._scheduler.host.on_timer(unloaded.wake_at)
+
+    def _is_current(self, deadline: tuple[float, str]) -> bool:
+        run = self._held.unloaded.get(deadline[1])
+        return run is not None and run.wake_at == deadline[0]
+
+    def tick(self) -> None:
+        """Reload the runs whose deadlines have passed, and request the next tick."""
+        now = self._scheduler.clock()
+        while self._deadlines and self._deadlines[0][0] <= now:
+            if self._is_current(deadline := heapq.heappop(self._deadlines)):
+                self._restorer.reload(deadline[1])
+        if self._deadlines:
+            self._scheduler.host.on_timer(self._deadlines[0][0])
+
+    async def check(self, run_ids: Iterable[str]) -> None:
+        """Reload the given runs that have a command or a changed log. May raise StoreError."""
+        unloaded = self._held.unloaded
+        runs = {run_id: unloaded[run_id] for run_id in run_ids if run_id in unloaded}
+        if not runs:
+            return
+        inboxes = await self._store.inboxes(list(runs))
+        metas = await self._store.metas(list(runs))
+        for (run_id, run), meta in zip(runs.items(), metas, strict=True):
+            if isinstance(meta, StoreError):
+                raise meta
+            if unloaded.get(run_id) is run and (
+                inboxes.get(run_id) or meta is None or meta.head != run.head
+            ):
+                self._restorer.reload(run_id)

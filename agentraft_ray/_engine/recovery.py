@@ -1,0 +1,181 @@
+"""Recovery: taking ownership of a run, restoring it from its log, and checking its outputs."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import NamedTuple
+
+from agentraft_ray._engine.scheduler import ActiveRun
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import (
+    OwnerCode,
+    Payload,
+    Record,
+    RunParked,
+    StepCommitted,
+    Wait,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._log.run_log import (
+    Acknowledged,
+    AcknowledgedLogs,
+    RunLogs,
+    changed_between,
+)
+from agentraft_ray.checkpoint.base import Answer, Command, RunMeta
+from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
+from agentraft_ray.telemetry._tracing import RunTrace
+
+__all__ = ["Recovered", "Recovery", "changed_pipeline", "check_outputs_readable", "rewound_record"]
+
+_MAX_DETAIL_CHARS = 500
+
+
+class Recovered(NamedTuple):
+    """A run that was restored from its log.
+
+    Attributes:
+        commands: The commands in its inbox.
+        rewound: A description of the records lost since this process last saw the log, or "".
+    """
+
+    state: RunState
+    commands: list[Command]
+    rewound: str
+
+
+class Recovery:
+    """A helper that takes ownership of runs and rebuilds their state from their logs.
+
+    The attribute `known` remembers where each log ended when the store last acknowledged it.
+    Comparing that with the stored log reveals lost records, for example after a failover.
+    """
+
+    def __init__(self, logs: RunLogs, owner: str, known: AcknowledgedLogs) -> None:
+        self._logs = logs
+        self._owner = owner
+        self.known = known
+
+    def lost(self, run_id: str, meta: RunMeta) -> str:
+        """Describe the records that a log has lost since this process last read it, if any."""
+        known = self.known.get(run_id)
+        return "" if known is None else known.lost(meta)
+
+    def forget_earlier_run(self, run_id: str, admitted_at: float) -> None:
+        """Forget a log that belongs to another run with the same id."""
+        known = self.known.get(run_id)
+        if known is not None and known.admitted_at != admitted_at:
+            self.known.forget(run_id)
+
+    async def claim(
+        self, run_id: str, meta: RunMeta, trace: RunTrace | None, code: OwnerCode | None
+    ) -> Answer:
+        """Try to take ownership of a run, and return the store's reply; see `RunLogs.claim`.
+
+        Call `restore` only if the reply is APPENDED, which means success.
+        """
+        epoch, context = self.known.epoch(run_id), trace.context if trace is not None else ""
+        return await self._logs.claim(run_id, self._owner, meta, epoch, context, code)
+
+    async def restore(
+        self, run_id: str, claimed: Answer, note: Callable[[RunState, Record], None] | None = None
+    ) -> Recovered:
+        """Rebuild an owned run from its log, calling `note` with each new state and record.
+
+        Raises:
+            OwnershipLost: Another owner has claimed the run since. See also `RunLogs.fold`.
+        """
+        known, other = self.known.get(run_id), ""
+
+        def see(state: RunState, record: Record) -> None:
+            nonlocal other
+            if known is not None and state.index == known.index and state.head != known.head:
+                other = known.other
+            if note is not None:
+                note(state, record)
+
+        state = await self._logs.fold(run_id, see)
+        if state.token != claimed.token:
+            raise OwnershipLost(
+                f"run {run_id} was taken over by coordinator {state.token.owner}",
+                run_id=run_id,
+                owner=state.token.owner,
+            )
+        return Recovered(state, await self._logs.store.inbox(run_id), other)
+
+    def remember(self, run: ActiveRun) -> None:
+        """Remember how much of a run's log the store has confirmed, to detect lost records."""
+        last = run.acknowledged
+        self.known.remember(
+            run.run_id, Acknowledged(last.token, last.index, last.head, run.state.admitted_at)
+        )
+
+
+def rewound_record(why: str) -> RunParked:
+    """Return the record that makes a run wait for an operator after its log lost records."""
+    return RunParked.on([Wait("rewound", f" {why}"[:_MAX_DETAIL_CHARS])], time.time())
+
+
+def changed_pipeline(admitted: Plan, plan: Plan) -> FingerprintMismatch:
+    """Return the error for resuming a run with another pipeline. The caller adds the run id."""
+    changed = changed_between(admitted, plan)
+    return FingerprintMismatch(
+        f"it was submitted with a different pipeline: {changed}. Resume it with the original "
+        "pipeline, or fork it.",
+        changed=changed,
+    )
+
+
+async def check_outputs_readable(logs: RunLogs, run_id: str, compiled: CompiledPipeline) -> None:
+    """Check that an unfinished run's outputs still match the types that its steps declare.
+
+    Call this before claiming the run, so that nothing is written if the check fails.
+
+    Raises:
+        FingerprintMismatch: An output does not match its step's current type.
+        StoreError: The store cannot be read.
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
+    """
+    for name, error in (await unreadable_outputs(logs, run_id, compiled)).items():
+        raise FingerprintMismatch(
+            f"run {run_id!r} was not resumed, because this version of the code cannot read "
+            f"its committed outputs: {error}. Resume it with the version that started it, or "
+            f"fork it at {name!r}.",
+            run_id=run_id,
+            changed=name,
+        )
+
+
+async def unreadable_outputs(
+    logs: RunLogs, run_id: str, compiled: CompiledPipeline
+) -> dict[str, str]:
+    """Return the error for each step whose stored output does not match its current classes."""
+    types = {output.step: output for output in compiled.output_types if output.has_classes}
+    errors: dict[str, str] = {}
+    if not types:
+        return errors
+    outputs: dict[int, Payload] = {}
+
+    def note(_: RunState, record: Record) -> None:
+        if isinstance(record, StepCommitted):
+            outputs[record.certificate.step] = record.output
+
+    state = await logs.fold(run_id, note)
+    outputs = {step: output for step, output in outputs.items() if state.is_committed(step)}
+    outputs |= {step: proposal.output for step, proposal in state.proposed.items()}
+    # This includes steps that have not run, whose outputs would contradict the stored plan.
+    for step, spec in enumerate(state.plan.spec.block):
+        if spec.name in types and spec.had_other_keys(types[spec.name].keys_digest):
+            errors[state.plan.name(step)] = f"a TypedDict of step {spec.name!r} has other keys"
+    for step, output in sorted(outputs.items()):
+        if (declared := types.get(state.plan.step(step).name)) is None:
+            continue
+        try:
+            if (data := output.data or await logs.blob(run_id, output.digest)) is not None:
+                declared.decode(data)
+        except OutputMismatch as error:
+            errors[state.plan.name(step)] = str(error)
+    return errors

@@ -1,0 +1,790 @@
+"""The scheduler, which advances the runs that this process owns.
+
+Replies and timer ticks go in, and appends, calls and events come out. The scheduler hosts thousands
+of state machines and never waits. It feeds a machine, runs fast verification rules inline, passes
+other work to an executor, and queues appends for its host to write in batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from typing import Any, Generic, Protocol, TypeVar
+
+import msgspec
+
+from agentraft_ray._engine.judging import waits_long
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import (
+    AcquirePermit,
+    Announce,
+    AnyCommand,
+    AnyEvent,
+    Call,
+    CallAcknowledged,
+    CancelAttempt,
+    OpenBreaker,
+    PermitDenied,
+    PermitGranted,
+    Ready,
+    ReleasePermit,
+    RunStep,
+    StepCalled,
+    StepRaised,
+    StepReturned,
+    Tick,
+    VerdictReturned,
+    Verify,
+)
+from agentraft_ray._protocol.records import (
+    RunFinished,
+    RunParked,
+    StepCommitted,
+    Wait,
+    abbreviated,
+    describe_waits,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import find_wait
+from agentraft_ray._util.outages import OVERLOADS
+from agentraft_ray._worker.compiled_pipeline import HostedPipeline
+from agentraft_ray.checkpoint._log.commands import command_event
+from agentraft_ray.checkpoint._log.edits import typed_edit
+from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
+from agentraft_ray.checkpoint._log.run_log import append_entry
+from agentraft_ray.checkpoint._log.sanitize import described, summary, type_mismatch_verdict
+from agentraft_ray.checkpoint._log.wait_index import batch_of
+from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.errors import OutputMismatch, StoreError
+from agentraft_ray.result import Commits
+from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
+from agentraft_ray.telemetry._tracing import RunTrace
+from agentraft_ray.verifier.base import Spending, VerifyInput, fault
+
+__all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost"]
+
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class ActiveRun:
+    """A run that this process owns and executes.
+
+    Attributes:
+        acknowledged: The store's reply to the last write to the run's log.
+        batch: The name of the batch whose budget pays for the run, or "".
+        ready: The log write that is queued or in flight, with the commands to execute once it is
+            stored.
+        calls: The executor's data for each open call, by number.
+        recording: The futures of journal messages that are waiting to be stored, by number.
+        wake_at: The Unix time at which the run's timer is due.
+        announced_waits: The waits that were last reported to observers.
+        on_leave: The executor's callback that releases the run's resources, given the run id.
+    """
+
+    __slots__ = (
+        "acknowledged",
+        "announced_waits",
+        "batch",
+        "calls",
+        "commits",
+        "counted",
+        "hosted",
+        "is_draining",
+        "is_gone",
+        "machine",
+        "on_leave",
+        "outputs",
+        "ready",
+        "recording",
+        "run_id",
+        "seen",
+        "state",
+        "task",
+        "trace",
+        "wake_at",
+    )
+
+    def __init__(
+        self,
+        hosted: HostedPipeline,
+        state: RunState,
+        store: RunStore,
+        cipher: Cipher,
+        trace: RunTrace | None = None,
+        *,
+        listening: bool = False,
+    ) -> None:
+        self.run_id = state.run_id
+        self.batch = batch_of(state.run_id)
+        self.hosted = hosted
+        self.state = state
+        self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
+        self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        self.machine.locate = hosted.locate
+        compiled = hosted.compiled
+        self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
+        self.commits: Commits | None = None  # set by hosts that build the run's result
+        self.ready: Ready | None = None
+        self.calls: dict[int, Any] = {}
+        self.recording: dict[int, asyncio.Future[CallAcknowledged | None]] | None = None
+        self.seen: set[str] | None = None
+        self.announced_waits: tuple[Wait, ...] | None = None
+        self.wake_at: float | None = None
+        self.acknowledged = Answer(AnswerKind.APPENDED, state.token, state.index, state.head)
+        self.trace = trace
+        if trace is not None:
+            trace.follow(state.token.epoch, state.traced_epochs[0])
+        if hosted.counter is not None:
+            hosted.counter.began()
+        self.counted = state.cost  # the cost that the metrics of any owner already include
+        self.is_draining = False
+        self.is_gone = False
+        self.on_leave: Callable[[str], None] | None = None
+
+    def appended(self, answer: Answer) -> tuple[Sequence[AnyCommand], int]:
+        """Process the store's confirmation of a write.
+
+        Return the commands that may now run, and the number of steps that the write committed.
+        """
+        ready = self.ready
+        assert ready is not None
+        self.ready = None
+        self.acknowledged = answer
+        position, counter, commits = ready.index, self.hosted.counter, 0
+        if counter is not None:
+            counter.spent(self.counted, ready.cost)
+            self.counted = ready.cost
+        for record in ready.decided:
+            if counter is not None:
+                counter.note(self.state, record)
+            if type(record) is StepCommitted:
+                commits += 1
+                data = record.output.data
+                if data is None:
+                    data = next(
+                        (blob for digest, blob in ready.blobs if digest == record.output.digest),
+                        None,
+                    )
+                if data is not None:
+                    self.outputs.keep(record.certificate.step, position, data)
+            elif type(record) is RunFinished or type(record) is RunParked:
+                _log_end(self.run_id, record)
+                if (hook := self.hosted.on_first_success) is not None and _is_clean_success(
+                    self.state, record
+                ):
+                    self.hosted.on_first_success = None
+                    hook()
+            if self.commits is not None:
+                self.commits.note(record)
+            position += 1
+        if self.trace is not None:
+            self.trace.appended(ready.decided)
+        return ready.commands, commits
+
+    def call_acknowledged(self, answer: CallAcknowledged) -> None:
+        """Resume the step that is waiting for its journal events to be stored."""
+        done = None if self.recording is None else self.recording.pop(answer.number, None)
+        if done is not None and not done.done():
+            done.set_result(answer)
+
+    def leave(self) -> None:
+        """Mark the run as removed from this scheduler, so that its steps cannot record calls."""
+        self.is_gone = True
+        # Call it only once, because a successor may later have the same run id.
+        on_leave, self.on_leave = self.on_leave, None
+        if on_leave is not None:
+            on_leave(self.run_id)
+        for done in (self.recording or {}).values():
+            if not done.done():
+                done.set_result(None)
+
+
+def _is_clean_success(state: RunState, record: RunFinished | RunParked) -> bool:
+    """Return True if a run succeeded without ever changing its owner."""
+    return (
+        isinstance(record, RunFinished) and record.outcome == "succeeded" and state.token.epoch == 1
+    )
+
+
+def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
+    """Log why a run failed or is waiting, in case nobody reads its result."""
+    about = {"run_id": run_id}
+    if isinstance(record, RunParked):
+        is_trouble = any(wait.kind == "verifier" for wait in record.waits)
+        _log.log(
+            logging.WARNING if is_trouble else logging.INFO,
+            "run %s is waiting for %s",
+            run_id,
+            describe_waits(abbreviated(wait.summary) for wait in record.waits),
+            extra=about,
+        )
+    elif record.outcome == "failed" and record.error is not None:
+        _log.warning(
+            "run %s failed: %s",
+            run_id,
+            summary(record.error.kind, record.error.fields),
+            extra=about,
+        )
+
+
+R = TypeVar("R", bound=ActiveRun)
+R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
+
+
+class Executor(Protocol[R_contra]):
+    """The interface for running steps and verifiers.
+
+    An executor reports each result as a protocol event, through `Scheduler.answered`.
+    """
+
+    def run_step(self, run: R_contra, command: RunStep) -> None:
+        """Run a step function."""
+
+    def verify(self, run: R_contra, command: Verify) -> None:
+        """Call a verifier."""
+
+    def cancel(self, run: R_contra, number: int) -> AnyEvent | None:
+        """Stop a call, and return the event that reports its cost if that is already known."""
+
+    def spent(self, run: R_contra) -> Cost:
+        """Return the cost of the run's open calls so far, as far as it is known."""
+
+
+class SchedulerHost(Protocol[R_contra]):
+    """The receiver of a scheduler's output. `RunManager` implements it."""
+
+    def on_append(self) -> None:
+        """Handle new entries in `Scheduler.appends`."""
+
+    def on_timer(self, due: float) -> None:
+        """Arrange for `Scheduler.tick` to be called by the Unix time `due`."""
+
+    def on_event(self, run: R_contra, announce: Announce) -> None:
+        """Handle an event of a run."""
+
+    def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
+        """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
+
+    def on_batch_change(self, run: R_contra) -> None:
+        """Charge the batch of a run that has advanced or left."""
+
+    def on_overload(self, run: R_contra) -> None:
+        """Handle a batch's run whose step or verifier was refused or has timed out."""
+
+    def on_effect(self, run: R_contra) -> None:
+        """Handle a batch's run that starts an effect, or whose child run has acted."""
+
+    def on_ending(self, run: R_contra) -> None:
+        """Cancel the children of a run that is about to end, then call `Scheduler.append`."""
+
+    def on_finished(self, run: R_contra) -> None:
+        """Handle a run whose end has been recorded."""
+
+    def on_waiting(self, run: R_contra) -> None:
+        """Handle a run that has started a long wait, or was released if `run.is_gone` is set."""
+
+    def on_refused(self, run: R_contra, answer: Answer | StoreError) -> None:
+        """Handle a run that was dropped because the store rejected its append."""
+
+    def on_broken(self, run: R_contra, error: Exception) -> None:
+        """Handle a run that was dropped because of an error."""
+
+
+def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
+    """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
+    # A large output may be in the store only.
+    if command.output is None or command.output.data is None or command.previous:
+        return None
+    hosted, step, data = run.hosted, command.step, command.output.data
+    known = hosted.block[step % hosted.width]
+    verifier = known.instant_verifier
+    if verifier is None or len(data) > _MAX_INSTANT_BYTES:
+        return None
+    try:
+        try:
+            output = known.output_type.decode(data, is_new=True)
+        except OutputMismatch as error:
+            return hosted.checked(type_mismatch_verdict(error))
+        history = History(run.outputs, step, {})
+        request = VerifyInput(
+            run.task,
+            hosted.steps[step],
+            output,
+            history,
+            command.attempt,
+            command.timeout_s,
+            output_bytes=len(data),
+        )
+        verdict = verifier.verify_now(request)
+    except Exception as error:  # noqa: BLE001 - user-defined rules may raise anything
+        verdict = fault(error, described(error), verifier.name, Spending())
+    return None if verdict is None else hosted.checked(verdict)
+
+
+# A larger output costs the scheduler more to verify than to pass to the executor.
+_MAX_INSTANT_BYTES = 4 * 1024
+_DRAIN_S = 5.0  # How long a run may take to record that it was cancelled or released, in seconds.
+# The share of that time for running effects to finish. The rest is for the last append.
+_EFFECT_SHARE_OF_DRAIN = 0.8
+_TIMERS_PER_RUN = 4
+_TIMERS_SPARE = 256
+
+
+class Scheduler(Generic[R]):
+    """The scheduler of one owner's active runs. `clock` returns the Unix time."""
+
+    def __init__(
+        self,
+        clock: Callable[[], float],
+        cipher: Cipher,
+        executor: Executor[R],
+        host: SchedulerHost[R],
+        drain_s: float | None = None,
+    ) -> None:
+        self.clock = clock
+        self.drain_s = _DRAIN_S if drain_s is None else drain_s
+        self.cipher = cipher
+        self.executor = executor
+        self.runs: dict[str, R] = {}
+        self.appends: list[R] = []  # runs whose next append waits to be sent
+        self.host = host
+        self.is_draining = False
+        self.commits = 0  # the total for all runs since this process started
+        # The pending requests to remote breakers. They are keyed by object identity, because two
+        # runs of one owner can have equal call numbers.
+        self._asked: dict[int, tuple[Call, R]] = {}
+        self._due: dict[R, None] = {}  # runs whose machines were fed since they were last advanced
+        self._events: list[tuple[R, AnyEvent]] = []  # The events for the next round of `advance`.
+        self._recorded = 0
+        self._timers: list[tuple[float, str]] = []
+        self._seen_at = 0.0
+
+    # --- adding and removing runs ---
+
+    def adopt(self, run: R, commands: Iterable[Command] = ()) -> None:
+        """Add a run that this process has taken ownership of, and continue it."""
+        self.runs[run.run_id] = run
+        now = self.clock()
+        try:
+            if self.is_draining:
+                self._drain(run, now)
+            else:
+                run.machine.start(now)
+                for command in commands:
+                    self._command(run, command, now)
+            self._go(run)
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._drop_broken(run, error)
+
+    def park(self, run: R, record: RunParked) -> None:
+        """Add a newly owned run and mark it as waiting, without starting any of its steps."""
+        self.runs[run.run_id] = run
+        run.machine.persist(record)
+        self._go(run)
+
+    def take(self, run_id: str, commands: Iterable[Command]) -> None:
+        """Apply external commands to a run."""
+        self._deliver()
+        run = self.runs.get(run_id)
+        if run is None:
+            return
+        now = self.clock()
+        try:
+            for command in commands:
+                self._command(run, command, now)
+            self._go(run)
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._drop_broken(run, error)
+
+    def drain(self) -> None:
+        """Release every run to other owners. A run is removed once its last records are stored."""
+        self.is_draining = True
+        for run in list(self.runs.values()):
+            self.release(run)
+
+    def release(self, run: R) -> None:
+        """Stop a run's work, and record that it is waiting for a new owner."""
+        self._deliver()
+        now = self.clock()
+        try:
+            self._drain(run, now)
+            self._go(run)
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._drop_broken(run, error)
+
+    def _drain(self, run: R, now: float) -> None:
+        if not run.is_draining:
+            run.is_draining = True
+            run.machine.late = run.machine.late + self.executor.spent(run)
+            run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * self.drain_s)
+
+    def _drop_broken(self, run: R, error: Exception) -> None:
+        """Drop a run that cannot continue, without affecting other runs."""
+        self.drop(run)
+        self.host.on_broken(run, error)
+
+    def drop(self, run: R) -> None:
+        """Cancel a run's work and remove the run, which has a new owner or will be restored."""
+        run.leave()
+        if run.batch:
+            self.host.on_batch_change(run)
+        if self.runs.get(run.run_id) is run:
+            del self.runs[run.run_id]
+        for number in list(run.calls):
+            self.executor.cancel(run, number)
+        for permit in run.machine.permits():
+            run.hosted.breakers.settle(permit, "released", self.clock())
+        if run.trace is not None:
+            run.trace.end()
+
+    # --- inputs ---
+
+    def answered(self, run: R, event: AnyEvent, step: int) -> None:
+        """Pass one reply from the executor to its run, and advance the runs immediately."""
+        self.feed(run, event, step)
+        self.advance()
+
+    def feed(self, run: R, event: AnyEvent, step: int) -> None:
+        """Queue the executor's reply to a call for `step`. Call `advance` afterwards.
+
+        Replies to cancelled calls must be fed too, so that their cost is charged.
+        """
+        if run.is_gone:
+            return
+        known = run.hosted.block[step % run.hosted.width]
+        try:
+            if run.batch and _shows_overload(event):
+                self.host.on_overload(run)
+            elif run.batch and type(event) is StepCalled and _shows_effect(event):
+                self.host.on_effect(run)
+            if type(event) is StepReturned:
+                known.has_returned = True
+            elif type(event) is VerdictReturned:
+                event = _noted(run, step, event)
+            elif type(event) is StepRaised and event.outage is not None and known.has_returned:
+                event = msgspec.structs.replace(
+                    event, outage=msgspec.structs.replace(event.outage, has_answered=True)
+                )
+            self._events.append((run, event))
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self._drop_broken(run, error)
+
+    def _deliver(self) -> None:
+        """Pass the queued events to the state machines of their runs.
+
+        Call this before anything that can end a run, because events carry costs.
+        """
+        events, self._events = self._events, []
+        now = self.clock()
+        for run, event in events:
+            try:
+                if not run.is_gone:
+                    run.machine.feed(event, now)
+                    self._due[run] = None
+                elif type(event) is PermitGranted:
+                    run.hosted.breakers.settle(event.permit, "released", now)
+            except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                self._drop_broken(run, error)
+
+    def record(
+        self, run: R, event: StepCalled, done: asyncio.Future[CallAcknowledged | None]
+    ) -> None:
+        """Append the journal events of a running step.
+
+        `done` receives the reply once they are stored, or None if the attempt was abandoned and
+        must stop.
+        """
+        self._deliver()
+        if run.is_gone or not run.machine.waits_for(event.call):
+            done.set_result(None)
+        else:
+            number = self._recorded = self._recorded + 1
+            if run.recording is None:
+                run.recording = {}
+            run.recording[number] = done
+            event = msgspec.structs.replace(event, number=number)
+        self.answered(run, event, -1)
+
+    def deny(self, run: R, call: Call, exhausted: tuple[str, float]) -> None:
+        """Fail a run whose next step the budget of its batch does not allow."""
+        self._deliver()
+        if not run.is_gone and run.machine.waits_for(call):
+            run.machine.deny(call, exhausted, self.clock())
+        self._go(run)
+
+    def permitted(self, event: PermitGranted | PermitDenied) -> None:
+        """Handle a remote breaker's reply to a request for a permit."""
+        run = self._asked.pop(id(event.call), (None, None))[1]
+        if run is not None:
+            self._events.append((run, event))
+            self.advance()
+
+    def append(self, run: R) -> None:
+        """Queue a run's pending records to be written to the store."""
+        if not run.is_gone:
+            self.appends.append(run)
+            self.host.on_append()
+
+    def take_appends(self, max_runs: int) -> list[tuple[R, AppendEntry]]:
+        """Remove and return up to `max_runs` queued appends, encoded for the store."""
+        taken, self.appends = self.appends[:max_runs], self.appends[max_runs:]
+        cipher = self.cipher
+        return [
+            (run, append_entry(run.run_id, run.ready, cipher))
+            for run in taken
+            if run.ready is not None
+        ]
+
+    def appended(
+        self, taken: Sequence[tuple[R, AppendEntry]], answers: Sequence[Answer | StoreError]
+    ) -> None:
+        """Process the store's replies to a batch of appends. A failure affects only its own run."""
+        now = self.clock()
+        for (run, _), answer in zip(taken, answers, strict=True):
+            if run.is_gone:
+                continue
+            if not isinstance(answer, Answer) or answer.kind is not AnswerKind.APPENDED:
+                self.refused(run, answer)
+                continue
+            try:
+                commands, commits = run.appended(answer)
+                self.commits += commits
+                self._act(run, commands, now)
+            except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                self._drop_broken(run, error)
+        self.advance()
+
+    def refused(self, run: R, answer: Answer | StoreError) -> None:
+        """Drop a run whose append the store has rejected."""
+        if not run.is_gone:
+            self.drop(run)
+            self.host.on_refused(run, answer)
+
+    def tick(self) -> None:
+        """Fire the timers that are due."""
+        self._deliver()
+        now = self._seen_time()
+        self.prune_timers()
+        while self._timers and self._timers[0][0] <= now:
+            due, run_id = heapq.heappop(self._timers)
+            run = self.runs.get(run_id)
+            if run is not None and run.wake_at == due:
+                run.wake_at = None
+                self.answered(run, Tick(), -1)
+
+    def prune_timers(self) -> None:
+        """Remove the timers of runs that have left, if they are the majority."""
+        if len(self._timers) > _TIMERS_PER_RUN * len(self.runs) + _TIMERS_SPARE:
+            runs = self.runs
+            self._timers = [
+                timer
+                for timer in self._timers
+                if timer[1] in runs and runs[timer[1]].wake_at == timer[0]
+            ]
+            heapq.heapify(self._timers)
+
+    @property
+    def next_tick(self) -> float | None:
+        """The Unix time at which `tick` is next due, or None if no run has a timer."""
+        return self._timers[0][0] if self._timers else None
+
+    def _seen_time(self) -> float:
+        """Return the current time, and adjust the timers if the clock has moved backwards."""
+        now = self.clock()
+        if now < self._seen_at:
+            self._shift_timers(self._seen_at - now)
+        self._seen_at = now
+        return now
+
+    def _shift_timers(self, by_s: float) -> None:
+        """Move all timers earlier, so that runs do not wait for the clock to catch up."""
+        self._timers = [(due - by_s, run_id) for due, run_id in self._timers]
+        for run in self.runs.values():
+            if run.wake_at is not None:
+                run.wake_at -= by_s
+
+    # --- one run ---
+
+    def _command(self, run: R, command: Command, now: float) -> None:
+        if run.seen is None:
+            run.seen = set()
+        if command.id not in run.seen:
+            run.seen.add(command.id)
+            event = command_event(run.run_id, command, self.cipher)
+            if event.kind == "edit" and (wait := find_wait(run.state, event.wait)):
+                declared = run.hosted.block[wait.step % run.hosted.width].output_type
+                event = typed_edit(event, declared, run.hosted.compiled.limits.max_payload_bytes)
+            run.machine.feed(event, now)
+
+    def _go(self, run: R) -> None:
+        self._due[run] = None
+        self.advance()
+
+    def advance(self) -> None:
+        """Let each run process its new events, until it has records to write to the store.
+
+        A run has at most one write in flight. All runs go through each stage together, which takes
+        less CPU than advancing one run after another.
+        """
+        while self._due or self._events:
+            if self._events:
+                self._deliver()
+            due, self._due = self._due, {}
+            has_appends = False
+            for run in due:
+                if run.ready is not None or run.is_gone:
+                    continue
+                try:
+                    commands = run.machine.take_commands()
+                    if commands is None:
+                        run.ready = run.machine.take_ready()
+                        if run.state.finished is not None and run.state.children:
+                            self.host.on_ending(run)
+                        else:
+                            self.appends.append(run)
+                            has_appends = True
+                    elif commands:
+                        self._act(run, commands, self.clock())
+                    else:
+                        self._rest(run)
+                except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+                    self._drop_broken(run, error)
+            if has_appends:
+                self.host.on_append()
+
+    def _rest(self, run: R) -> None:
+        """Handle a run with no pending work: finish it, set its timer or report its wait."""
+        if run.state.finished is not None:
+            self._leave(run)
+            self.host.on_finished(run)
+            return
+        if run.batch:
+            self.host.on_batch_change(run)
+        wake_at = run.machine.wake_at
+        if wake_at is not None and (run.wake_at is None or wake_at < run.wake_at):
+            self._seen_time()
+            run.wake_at = wake_at
+            heapq.heappush(self._timers, (wake_at, run.run_id))
+            if self._timers[0][0] == wake_at:
+                self.host.on_timer(wake_at)
+        parked = run.state.parked
+        # A draining run that was already waiting keeps its recorded reason.
+        if parked is not None and run.is_draining:
+            self._leave(run)
+            self.host.on_waiting(run)
+        elif parked is None:
+            run.announced_waits = None
+        elif parked != run.announced_waits and run.machine.idle and self._waits_long(run, wake_at):
+            run.announced_waits = parked
+            self.host.on_waiting(run)
+
+    def _waits_long(self, run: R, wake_at: float | None) -> bool:
+        """Return True if a wait should be reported to observers.
+
+        A breaker's cooldown and most waits for a verifier end automatically, and are not reported.
+        """
+        return wake_at is None or waits_long(
+            run.state, wake_at - self.clock(), run.hosted.compiled.limits
+        )
+
+    def _leave(self, run: R) -> None:
+        run.leave()
+        if run.batch:
+            self.host.on_batch_change(run)
+        if run.trace is not None:
+            run.trace.end()
+        if self.runs.get(run.run_id) is run:
+            del self.runs[run.run_id]
+
+    def _act(self, run: R, commands: Iterable[AnyCommand], now: float) -> None:
+        machine, breakers = run.machine, run.hosted.breakers
+        self._due[run] = None
+        for command in commands:
+            kind = type(command)
+            if kind is ReleasePermit:
+                breakers.settle(command.permit, command.outcome, now)  # type: ignore[union-attr]
+            elif kind is RunStep:
+                if machine.waits_for(command.call):  # type: ignore[union-attr]
+                    start = self.host.on_batch_work if run.batch else self.executor.run_step
+                    start(run, command)  # type: ignore[arg-type]
+            elif kind is AcquirePermit:
+                answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
+                if answer is not None:
+                    self._events.append((run, answer))
+                else:
+                    self._asked[id(command.call)] = (command.call, run)  # type: ignore[union-attr]
+            elif kind is Verify:
+                self._verify(run, command)  # type: ignore[arg-type]
+            elif kind is OpenBreaker:
+                breakers.open_for(command.scope, command.for_s)  # type: ignore[union-attr]
+            elif kind is Announce:
+                self.host.on_event(run, command)  # type: ignore[arg-type]
+            elif kind is CallAcknowledged:
+                run.call_acknowledged(command)  # type: ignore[arg-type]
+            elif kind is CancelAttempt:
+                self._cancel(run, command, now)  # type: ignore[arg-type]
+
+    def _cancel(self, run: R, command: CancelAttempt, now: float) -> None:
+        event = self.executor.cancel(run, command.call.number)
+        if event is not None:
+            run.machine.feed(event, now)
+
+    def _verify(self, run: R, command: Verify) -> None:
+        if not run.machine.waits_for(command.call):
+            return
+        # A trace must be read from the store, so it cannot be verified inline.
+        verdict = None if command.trace else _instant_verdict(run, command)
+        if verdict is None:
+            verify = self.host.on_batch_work if run.batch else self.executor.verify
+            verify(run, command)
+            return
+        if run.trace is not None:
+            run.trace.asked(command)
+        self._events.append(
+            (run, _noted(run, command.step, VerdictReturned(command.call, verdict)))
+        )
+
+
+def _shows_overload(event: AnyEvent) -> bool:
+    if type(event) is StepRaised:
+        return event.cause is FailureCause.TIMED_OUT or (
+            event.outage is not None and event.outage.kind in OVERLOADS
+        )
+    if type(event) is VerdictReturned and event.result is not None:
+        return event.result.failure is not None and event.result.failure.kind in OVERLOADS
+    return False
+
+
+def _shows_effect(event: StepCalled) -> bool:
+    return any(
+        (inner.kind, inner.stage) == ("effect", "began")
+        or (inner.kind == "run" and inner.details is not None and inner.details.actions is not None)
+        for inner in event.events
+    )
+
+
+def _noted(run: ActiveRun, step: int, event: VerdictReturned) -> VerdictReturned:
+    """Record a verdict in traces and metrics, and return its event.
+
+    If the verifier is unavailable, the event also reports whether it has ever worked in this
+    process.
+    """
+    hosted, result = run.hosted, event.result
+    if run.trace is not None:
+        run.trace.judged(event)
+    if result is None:
+        return event
+    if hosted.counter is not None:
+        hosted.counter.judged(step, result)
+    known = hosted.block[step % hosted.width]
+    if not known.has_verdict:
+        known.has_verdict = result.kind is not VerdictKind.FAULT
+    elif result.failure is not None:
+        failure = msgspec.structs.replace(result.failure, has_answered=True)
+        return msgspec.structs.replace(event, result=replace(result, failure=failure))
+    return event

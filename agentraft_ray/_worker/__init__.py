@@ -1,0 +1,1 @@
+"""The worker, which runs one step with its journal, effects and meter."""

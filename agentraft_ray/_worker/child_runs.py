@@ -1,0 +1,381 @@
+"""Child runs, which a step starts and waits for.
+
+A child's id is derived from its parent, so a restarted step finds the same child again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import re
+from collections import OrderedDict
+from collections.abc import Callable, Coroutine, Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Literal, Protocol, TypeVar
+
+from agentraft_ray._protocol.budget import batch_stop
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
+from agentraft_ray._worker.lending import waits_for_run
+from agentraft_ray.checkpoint._log.commands import add_parent, cancel_if_abandoned
+from agentraft_ray.checkpoint._log.outputs import output_types
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
+from agentraft_ray.limits import Budget
+from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.result import RunResult
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = [
+    "ChildDefinitions",
+    "ChildMode",
+    "ChildRuns",
+    "child_id",
+    "child_record_id",
+    "family_of",
+    "fingerprint_of_child",
+]
+
+T = TypeVar("T")
+
+_MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels below it.
+_MAX_ORIGIN_CHARS = 100
+_POLL_S = 0.1
+_MAX_DEFINITIONS = 10_000
+# The cache is limited, because a step that builds its child's pipeline needs a new coordinator each
+# time.
+_MAX_IDLE_COORDINATORS = 16
+_MODULE = re.compile(r"\w+\.")  # A module has a different name when it is run as a script.
+
+ChildMode = Literal["start", "resume", "retry"]
+"""How to start a child run, given what its parent's log records about it.
+
+- "start": The child is new, so it is submitted without reading the store first.
+- "resume": The child may already exist.
+- "retry": The child may already exist, and is retried if it has failed.
+
+In the last two modes, a child that was cancelled together with its parent is retried.
+"""
+
+
+class _Connection(Protocol):
+    async def call(self, work: Coroutine[Any, Any, T]) -> T: ...
+
+
+class _Client(Protocol):
+    @property
+    def logs(self) -> RunLogs: ...
+
+    async def result(self, run_id: str) -> RunResult: ...
+
+
+class _Coordinator(Protocol):
+    """The members of `Coordinator` that child runs need."""
+
+    @property
+    def connection(self) -> _Connection: ...
+
+    @property
+    def client(self) -> _Client: ...
+
+    async def run(
+        self, task: Task, *, run_id: str | None = None, budget: Budget | None = None
+    ) -> RunResult: ...
+
+    async def resume(self, run_id: str) -> RunResult: ...
+
+    async def result(self, run_id: str) -> RunResult: ...
+
+    async def reopen(self, run_id: str, *, budget: Budget | None = None) -> None: ...
+
+    async def close(self) -> None: ...
+
+
+@dataclass(slots=True)
+class _Wrapped:
+    """The coordinator of a pipeline, and the number of calls and tasks that use it."""
+
+    pipeline: Pipeline  # Holding a reference keeps the pipeline's id from being reused.
+    coordinator: asyncio.Future[_Coordinator]
+    users: int = 0
+
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[_Wrapped]:
+        self.users += 1
+        try:
+            yield self
+        finally:
+            self.users -= 1
+
+    def use_for(self, task: asyncio.Future[Any]) -> None:
+        self.users += 1
+        task.add_done_callback(self._release)
+
+    def _release(self, _: object) -> None:
+        self.users -= 1
+
+    async def close(self) -> None:
+        await asyncio.wait([self.coordinator])
+        # If creating the coordinator failed, the step has already received that error.
+        if self.coordinator.exception() is None:
+            await self.coordinator.result().close()
+
+
+class ChildRuns:
+    """A runner that starts and follows the child runs of one process's steps.
+
+    `wrap` creates a coordinator for a pipeline, and may block. `parent` contains those steps.
+    """
+
+    def __init__(self, wrap: Callable[[Pipeline], _Coordinator], parent: Pipeline) -> None:
+        self._wrap = wrap
+        self._parent = parent
+        # Keyed by the id of the pipeline, least recently used first.
+        self._coordinators: dict[int, _Wrapped] = {}
+        self._running: dict[str, asyncio.Future[RunResult]] = {}
+        self._leaving: set[asyncio.Future[None]] = set()
+
+    async def run(
+        self,
+        pipeline: Pipeline,
+        task: Task,
+        run_id: str,
+        budget: BudgetSpec | None,
+        parent: str,
+        mode: ChildMode,
+    ) -> RunResult:
+        """Start or resume a child run, and return its result when it finishes or waits.
+
+        If this call is cancelled, the child continues unless its parent has ended.
+
+        Args:
+            pipeline: The child's pipeline.
+            task: The child's task.
+            run_id: The child's id.
+            budget: The limits on further spending, if the child is started or retried.
+            parent: The id of the parent run.
+            mode: See `ChildMode`.
+        """
+        task = replace(task, parent=parent)
+        with self._wrapped(pipeline).in_use() as wrapped:
+            coordinator = await asyncio.shield(wrapped.coordinator)
+            result = await self._follow(wrapped, task, run_id, budget, mode)
+            if result.is_parked and await coordinator.connection.call(
+                add_parent(coordinator.client.logs, run_id, parent)
+            ):
+                # Check the child again. A decision that arrived before this parent was registered
+                # did not wake the parent.
+                return await self._follow(wrapped, task, run_id, budget, "resume")
+            return result
+
+    async def result(self, run_id: str) -> RunResult:
+        """Return the state of any run, even if its pipeline no longer exists.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunExpired: Its log has expired.
+        """
+        with self._wrapped(self._parent).in_use() as wrapped:
+            coordinator = await asyncio.shield(wrapped.coordinator)
+            return await coordinator.connection.call(coordinator.client.result(run_id))
+
+    async def _follow(
+        self, wrapped: _Wrapped, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode
+    ) -> RunResult:
+        coordinator, work = wrapped.coordinator.result(), self._running.get(run_id)
+        if work is None or work.done():
+            work = self._running[run_id] = asyncio.ensure_future(
+                _drive(coordinator, task, run_id, budget, mode)
+            )
+            work.add_done_callback(lambda done: self._forget(run_id, done))
+        wrapped.use_for(work)
+        with waits_for_run():
+            return await asyncio.shield(work)
+
+    async def close(self) -> None:
+        """Release the child runs in progress, so that another coordinator can resume them."""
+        await asyncio.gather(*self._leaving)
+        running = list(self._running.values())
+        for work in running:
+            work.cancel()
+        await asyncio.gather(*running, return_exceptions=True)
+        coordinators, self._coordinators = self._coordinators, {}
+        for wrapped in coordinators.values():
+            await wrapped.close()
+
+    def _wrapped(self, pipeline: Pipeline) -> _Wrapped:
+        """Return a pipeline's cached coordinator. Creating one may evict idle coordinators."""
+        wrapped = self._coordinators.pop(id(pipeline), None)
+        if wrapped is None:
+            wrapped = _Wrapped(
+                pipeline,
+                asyncio.get_running_loop().run_in_executor(runtime_threads, self._wrap, pipeline),
+            )
+            for key in [key for key, other in self._coordinators.items() if not other.users][
+                :-_MAX_IDLE_COORDINATORS
+            ]:
+                self._clean_up(self._coordinators.pop(key).close())
+        self._coordinators[id(pipeline)] = wrapped
+        return wrapped
+
+    def _clean_up(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` in a task that `close` waits for."""
+        task = asyncio.ensure_future(work)
+        self._leaving.add(task)
+        task.add_done_callback(self._leaving.discard)
+
+    def _forget(self, run_id: str, work: asyncio.Future[RunResult]) -> None:
+        if self._running.get(run_id) is work:
+            del self._running[run_id]
+        if not work.cancelled():
+            # Mark the exception as retrieved, because the caller may have been cancelled.
+            work.exception()
+
+
+async def _drive(
+    coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode
+) -> RunResult:
+    """Run a child until it finishes or waits, retrying if its store or coordinator is lost."""
+    while True:
+        result = None if mode == "start" else await _result_if_exists(coordinator, run_id)
+        if result is None:
+            result = await coordinator.run(task, run_id=run_id, budget=_limits(budget, FREE))
+        else:
+            if result.status in ("failed", "cancelled") and (
+                mode == "retry"
+                or result.error_fields.get("by_parent")
+                or batch_stop(result.error_fields)
+            ):
+                await coordinator.reopen(run_id, budget=_limits(budget, result.cost.to_cost()))
+            elif result.status not in ("running", "waiting"):
+                return result
+            # The origin of a fork must not cancel a child that the fork is waiting for.
+            logs = coordinator.client.logs
+            await coordinator.connection.call(add_parent(logs, run_id, task.parent))
+            await coordinator.connection.call(cancel_if_abandoned(logs, run_id, task.parent))
+            result = await coordinator.resume(run_id)
+        if result.status not in ("running", "waiting") or (
+            result.is_parked and all(wait.kind != "drained" for wait in result.waits)
+        ):
+            return result
+        mode = "resume"
+        await asyncio.sleep(_POLL_S)
+
+
+async def _result_if_exists(coordinator: _Coordinator, run_id: str) -> RunResult | None:
+    with contextlib.suppress(RunNotFound):
+        return await coordinator.result(run_id)
+    return None
+
+
+def _limits(budget: BudgetSpec | None, spent: Cost) -> Budget | None:
+    """Return a budget that allows `budget` on top of the cost already `spent`."""
+    if budget is None:
+        return None
+    tokens = None if budget.tokens is None else budget.tokens + spent.tokens
+    return Budget(
+        budget.attempts,
+        tokens,
+        None if budget.usd is None else budget.usd + spent.usd_at_least,
+        reserve=budget.reserved,
+    )
+
+
+def fingerprint_of_child(pipeline: Pipeline) -> bytes:
+    """Return a digest that identifies a child's pipeline and is the same in every process.
+
+    It covers the pipeline's name and each step's name, function name, parents, goal, version and
+    output type, but not the code.
+    """
+    steps = [
+        (
+            step.name,
+            getattr(step.fn, "__qualname__", ""),
+            pipeline.parents(index),
+            step.goal,
+            step.version,
+            _MODULE.sub("", output.schema),
+        )
+        for index, (step, output) in enumerate(
+            zip(pipeline.block, output_types(pipeline), strict=True)
+        )
+    ]
+    return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())
+
+
+class ChildDefinitions:
+    """A registry that detects when one child run id is requested with different step functions.
+
+    Code is compared only within one process, because a new deployment may change the code without
+    changing its meaning.
+    """
+
+    def __init__(self) -> None:
+        self._seen: OrderedDict[str, int] = OrderedDict()
+
+    def check(self, run_id: str, pipeline: Pipeline) -> None:
+        """Raise NonRetryableError if this child was requested with other step functions before."""
+        code = hash(tuple(_code_of(step.fn) for step in pipeline.block))
+        if self._seen.setdefault(run_id, code) != code:
+            raise NonRetryableError(
+                f"two different pipelines named {pipeline.name!r} have the same step names, so "
+                "the second would return the output of the first. Give each pipeline its own name."
+            )
+        if len(self._seen) > _MAX_DEFINITIONS:
+            self._seen.popitem(last=False)
+
+
+def _code_of(fn: Any) -> tuple[Any, ...]:
+    """Return a step function's code and the strings bound to it, such as a model name."""
+    if isinstance(fn, functools.partial):
+        return _code_of(fn.func), *(
+            value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str)
+        )
+    if (inner := getattr(fn, "recorded_function", None)) is not None:
+        return _code_of(inner)
+    bound = list(getattr(fn, "__defaults__", None) or ())
+    for cell in getattr(fn, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # The closure variable has no value yet.
+            bound.append(cell.cell_contents)
+    return (
+        getattr(fn, "__code__", None),
+        getattr(fn, "defined_at", None),
+        *(value for value in bound if isinstance(value, str)),
+    )
+
+
+def child_record_id(run_id: str) -> bytes:
+    """Return the id of a child run's records in the log of its parent."""
+    return digest_of_parts(b"run", run_id.encode())[:16]
+
+
+def family_of(run_id: str) -> str:
+    """Return the prefix that the ids of a top-level run and all its descendants share."""
+    found = CHILD_RUN_ID.fullmatch(run_id)
+    return (found[1] if found else run_id)[:_MAX_ORIGIN_CHARS]
+
+
+def outermost_run(run_id: str) -> str:
+    """Return the ancestor that a child run's id names in full, or else the id itself."""
+    found = CHILD_RUN_ID.fullmatch(run_id)
+    return found[1] if found and len(found[1]) < _MAX_ORIGIN_CHARS else run_id
+
+
+def child_id(parent: str, *parts: bytes) -> str:
+    """Return the id of a child run of `parent`. The id sorts next to the parent's in lists.
+
+    Raises:
+        AgentRaftError: Child runs are nested too deeply.
+    """
+    found = CHILD_RUN_ID.fullmatch(parent)
+    origin, depth = (found[1], int(found[2]) + 1) if found else (parent, 1)
+    if depth > _MAX_DEPTH:
+        raise AgentRaftError(
+            f"run {parent} is nested {_MAX_DEPTH} runs deep and cannot start another child run. "
+            "Check whether its pipeline runs itself.",
+            run_id=parent,
+        )
+    suffix = digest_of_parts(parent.encode(), *parts).hex()[:16]
+    return f"{origin[:_MAX_ORIGIN_CHARS]}.{depth}.{suffix}"

@@ -1,0 +1,615 @@
+"""Compiled pipelines: everything a process needs to host runs, except a store and a clock."""
+
+from __future__ import annotations
+
+import inspect
+import time
+import warnings
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from itertools import islice
+from typing import Any, Protocol, cast
+
+from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
+from agentraft_ray._protocol.plan import (
+    Plan,
+    PlanSpec,
+    Policies,
+    StepSpec,
+    fingerprint_of,
+    plan_of,
+)
+from agentraft_ray._protocol.records import CallSite, OwnerCode
+from agentraft_ray._providers.limited_calls import LimitScope, current_limits
+from agentraft_ray._providers.permits import Permits
+from agentraft_ray._util.calibration_files import version_of
+from agentraft_ray._util.code_parts import Reachable
+from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
+from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.journal.interception import current_interceptor
+from agentraft_ray._worker.pipeline_code import PipelineCode
+from agentraft_ray._worker.step_digests import changed_parts
+from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
+from agentraft_ray.breaker._scoped import step_policy
+from agentraft_ray.checkpoint._log.commands import budget_spec
+from agentraft_ray.checkpoint._log.outputs import output_types
+from agentraft_ray.checkpoint._log.sanitize import checked_verdict
+from agentraft_ray.errors import InvalidConfig, InvalidPipeline
+from agentraft_ray.limits import (
+    Budget,
+    FreshCalibration,
+    Limits,
+    OnBreakerOpen,
+    OnUndecided,
+    Price,
+    RateLimit,
+    RetryPolicy,
+)
+from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
+from agentraft_ray.pipeline._step import function_name
+from agentraft_ray.taxonomy import VerificationResult
+from agentraft_ray.telemetry.metrics import counter_of
+from agentraft_ray.trace import Redact
+from agentraft_ray.verifier._engine_settings import EngineSettings
+from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import StepVerifier
+
+__all__ = [
+    "ROLLBACK_DEPTH",
+    "CompiledPipeline",
+    "HostedPipeline",
+    "HostedStep",
+    "RunSettings",
+    "StepFunction",
+    "compile_pipeline",
+    "plan_of_pipeline",
+]
+
+ROLLBACK_DEPTH = 3
+# A larger output is stored as a blob, and its record holds the digest.
+_MAX_INLINE_BYTES = 64 * 1024
+# If a verifier is unavailable for less than this, the step waits without writing a record.
+_VERIFIER_HOLD_S = 5.0
+_NO_VERDICT = VerificationResult.fault("no verdict has been given yet")
+_warned: set[str] = set()
+_HOW_TO_MEASURE = (
+    "run `agentraft verifier calibrate --out FILE`, and use CalibratedVerifier(verifier, FILE)"
+)
+
+
+@dataclass(frozen=True)
+class RunSettings:
+    """The settings of `wrap` that are plain data and shared between processes. See `wrap`."""
+
+    retry: RetryPolicy = field(default_factory=RetryPolicy)
+    failure_threshold: int | None = None
+    cooldown_seconds: float = 30.0
+    rollback_on_failure: bool = True
+    on_breaker_open: OnBreakerOpen = "park"
+    budget: Budget | None = None
+    require_model: bool = False
+    require_calibration: FreshCalibration | None = None
+    max_rollback_depth: int = ROLLBACK_DEPTH
+    rollback_on_exhaustion: bool = False
+    limits: Limits = field(default_factory=Limits)
+    keep_rejected: bool = False
+    on_undecided: OnUndecided | None = None  # None uses the pipeline's setting.
+    outage_timeout_s: float = 900.0
+    prices: dict[str, Price] = field(default_factory=dict)
+    # A `Redact` function or its import path. An encoded definition holds only the path.
+    redact: Any = None
+    rate_limits: dict[str, RateLimit] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class StepFunction:
+    """A step's function and the information needed to run it.
+
+    Attributes:
+        is_async: Whether the function runs on the event loop.
+        key: The `Vote.key` of the step, if it has one.
+    """
+
+    fn: Callable[[StepContext], Any]
+    output_type: OutputType
+    is_async: bool
+    key: Callable[[Any, Any], object] | None
+
+
+def _is_async(fn: Callable[..., Any]) -> bool:
+    while isinstance(fn, partial):
+        fn = fn.func
+    # Checking the code flags also recognizes a proxy of an async function.
+    if getattr(getattr(fn, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:
+        return True
+    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(
+        getattr(fn, "__call__", None)  # noqa: B004
+    )
+
+
+@dataclass(frozen=True)
+class CompiledPipeline:
+    """A pipeline combined with its verifier and policies.
+
+    Attributes:
+        plain: The `CircuitBreaker` that the user passed, if any.
+        calibrated: The calibration required of models that verify HIGH steps.
+        definition: The bytes that the pipeline was loaded from, or b"" if it was built locally.
+    """
+
+    pipeline: Pipeline
+    plan: Plan
+    verifier: Verifier
+    limits: Limits
+    policy: BreakerPolicy
+    plain: CircuitBreaker | None = None
+    calibrated: FreshCalibration | None = None
+    definition: bytes = field(default=b"", repr=False)
+    prices: dict[str, Price] = field(default_factory=dict, repr=False)
+    redact: Redact | None = field(default=None, repr=False)
+    rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
+    # The settings that the pipeline was compiled from.
+    settings: RunSettings = field(default_factory=RunSettings, repr=False, compare=False)
+
+    @property
+    def child_settings(self) -> RunSettings:
+        """The settings that child runs inherit."""
+        return RunSettings(
+            limits=self.limits, prices=self.prices, redact=self.redact, rate_limits=self.rate_limits
+        )
+
+    def limit_scope(self, permits: Permits, *, is_batch: bool) -> LimitScope | None:
+        """Return the rate limits and limiter for a run's steps and verifiers, or None."""
+        if current_interceptor.get() is not None and (job := current_limits.get()) is not None:
+            # An evaluation trial that runs on a worker shares the cluster's rate limits.
+            return LimitScope(self.rate_limits, job.permits, job.is_batch)
+        return (
+            LimitScope(self.rate_limits, permits, is_batch)
+            if is_batch or self.rate_limits
+            else None
+        )
+
+    @cached_property
+    def functions(self) -> tuple[StepFunction, ...]:
+        """The function of each declared step.
+
+        A pipeline may repeat its declared steps, so step `n` uses ``functions[n % plan.width]``.
+        """
+        pairs = zip(self.pipeline.block, self.output_types, strict=True)
+        return tuple(
+            StepFunction(
+                cast("Callable[[StepContext], Any]", step.fn),
+                output,
+                _is_async(step.fn),
+                step.vote.key if step.vote else None,
+            )
+            for step, output in pairs
+        )
+
+    @cached_property
+    def code(self) -> PipelineCode:
+        """The prompts and functions of the steps, as of the first use or the last `read_code`."""
+        return PipelineCode.of(self.plan, self.pipeline.block, self.output_types)
+
+    def read_code(self) -> PipelineCode:
+        """Update and return `code`, because variables and files can change in a live process."""
+        vars(self).pop("code", None)
+        return self.code
+
+    @cached_property
+    def verifiers(self) -> tuple[Verifier, ...]:
+        """The verifier of each declared step, combined with the pipeline's verifier."""
+        return tuple(_verifier_of(step, self.verifier) for step in self.pipeline.block)
+
+    def verifier_of(self, step: int) -> Verifier:
+        """Return the verifier of the step at this position in the pipeline."""
+        return self.verifiers[step % len(self.verifiers)]
+
+    @property
+    def own_verifiers(self) -> tuple[Verifier, ...]:
+        """The verifiers that are set on individual steps."""
+        return tuple(
+            step.verifier for step in self.pipeline.block if isinstance(step.verifier, Verifier)
+        )
+
+    @property
+    def engines(self) -> tuple[EngineSettings, ...]:
+        """The settings of the local model engines that the verifiers use."""
+        return tuple(
+            dict.fromkeys(engine for verifier in self.verifiers for engine in verifier.engines())
+        )
+
+    @cached_property
+    def identity(self) -> bytes:
+        """The id by which processes refer to this pipeline.
+
+        Unlike the plan's fingerprint, this id covers the pipeline's whole definition.
+        """
+        return (
+            digest_of_parts(self.plan.fingerprint, self.definition)
+            if self.definition
+            else self.plan.fingerprint
+        )
+
+    def uncalibrated(self, step: int, now: float) -> str | None:
+        """Return the reason why a step's verifier lacks a required calibration, or None."""
+        if (
+            self.calibrated is None
+            or self.pipeline.step_at(step).criticality is not Criticality.HIGH
+        ):
+            return None
+        return _calibration_problem(
+            self.verifier_of(step), self.pipeline.step_at(step).name, self.calibrated, now
+        )
+
+    @cached_property
+    def output_types(self) -> list[OutputType]:
+        """The output type of each step that the pipeline declares."""
+        return output_types(self.pipeline)
+
+
+def compile_pipeline(
+    pipeline: Pipeline,
+    verifier: Verifier,
+    settings: RunSettings,
+    plain: CircuitBreaker | None = None,
+) -> CompiledPipeline:
+    """Combine a pipeline with its verifier and settings.
+
+    Raises:
+        InvalidConfig: A setting or verifier is invalid.
+        InvalidPipeline: The pipeline cannot be stored in a log.
+    """
+    verifiers = {step.name: _verifier_of(step, verifier) for step in pipeline.block}
+    high = {
+        step.name: verifiers[step.name]
+        for step in pipeline.block
+        if step.criticality is Criticality.HIGH
+    }
+    _check_models(high, settings.require_model or settings.require_calibration is not None)
+    if settings.require_calibration is not None:
+        _check_calibrations(high, settings.require_calibration)
+    _check_outputs(pipeline)
+    _check_bounds(pipeline, verifier)
+    policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
+    plan = plan_of_pipeline(pipeline, verifier, settings)
+    hooks = _hooks_of(pipeline, settings)
+    return CompiledPipeline(
+        pipeline,
+        plan,
+        verifier,
+        settings.limits,
+        policy,
+        plain,
+        settings.require_calibration,
+        prices=settings.prices,
+        redact=_HookChain(hooks) if len(hooks) > 1 else next(iter(hooks), None),
+        rate_limits=settings.rate_limits,
+        settings=settings,
+    )
+
+
+@dataclass(frozen=True)
+class _HookChain:
+    hooks: tuple[Redact, ...]
+
+    def __call__(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
+        for hook in self.hooks:
+            arguments = {**hook(name, arguments)}
+        return arguments
+
+
+def _hook_name(hook: Redact) -> str:
+    """Return a hook's name, with a digest of any content that the name does not identify.
+
+    The module is omitted, because it differs when a script is imported.
+    """
+    name = function_name(hook)
+    if hasattr(hook, "__name__") and name != "<lambda>":
+        return name
+    if isinstance(hook, partial):
+        name, bound = _hook_name(hook.func), (hook.args, sorted(hook.keywords.items()))
+        if not any(bound):
+            return name
+        content = Reachable(bound, hook.func.__module__)
+    else:
+        content = Reachable(hook, hook.__module__)
+    if content.hidden:
+        raise InvalidConfig(
+            "redact must be a named function if its content cannot be compared between processes "
+            f"({', '.join(sorted(content.hidden))}), got {name}. Define the hook with def."
+        )
+    return f"{name}#{version_of(ascii(content.parts))}"
+
+
+def _hooks_of(pipeline: Pipeline, settings: RunSettings) -> tuple[Redact, ...]:
+    """Return the pipeline's redaction hook, and then the hooks of `wrap` and of parent runs."""
+    given: Any = (
+        import_object(settings.redact) if isinstance(settings.redact, str) else settings.redact
+    )
+    hooks: list[Redact] = []
+    for hook in (pipeline.redact, *(given.hooks if isinstance(given, _HookChain) else [given])):
+        if hook is None or hook in hooks:
+            continue
+        if not callable(hook) or _is_async(hook):
+            raise InvalidConfig(
+                "redact must be a synchronous function of a call's name and arguments, got "
+                f"{hook!r:.100}"
+            )
+        hooks.append(hook)
+    return tuple(hooks)
+
+
+def _check_bounds(pipeline: Pipeline, verifier: Verifier) -> None:
+    for step in pipeline.block:
+        bound = step.vote.bound if step.vote else None
+        if bound and (changed := changed_parts(bound.digests, step, verifier)):
+            raise InvalidConfig(
+                f"The error bound of step {step.name!r} is void, because these parts have changed: "
+                f"{changed}. Undo the change, or remove calibration= and certify the step again."
+            )
+
+
+def _verifier_of(step: Step, general: Verifier) -> Verifier:
+    verifier, bound = _combined(step, general), step.vote.bound if step.vote else None
+    if bound is None or bound.threshold is None:
+        return verifier
+    from agentraft_ray.verifier.calibration._verifier import ScoreLimit  # noqa: PLC0415 - slow import
+
+    return ScoreLimit(verifier, bound.threshold, bound.version)
+
+
+def _own_identity(step: Step) -> str:
+    """Return the identity of the checks that a step adds to the pipeline's verifier, or ""."""
+    own, bound = (
+        step.verifier.identity if step.verifier else "",
+        step.vote.bound if step.vote else None,
+    )
+    return own if bound is None or bound.threshold is None else f"{own}(score<={bound.threshold})"
+
+
+def _combined(step: Step, general: Verifier) -> Verifier:
+    own = step.verifier
+    if own is None:
+        return general
+    if not isinstance(own, Verifier):
+        kind = own.__name__ if isinstance(own, type) else type(own).__name__
+        raise InvalidConfig(
+            f"step {step.name!r}: verifier must be a Verifier, got {kind}. Wrap a function in "
+            "CallableVerifier."
+        )
+    return StepVerifier(general, own)
+
+
+def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettings) -> Plan:
+    """Validate the settings and return the protocol's `Plan` for a pipeline."""
+    retry, budget, limits = settings.retry, settings.budget, settings.limits
+    if settings.max_rollback_depth < 0:
+        raise InvalidConfig(
+            f"max_rollback_depth must not be negative, got {settings.max_rollback_depth}. Use 0 "
+            "to disable rollbacks of earlier steps."
+        )
+    if settings.on_breaker_open not in {"park", "fail"}:
+        raise InvalidConfig(
+            f"on_breaker_open must be 'park' or 'fail', got {settings.on_breaker_open!r}."
+        )
+    if not 0 <= settings.outage_timeout_s < float("inf"):
+        raise InvalidConfig(
+            "outage_timeout_s must be a finite, non-negative number of seconds, got "
+            f"{settings.outage_timeout_s!r}."
+        )
+    on_undecided = settings.on_undecided or pipeline.on_undecided
+    if on_undecided not in {"ask", "fail"}:
+        raise InvalidConfig(f"on_undecided must be 'ask' or 'fail', got {on_undecided!r}.")
+    steps = []
+    for position, (step, output) in enumerate(
+        zip(pipeline.block, output_types(pipeline), strict=True)
+    ):
+        parents = (
+            pipeline.parents(position)
+            if pipeline.repeats == 1
+            else ((position - 1,) if position else ())
+        )
+        stages = step.vote.stages if step.vote else ()
+        retries = retry.max_retries if step.max_retries is None else step.max_retries
+        steps.append(
+            StepSpec(
+                step.name,
+                parents,
+                step.goal or "",
+                step.criticality.value,
+                len(stages) - 1 if stages else retries,
+                retries if stages and step.max_errors is None else step.max_errors,
+                step.timeout_s,
+                "by_output" if callable(step.needs_approval) else bool(step.needs_approval),
+                step.approve_before,
+                (step.vote.margin or 0) if step.vote else 0,
+                step.vote.max_samples if step.vote and not stages else 0,
+                step.version,
+                output.schema,
+                step.may_be_empty,
+                stages,
+                output.keys_digest,
+            )
+        )
+    own = tuple(map(_own_identity, pipeline.block))
+    policies = Policies(
+        verifier.identity,
+        retry.base_delay,
+        retry.max_delay,
+        settings.rollback_on_failure,
+        settings.max_rollback_depth,
+        limits.max_rollbacks,
+        settings.rollback_on_exhaustion,
+        settings.on_breaker_open,
+        True,
+        None if budget is None else budget_spec(budget),
+        limits.max_worker_losses,
+        limits.max_claims,
+        limits.max_verifier_faults,
+        limits.verifier_retry_delay_s,
+        limits.verifier_timeout_s,
+        _MAX_INLINE_BYTES,
+        host_times_steps=True,
+        verifier_hold_s=_VERIFIER_HOLD_S,
+        keep_rejected=settings.keep_rejected,
+        step_verifiers=own if any(own) else (),
+        on_undecided=on_undecided,
+        outage_timeout_s=settings.outage_timeout_s,
+        redacts=tuple(map(_hook_name, _hooks_of(pipeline, settings))) or False,
+    )
+    try:
+        spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)
+        fingerprint_of(spec)  # Encode the plan now, so that the caller gets any encoding error.
+        return plan_of(spec)
+    except UnicodeEncodeError as error:
+        raise InvalidPipeline(
+            f"pipeline {pipeline.name!r}: names, goals and versions must be valid Unicode, got a "
+            f"lone surrogate: {error}"
+        ) from None
+
+
+def _check_calibrations(high: Mapping[str, Verifier], wanted: FreshCalibration) -> None:
+    for step, verifier in high.items():
+        problem = _calibration_problem(verifier, step, wanted, time.time())
+        if problem is not None:
+            raise InvalidConfig(
+                f"HIGH steps ({_first_names(high)}) must be verified by calibrated models: "
+                f"{problem}"
+            )
+
+
+def _calibration_problem(
+    verifier: Verifier, step: str, wanted: FreshCalibration, now: float
+) -> str | None:
+    """Describe a missing or inadequate calibration and how to fix it, or return None."""
+    for calibration in verifier.calibrations(Criticality.HIGH):
+        flaw = (
+            f"{verifier.name} uses a model that has no calibration"
+            if calibration is None
+            else calibration.flaw(wanted, step, now)
+        )
+        if flaw is not None:
+            subject = "" if calibration is None else f"the calibration of {calibration.verifier} "
+            return f"{subject}{flaw}; {_HOW_TO_MEASURE}"
+    return None
+
+
+def _check_outputs(pipeline: Pipeline) -> None:
+    """Warn about declared output types that cannot be stored and passed to later steps."""
+    for output in output_types(pipeline):
+        problem = f"step {output.step!r}: {output.unkept}"
+        if output.unkept and problem not in _warned:
+            _warned.add(problem)
+            warnings.warn(
+                f"{problem}. Return plain data, a dataclass or a pydantic model "
+                "(see docs/reference/values.md).",
+                stacklevel=4,
+            )
+
+
+def _check_models(high: Mapping[str, Verifier], require_model: bool) -> None:
+    unseen = [name for name, verifier in high.items() if not verifier.uses_model(Criticality.HIGH)]
+    if not unseen:
+        return
+    problem = (
+        f"HIGH steps ({_first_names(unseen)}) are verified only by rules, because no model "
+        "verifier is configured"
+    )
+    if require_model:
+        raise InvalidConfig(
+            f"{problem}. Pass verifier=TieredVerifier(l2=...), or set a provider's API key."
+        )
+    if "high" not in _warned:
+        _warned.add("high")
+        warnings.warn(f"{problem}. Their certificates record this.", stacklevel=4)
+
+
+def _first_names(names: Iterable[str]) -> str:
+    return ", ".join(islice(names, 5))
+
+
+class Breakers(Protocol):
+    """The circuit breakers that share one policy.
+
+    `acquire` returns None if it must consult a remote breaker, whose reply arrives later as an
+    event.
+    """
+
+    def acquire(
+        self, command: AcquirePermit, run_id: str, now: float
+    ) -> PermitGranted | PermitDenied | None: ...
+
+    def settle(self, permit: object, outcome: str, now: float, /) -> None: ...
+
+    def open_for(self, scope: str, for_s: float) -> None: ...
+
+
+@dataclass(slots=True)
+class HostedStep:
+    """The state that all runs in a process share for one declared step of a pipeline.
+
+    Attributes:
+        instant_verifier: The verifier that the scheduler may call directly, or None if a user's
+            function decides about approval.
+        has_returned: Whether the step has ever returned, which shows that its services exist.
+        has_verdict: Whether the step's verifier has ever given a verdict.
+    """
+
+    output_type: OutputType
+    instant_verifier: Verifier | None
+    has_returned: bool = False
+    has_verdict: bool = False
+
+
+class HostedPipeline:
+    """The state that all runs of one pipeline share in a process.
+
+    The host sets `breakers` before the first run starts. A pipeline may repeat its `width` declared
+    steps, so the state of step `n` is ``block[n % width]``.
+    """
+
+    breakers: Breakers
+    is_remote = False  # Whether the pipeline was loaded from the definition of another process.
+    # A callback that warns about rate limits that no call has used.
+    on_first_success: Callable[[], None] | None = None
+
+    def __init__(self, compiled: CompiledPipeline) -> None:
+        self.compiled = compiled
+        self.plan = compiled.plan
+        self.fingerprint = compiled.plan.fingerprint
+        self.identity = compiled.identity
+        # Evaluation trials do not count in the metrics.
+        self.counter = counter_of(compiled.plan) if current_interceptor.get() is None else None
+        self.steps = compiled.pipeline.steps
+        self.width = compiled.plan.width
+        self.block = [
+            HostedStep(output_type, None if callable(step.needs_approval) else verifier)
+            for step, output_type, verifier in zip(
+                compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True
+            )
+        ]
+        # Simple rules return the same verdict object each time, so it is validated only once.
+        self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)
+
+    def owner_code(self, run_id: str, *, is_new: bool) -> OwnerCode | None:
+        """Return the version to record when a run is claimed, or None unless it is a batch row."""
+        if not is_batch_run(run_id) or CHILD_RUN_ID.fullmatch(run_id):
+            return None
+        code = self.compiled.code if is_new else self.compiled.read_code()
+        return OwnerCode(code.version, self.is_remote)
+
+    def locate(self, step: str, call: CallSite) -> CallSite:
+        """Return the result of `PipelineCode.locate` for the current code."""
+        return self.compiled.code.locate(step, call)
+
+    def checked(self, result: object) -> VerificationResult:
+        """Validate and normalize a verifier's result. An invalid result becomes a fault."""
+        if self._last_checked[0] is result:
+            return self._last_checked[1]
+        verdict = checked_verdict(result, self.compiled.verifier.name)
+        if isinstance(result, VerificationResult) and type(result.evidence) is tuple:
+            self._last_checked = (result, verdict)
+        return verdict

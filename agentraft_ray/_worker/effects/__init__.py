@@ -1,0 +1,1 @@
+"""Effects: their identity, rules and leases, and the guarantee that none runs twice."""

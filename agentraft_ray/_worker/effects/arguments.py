@@ -1,0 +1,146 @@
+"""The arguments of a declared effect, as its rules, its identity and its function receive them."""
+
+from __future__ import annotations
+
+import dataclasses
+import datetime as dt
+import inspect
+import re
+from collections.abc import Callable, Mapping
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from agentraft_ray._values.annotations import own_annotations
+from agentraft_ray._worker.effects.effects import GuardedAction
+from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.guard._rules import DeclaredEffect
+from agentraft_ray.guard._tools import bind_arguments
+
+# The classes whose instances frameworks inject into tools, by package.
+_CONTEXTS = {
+    "agentraft_ray": ("BaseContext",),
+    "agents": ("RunContextWrapper",),
+    "google": ("ReadonlyContext",),
+    "langchain_core": ("BaseRunManager",),
+    "langgraph": ("Runtime", "ToolRuntime"),
+    "pydantic_ai": ("RunContext",),
+    "strands": ("Agent", "ToolContext"),
+    "workflows": ("Context",),
+}
+_CONTAINERS = {"Dict", "List", "Mapping", "None", "Optional", "Sequence"}
+_MAX_EXACT_FLOAT = 2**53
+
+
+def action_arguments(
+    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return a call's arguments and defaults by name, without `self` and framework contexts."""
+    return {
+        name: value
+        for at, (name, value) in enumerate(bind_arguments(function, args, kwargs).items())
+        if not (at == 0 and (name == "self" or (name == "cls" and isinstance(value, type))))
+        and not any(
+            kind.__name__ in _CONTEXTS.get(kind.__module__.partition(".")[0], ())
+            for kind in type(value).__mro__
+        )
+    }
+
+
+def identifying(
+    arguments: Mapping[str, Any], defaults: Mapping[str, Any], owner: Any
+) -> dict[str, Any]:
+    """Return arguments in the form that identifies a model's call: JSON, without defaults.
+
+    `owner` is their function or class. A record includes the name of its class, unless the owner's
+    annotation names only that class.
+    """
+    annotations = own_annotations(owner)
+    return {
+        name: _as_json(value, str(annotations.get(name)))
+        for name, value in arguments.items()
+        if name not in defaults or not is_same(value, defaults[name])
+    }
+
+
+def _record(
+    kind: type, fields: Mapping[str, Any], defaults: Mapping[str, Any], annotation: str
+) -> Any:
+    data = identifying(fields, defaults, kind)
+    names = set(re.findall(r"\b[A-Z]\w*\b(?!\.)", annotation)) - _CONTAINERS
+    return data if names == {kind.__name__} else {kind.__name__: data}
+
+
+def _as_json(value: Any, annotation: str) -> Any:
+    if isinstance(value, Enum | UUID | Decimal | dt.date | dt.time):
+        value = msgspec.to_builtins(value)
+    elif dataclasses.is_dataclass(value):
+        defaults = {field.name: field.default for field in dataclasses.fields(value)}
+        return _record(
+            type(value), {name: getattr(value, name) for name in defaults}, defaults, annotation
+        )
+    elif hasattr(value, "model_fields_set"):
+        defaults = {name: field.default for name, field in type(value).model_fields.items()}
+        return _record(type(value), dict(value), defaults, annotation)
+    if isinstance(value, dict):
+        return {key: _as_json(item, annotation) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_as_json(item, annotation) for item in value]
+    is_whole = type(value) is float and value.is_integer() and abs(value) <= _MAX_EXACT_FLOAT
+    return int(value) if is_whole else value
+
+
+def replaced(
+    function: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+    values: Mapping[str, Any],
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return a call's arguments with `values` in place of the arguments of the same name.
+
+    Raises:
+        TypeError: The function does not accept the arguments.
+    """
+    bound = inspect.signature(function).bind(*args, **kwargs)
+    for name, given in bound.arguments.items():
+        bound.arguments[name] = (
+            {key: values.get(key, item) for key, item in given.items()}
+            if bound.signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD
+            else values.get(name, given)
+        )
+    return bound.args, bound.kwargs
+
+
+def call_as_checked(
+    effect: DeclaredEffect, action: GuardedAction, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> Any:
+    """Call the function of an effect whose start is recorded with the arguments of `action`.
+
+    Raises:
+        NonRetryableError: An argument differs from the value that the rules received.
+    """
+    if action.unstable:
+        values = {name: action.arguments[name] for name in action.unstable}
+        args, kwargs = replaced(effect.function, args, kwargs, values)
+    received = bind_arguments(effect.function, args, kwargs)
+    checked = {**effect.guard.checked_defaults(effect.name), **action.arguments}
+    changed = [
+        name for name, value in checked.items() if not is_same(received.get(name, value), value)
+    ]
+    if changed and not effect.guard.shadow:
+        raise NonRetryableError(
+            f"the effect {effect.name!r} did not run, because {changed} changed after its guard's "
+            "check. Change arguments during their validation, or inside the decorated function."
+        )
+    return effect.function(*args, **kwargs)
+
+
+def is_same(first: Any, second: Any) -> bool:
+    """Return True if two arguments are known to be equal."""
+    try:
+        return first is second or bool(first == second)
+    except ValueError:  # an array has no truth value
+        return False

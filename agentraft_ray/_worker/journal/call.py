@@ -1,0 +1,545 @@
+"""Running, recording and replaying a single call of a step."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple, NoReturn, Protocol
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.messages import InnerCall
+from agentraft_ray._protocol.records import CallDetails, CallRecorded, ErrorInfo
+from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.limited_calls import limited
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.journal.bridges import Bridge
+from agentraft_ray._worker.journal.execution import Backoff, Execution
+from agentraft_ray._worker.journal.failures import decode_failure, encode_failure, inner_paths_of
+from agentraft_ray._worker.journal.recording import (
+    ErrorResult,
+    ToolReport,
+    TraceSpec,
+    encode_actions,
+    encode_view,
+    tolerating_errors,
+)
+from agentraft_ray._worker.journal.scopes import Scope, current_scope
+from agentraft_ray.checkpoint._log.outputs import AncestorOutputs, PastType
+from agentraft_ray.checkpoint._log.sanitize import described, plain_text, type_mismatch_verdict
+from agentraft_ray.errors import (
+    ActionBlocked,
+    CallFailed,
+    CallRejected,
+    EffectRepeated,
+    OutputMismatch,
+    PayloadTooLarge,
+)
+from agentraft_ray.pipeline import Step, StepContext
+from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
+
+__all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState", "history_of"]
+
+_MAX_ERROR_CHARS = 4_000
+_FAILURES: dict[str, type[CallFailed]] = {
+    kind.__name__: kind for kind in (CallRejected, ActionBlocked, EffectRepeated)
+}
+
+
+class TrackedState(Protocol):
+    """State outside the journal that a call may change, such as an agent's dependencies."""
+
+    def capture(self) -> bytes | None:
+        """Return a snapshot if the state has changed since the previous snapshot."""
+
+    def restore(self, data: bytes) -> None:
+        """Restore the state from a snapshot that `capture` returned."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallSpec:
+    """The function and options of one journaled call.
+
+    Attributes:
+        name: The name in logs and errors.
+        fn: The sync or async function, with its arguments bound.
+        arguments: The digest of those arguments.
+        output_type: The declared type of the result, or None for plain data.
+        verify: The verifier that must pass the result.
+        timeout_s: The limit for each run of `fn`, in seconds.
+        rate_limit: The name of the limit that each run of `fn` counts against, or None.
+        waits_for_outage: Whether `fn` runs again after an outage. If not, the outage is recorded as
+            an error.
+        passthrough: Exceptions with which an agent framework interrupts a call that it will repeat
+            later. They propagate without being recorded as the call's outcome.
+        state: The state that is recorded with the outcome and restored on replay.
+        trace: How the call appears in the trace of the step, or None if it is internal to an
+            adapter.
+    """
+
+    name: str
+    fn: Callable[..., Any]
+    arguments: bytes = b""
+    output_type: OutputType | None = None
+    verify: Verifier | None = None
+    timeout_s: float | None = None
+    rate_limit: str | None = None
+    waits_for_outage: bool = True
+    passthrough: tuple[type[BaseException], ...] = ()
+    state: TrackedState | None = None
+    trace: TraceSpec | None = None
+
+    @property
+    def public_name(self) -> str:
+        """A name that is safe for logs, without question text or tool arguments."""
+        return (
+            self.name
+            if self.trace is None or self.trace.kind in ("tool", "model")
+            else self.trace.name
+        )
+
+
+class CallOutcome(NamedTuple):
+    """The encoded result of a call or, if `error` is set, its encoded exception.
+
+    `cause` is the exception object itself. `is_repeat` marks the result of an equal effect.
+    """
+
+    data: bytes
+    error: ErrorInfo | None = None
+    state: bytes | None = None
+    outage: Outage | None = None
+    cause: Exception | None = None
+    is_repeat: bool = False
+
+    @classmethod
+    def of(cls, record: CallRecorded) -> CallOutcome:
+        """Return the outcome stored in a record, whose output must be loaded."""
+        assert record.output is not None
+        assert record.output.data is not None
+        if record.error is None:
+            return cls(record.output.data, None, record.state, is_repeat=record.is_repeat)
+        cause, outage = decode_failure(record.output.data)
+        return cls(record.output.data, record.error, record.state, outage, cause)
+
+
+class StepCall:
+    """One call of a step, which is either replayed from the journal or run and recorded.
+
+    Subclasses override `produce` to change how a call runs.
+
+    Args:
+        finished: The outcomes of finished inner calls, by the scope of the enclosing call that is
+            still open and then by their own path. If the enclosing function runs again after an
+            outage, its inner calls return these outcomes.
+    """
+
+    is_effect = False
+
+    def __init__(
+        self,
+        execution: Execution,
+        bridge: Bridge,
+        scope: Scope,
+        spec: CallSpec,
+        finished: dict[Scope, dict[bytes, CallOutcome]],
+    ) -> None:
+        self.execution = execution
+        self.bridge = bridge
+        self.scope = scope
+        self.spec = spec
+        self.is_cancelled = False
+        self.covers_effect = False  # Whether the recorded call is an effect or contains an effect.
+        self.details: CallDetails | None = None  # set unless the call is replayed or internal
+        self._finished = finished
+        self._began = time.perf_counter()
+
+    @property
+    def ctx(self) -> StepContext:
+        """The context of the step."""
+        return self.execution.host.ctx
+
+    async def result(self) -> Any:
+        """Return the call's result, replaying it if it is recorded. May raise CallFailed."""
+        execution, scope = self.execution, self.scope
+        outermost = next(
+            (outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope
+        )
+        siblings = self._finished.setdefault(outermost, {})
+        try:
+            with execution.opened(self.bridge, scope), scope.called_by(current_scope.get()):
+                outcome = (
+                    siblings.get(scope.path) or await self._replayed() or await self._produced()
+                )
+        finally:
+            self._finished.pop(scope, None)
+        if outcome.outage is None:
+            siblings[scope.path] = outcome
+        execution.outcomes += 1
+        execution.has_generated = scope.is_generated and type(self) is StepCall
+        execution.reply = outcome.data if execution.has_generated and not outcome.error else None
+        return self._unwrap(outcome)
+
+    async def produce(self) -> CallOutcome:
+        """Run the function and record its outcome.
+
+        Return the outcome once all earlier outcomes have been delivered to step code.
+        """
+        spec, backoff = self.spec, Backoff()
+        if self.execution.is_budget_spent:
+            await self.bridge.on_host(self.execution.budget.check())
+        while True:
+            outcome = await self.attempt(spec.fn)
+            if (
+                outcome.outage is None
+                or not outcome.outage.is_harmless
+                or not spec.waits_for_outage
+            ):
+                break
+            await self.wait_out(outcome, backoff)
+        verifier = spec.verify.name if spec.verify is not None and outcome.error is None else ""
+        event = InnerCall(
+            b"",
+            "call",
+            "ended",
+            spec.name,
+            spec.arguments,
+            outcome.data,
+            outcome.error,
+            verifier,
+            self.seconds,
+            state=outcome.state,
+        )
+        await self.deliver(event)
+        return outcome
+
+    def cancellation(self) -> InnerCall:
+        """Return the event that records the cancellation of this call."""
+        return self.traced(
+            InnerCall(
+                b"",
+                "call",
+                "cancelled",
+                self.spec.public_name,
+                self.spec.arguments,
+                seconds=self.seconds,
+            )
+        )
+
+    def traced(self, event: InnerCall) -> InnerCall:
+        """Return a copy of `event` with this call's trace details and cost."""
+        details = self.details and replace(self.details, cost=self.scope.cost or FREE)
+        return replace(event, details=details, is_generated=self.scope.is_generated)
+
+    @property
+    def seconds(self) -> float:
+        """The seconds since the call was made."""
+        return time.perf_counter() - self._began
+
+    async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
+        """Run `fn` once inside this call's scope, and return its outcome."""
+        spec, interceptor, substitute = self.spec, self.execution.interceptor, None
+        has_run, handled = False, sys.exception()
+        self.scope.restart()
+        token = current_scope.set(self.scope)
+        try:
+            with self.execution.running(self.scope):
+                substitute = None if interceptor is None else await interceptor.result(self)
+                has_run = substitute is None
+                output = await self._run(fn) if has_run else None
+                outcome = CallOutcome(
+                    self.encode(output) if substitute is None else substitute.data
+                )
+                if spec.verify is not None and (interceptor is None or interceptor.verifies):
+                    await self.bridge.on_host(_verify(spec.verify, self, outcome.data))
+        except spec.passthrough:
+            raise
+        except Exception as error:  # noqa: BLE001 - user code may raise anything
+            failure = error
+            # The text of a provider's error decides whether it is an outage, so it must stay.
+            if (trace := spec.trace) is not None and trace.kind != "model":
+                with tolerating_errors(trace.name):
+                    hidden = self.execution.arguments.hidden(trace.name, trace.arguments)
+                    failure = hidden.scrub_error(error, handled)
+            output, outcome = None, self.failed(failure)
+        finally:
+            current_scope.reset(token)
+        if substitute is None or outcome.error is not None:
+            self._describe(output, outcome)
+        else:
+            self.details = self.details and replace(
+                self.details, view=substitute.view, error=substitute.error
+            )
+            outcome = outcome._replace(state=substitute.state)
+            await self.restore(outcome)
+        if outcome.error is None:
+            self.execution.note_success(spec.public_name, is_live=True)
+        return (
+            outcome
+            if spec.state is None or not has_run
+            else outcome._replace(state=await self._guarded(spec.state.capture))
+        )
+
+    async def _run(self, fn: Callable[[], Any]) -> Any:
+        spec = self.spec
+        if spec.rate_limit is None:
+            return await self.bridge.call(fn, spec.timeout_s)
+        async with limited([spec.rate_limit]):
+            return await self.bridge.call(fn, spec.timeout_s)
+
+    def charge(self, cost: Cost, scope: Scope | None) -> None:
+        """Charge `cost` to the step, and to the call `scope` unless that is None."""
+        token = current_scope.set(scope)
+        self.execution.host.ctx.add_cost(cost, is_extra=True)
+        current_scope.reset(token)
+
+    def encode(self, output: Any) -> bytes:
+        """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
+        data, limit = (
+            encode_output(output, self.spec.output_type),
+            self.execution.limits.max_payload_bytes,
+        )
+        if len(data) > limit:
+            raise PayloadTooLarge(
+                f"the result of {self.spec.public_name!r} must be at most {limit:,} bytes, got "
+                f"{len(data):,}. Store it elsewhere and return a reference.",
+                step=self.execution.host.ctx.step_name,
+                size_bytes=len(data),
+                limit_bytes=limit,
+            )
+        return data
+
+    def outage_in(self, error: Exception) -> Outage | None:
+        """Return the outage that caused an exception of the function, or None."""
+        trace = self.spec.trace
+        is_model_call = trace is not None and trace.kind == "model"
+        return self.execution.outage_in(error, is_model_call=is_model_call)
+
+    def failed(self, error: Exception) -> CallOutcome:
+        """Return the outcome for an exception of the function."""
+        name, outage = self.spec.name, self.outage_in(error)
+        if isinstance(error, CallRejected | ActionBlocked):
+            info = ErrorInfo(type(error).__name__, str(error), error.fields)
+        else:
+            info = ErrorInfo(
+                CallFailed.__name__,
+                f"{name!r} failed: {described(error)}",
+                {"call": name, "kind": type(error).__name__},
+            )
+        return CallOutcome(
+            encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)),
+            info,
+            None,
+            outage,
+            error,
+        )
+
+    async def wait_out(self, outcome: CallOutcome, backoff: Backoff) -> None:
+        """Wait until the function may run again after an outage.
+
+        Sometimes only a replay of the whole step can repeat the function exactly, because the
+        function has changed tracked state or its inner calls overlapped or were cancelled. In that
+        case the step is suspended instead.
+        """
+        assert outcome.cause is not None
+        assert outcome.outage is not None
+        in_place = backoff if self.scope.is_sequential and not outcome.state else None
+        await self.bridge.on_host(
+            self.execution.wait_out(
+                self.scope, self.spec.public_name, outcome.cause, outcome.outage, in_place
+            )
+        )
+
+    async def deliver(self, event: InnerCall) -> None:
+        """Record this call's outcome, and wait until the step has received earlier outcomes."""
+        execution = self.execution
+        reply = await self.bridge.on_host(execution.deliver(self.scope, self.traced(event)))
+        is_in_effect = any(
+            outer.is_effect for outer in self.scope.lineage() if outer is not self.scope
+        )
+        # A call inside a running effect must return even if the attempt has ended, so that the
+        # effect can finish.
+        if (reply is None or execution.is_closed) and not is_in_effect:
+            await self.bridge.on_host(execution.stop())
+
+    async def restore(self, outcome: CallOutcome) -> None:
+        """Restore the `TrackedState` snapshot that was recorded with an outcome."""
+        state, snapshot = self.spec.state, outcome.state
+        if state is not None and snapshot is not None:
+            await self._guarded(lambda: state.restore(snapshot))
+
+    async def abort(self, error: Exception) -> NoReturn:
+        """End the attempt with `error` without raising it, so that step code cannot catch it."""
+        await self.bridge.on_host(self.execution.abort_with(error))
+        raise AssertionError("internal error: the call continued after its attempt had ended")
+
+    def _describe(self, output: Any, outcome: CallOutcome) -> None:
+        """Add the function's result or error text to the call's trace details."""
+        trace = self.spec.trace
+        if trace is None or self.details is None:
+            return
+        view, text = None, ""
+        if outcome.cause is not None:
+            report = (
+                outcome.cause.text()
+                if isinstance(outcome.cause, ToolReport)
+                else brief(outcome.cause, _MAX_ERROR_CHARS)
+            )
+            if report is None:
+                self.details = None
+                return
+            text = report
+        elif trace.result is not None:
+            shown = None
+            with tolerating_errors(trace.name):
+                shown = trace.result(output)
+                if calls := trace.remote_calls():
+                    actions = encode_actions(calls, self.execution.limits.max_payload_bytes)
+                    self.details = replace(self.details, actions=actions)
+            view, text = (
+                (None, shown.text or "error")
+                if isinstance(shown, ErrorResult)
+                else (encode_view(shown, outcome.data), "")
+            )
+        self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
+
+    async def _produced(self) -> CallOutcome:
+        execution, trace = self.execution, self.spec.trace
+        if trace is not None:
+            arguments = execution.arguments.encode(trace.name, trace.arguments())
+            key = (
+                digest((self.ctx.keys_of or self.ctx.run_id).encode())[:8]
+                if trace.received
+                else b""
+            )
+            self.details, self.scope.cost = (
+                CallDetails(
+                    trace.kind,
+                    trace.name,
+                    arguments,
+                    sample=self.ctx.sample,
+                    digests=trace.digests(key),
+                    digest_key=key,
+                    function=trace.function,
+                ),
+                FREE,
+            )
+            if trace.kind == "model":
+                self.scope.mark_generated()
+        try:
+            await execution.leave_if_evicted(self.bridge, self.scope)
+            return await self.produce()
+        except asyncio.CancelledError as error:
+            self.is_cancelled = True
+            if not self.execution.is_closed:
+                await self.bridge.on_host(
+                    self.execution.deliver_cancellation(self.scope, self.cancellation(), error)
+                )
+            raise
+
+    async def _replayed(self) -> CallOutcome | None:
+        execution = self.execution
+        record = (
+            await self.bridge.on_host(execution.replay(self.scope))
+            if execution.is_recorded(self.scope.path)
+            else None
+        )
+        if record is None:
+            return None
+        if record.is_generated:
+            self.scope.mark_generated()
+        if self.covers_effect:
+            execution.pin_open_calls(self.scope)
+        outcome = CallOutcome.of(record)
+        await self.restore(outcome)
+        return outcome
+
+    async def _guarded(self, action: Callable[[], Any]) -> Any:
+        """Run an action on tracked state, and abort the step if it fails.
+
+        The error is not raised to the caller, because a framework would show it to its model.
+        """
+        try:
+            return action()
+        except Exception as error:  # noqa: BLE001 - the error ends the attempt
+            return await self.abort(error)
+
+    def _unwrap(self, outcome: CallOutcome) -> Any:
+        if outcome.error is None:
+            self.execution.note_success(self.spec.public_name, is_live=False)
+            return decode_output(outcome.data, PastType(self.spec.output_type))
+        kind = _FAILURES.get(outcome.error.kind, CallFailed)
+        failure = kind(outcome.error.message, **outcome.error.fields)
+        assert outcome.cause is not None
+        self.execution.note_failure(
+            self.scope.path, outcome.cause, outcome.outage, inner_paths_of(outcome.data)
+        )
+        raise failure from outcome.cause
+
+
+def history_of(ctx: StepContext) -> Sequence[tuple[str, Any]]:
+    """Return the outputs of the earlier steps as verifiers receive them."""
+    return (
+        ctx.outputs.history()
+        if isinstance(ctx.outputs, AncestorOutputs)
+        else list(ctx.outputs.items())
+    )
+
+
+async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
+    """Raise CallRejected unless the result passes verification.
+
+    A verifier fault is retried a few times, and never counts as a pass.
+    """
+    spec, ctx, limits = call.spec, call.execution.host.ctx, call.execution.limits
+    assert spec.output_type is not None
+    try:
+        output = spec.output_type.decode(data, is_new=True)
+    except OutputMismatch as error:
+        raise _rejection(spec.name, type_mismatch_verdict(error)) from None
+
+    def as_step(_: StepContext) -> Awaitable[Any] | Any:
+        return spec.fn()
+
+    as_step.__annotations__["return"] = spec.output_type.annotation
+    recorded = call.details and call.details.arguments
+    request = VerifyInput(
+        ctx.task,
+        Step(spec.name, as_step),
+        output,
+        history_of(ctx),
+        ctx.attempt,
+        limits.verifier_timeout_s,
+        calls=await call.execution.trace(),
+        arguments=decode_output(recorded.data) if recorded and recorded.data else {},
+    )
+    for attempt in range(limits.max_verifier_faults):
+        if attempt:
+            await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
+        with unmetered():
+            verdict = await ask(verifier, request)
+        call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result
+        if verdict.kind is not VerdictKind.FAULT:
+            break
+    if not verdict.passed:
+        raise _rejection(spec.name, verdict)
+
+
+def _rejection(name: str, verdict: VerificationResult) -> CallRejected:
+    verb = "rejected" if verdict.kind is VerdictKind.REJECT else "could not verify"
+    return CallRejected(
+        f"{verdict.verifier} {verb} the result of {name!r}: "
+        f"{verdict.reasoning or verdict.hint or verdict.error_type}",
+        call=name,
+        kind=CallRejected.__name__,
+        error_type=verdict.error_type.value,
+        hint=verdict.hint or "",
+    )

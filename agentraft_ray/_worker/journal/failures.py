@@ -1,0 +1,312 @@
+"""Classification and recording of exceptions, so that a replay raises the same type and text."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Collection, Iterator, Sequence
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, TypeVar, cast
+from uuid import UUID
+
+import msgspec
+
+from agentraft_ray._providers.base import fault_of_status
+from agentraft_ray._util.import_paths import module_name
+from agentraft_ray._util.outages import (
+    Outage,
+    causes_of,
+    endpoint_of,
+    http_response_of,
+    is_bedrock_error,
+    is_model_error,
+    outage_of,
+)
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
+from agentraft_ray.taxonomy import FaultKind
+
+__all__ = [
+    "decode_failure",
+    "encode_failure",
+    "explicit_causes",
+    "inner_paths_of",
+    "is_final",
+    "rewritten",
+    "unavailable_service",
+]
+
+T = TypeVar("T")
+
+_ABOUT_ACCESS = re.compile(
+    r"\bkey\b|token|model|credential|authoriz|permission|country", re.IGNORECASE
+)
+_UNKNOWN_MODEL = re.compile(
+    r"model_not_found|DeploymentNotFound|model identifier is invalid|invalid model|not a valid "
+    r"model",
+    re.IGNORECASE,
+)
+_INVALID_KEY = re.compile(r"API_KEY_INVALID|API key not valid")
+_MAX_DEPTH = 8
+_MAX_ATTRIBUTE_BYTES = 64 * 1024
+_SCALARS = (str, bytes, int, float, bool, type(None), Decimal, UUID, date, datetime, timedelta)
+
+
+def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[BaseException]:
+    """Yield an exception, its group members and its ``from`` causes, recursively."""
+    yield error
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    for cause in (*members, error.__cause__) if depth else ():
+        if cause is not None:
+            yield from explicit_causes(cause, depth - 1)
+
+
+def is_final(error: BaseException) -> bool:
+    """Return True for a `NonRetryableError` or a prompt that a model rejected as too long."""
+    return any(
+        isinstance(cause, NonRetryableError) or _model_fault(cause) is FaultKind.TOO_LONG
+        for cause in explicit_causes(error)
+    )
+
+
+def unavailable_service(
+    error: BaseException, *, is_model_call: bool = False, ignored: Collection[int] = ()
+) -> Outage | None:
+    """Return the outage that caused an error, or None.
+
+    An invalid key or unknown model counts as an outage, because it affects every run. See
+    `outage_of` for the options.
+    """
+    for cause in causes_of(error, ignored):
+        kind = _model_fault(cause)
+        if kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST):
+            return Outage(kind, is_harmless=True, endpoint=endpoint_of(cause))
+    return outage_of(error, is_model_call=is_model_call, ignored=ignored)
+
+
+def _model_fault(error: BaseException) -> FaultKind | None:
+    """Classify a provider's error as TOO_LONG, AUTH, BAD_REQUEST (unknown model) or None."""
+    if not is_model_error(error):
+        return None
+    response = http_response_of(error)
+    if response is None:
+        return None
+    status, text = response[0], str(error)
+    if (
+        fault_of_status(status, text, "", {}, code=str(getattr(error, "code", ""))).kind
+        is FaultKind.TOO_LONG
+    ):
+        return FaultKind.TOO_LONG
+    if (
+        status == 401
+        or (status == 403 and (is_bedrock_error(error) or _ABOUT_ACCESS.search(text)))
+        or (status == 400 and _INVALID_KEY.search(text))
+    ):
+        return FaultKind.AUTH
+    if (status == 404 and "model" in text.lower()) or (
+        status in (400, 404) and _UNKNOWN_MODEL.search(text)
+    ):
+        return FaultKind.BAD_REQUEST
+    return None
+
+
+def encode_failure(
+    error: BaseException, outage: Outage | None, inner_paths: Sequence[bytes] = ()
+) -> bytes:
+    """Encode an exception, its outage, and the paths of the inner calls that caused it.
+
+    The encoding has the exception's class, text, plain attributes and causes.
+    """
+    inner = {"inner": list(inner_paths)} if inner_paths else {}
+    return encode_output(
+        {
+            "error": _describe(error, _MAX_DEPTH),
+            "outage": outage and msgspec.to_builtins(outage),
+            **inner,
+        }
+    )
+
+
+def inner_paths_of(data: bytes) -> tuple[bytes, ...]:
+    """Return the `inner_paths` that were passed to `encode_failure`."""
+    return tuple(decode_output(data).get("inner", ()))
+
+
+def decode_failure(data: bytes) -> tuple[Exception, Outage | None]:
+    """Decode the result of `encode_failure` without importing modules or calling `__init__`."""
+    record = decode_output(data)
+    return _rebuild(record["error"]), msgspec.convert(record["outage"], Outage | None)
+
+
+def rewritten(error: Exception, change: Callable[[Any], Any]) -> Exception:
+    """Return `error`, or a copy if `change` alters the text or details that would be recorded."""
+    record = _describe(error, _MAX_DEPTH)
+    changed = {name: change(record[name]) for name in ("text", "args", "validation")}
+    if all(value == record[name] for name, value in changed.items()):
+        return error
+    copy = _rebuild(record | changed)
+    vars(copy).update(vars(error))  # An HTTP response decides whether the error is an outage.
+    return copy
+
+
+def _describe(error: BaseException, depth: int) -> dict[str, Any]:
+    text = _text_of(error)
+    is_group = isinstance(error, ExceptionGroup) and depth > 0
+    attributes = {
+        **{
+            name: getattr(error, name)
+            for name in ("errno", "strerror", "filename")
+            if isinstance(error, OSError)
+        },
+        **vars(error),
+    }
+    return {
+        "classes": [_name_of(kind) for kind in type(error).__mro__ if issubclass(kind, Exception)],
+        "module": type(error).__module__,
+        "text": text,
+        "args": error.args
+        if _is_plain(error.args)
+        else (getattr(error, "message", text) if is_group else text,),
+        "attributes": {
+            name: value
+            for name, value in attributes.items()
+            if value is not None and _is_plain(value)
+        },
+        "enums": {
+            name: (_name_of(type(value)), value.name)
+            for name, value in attributes.items()
+            if isinstance(value, Enum)
+        },
+        "unset": [name for name, value in vars(error).items() if value is None],
+        "members": [_describe(member, depth - 1) for member in getattr(error, "exceptions", ())]
+        if is_group
+        else [],
+        "validation": _validation_details(error) if _is_validation_error(type(error)) else None,
+        "cause": _describe(error.__cause__, depth - 1)
+        if depth and isinstance(error.__cause__, Exception)
+        else None,
+    }
+
+
+def _is_validation_error(kind: type) -> bool:
+    """Return True for pydantic's ValidationError, which keeps its state in an extension module."""
+    return any(
+        base.__name__ == "ValidationError" and base.__module__.startswith("pydantic_core")
+        for base in kind.__mro__
+    )
+
+
+def _validation_details(error: Any) -> tuple[str, list[tuple[Any, ...]]]:
+    details = [
+        (
+            detail["type"],
+            detail["msg"],
+            detail["loc"],
+            detail["input"] if _is_plain(detail["input"]) else None,
+        )
+        for detail in error.errors()
+    ]
+    return error.title, details
+
+
+def _is_plain(value: Any) -> bool:
+    """Return True for a small value that the codec restores unchanged."""
+    if type(value) not in (*_SCALARS, list, tuple, dict):
+        return False
+    try:
+        data = encode_output(value)
+        return len(data) <= _MAX_ATTRIBUTE_BYTES and bool(decode_output(data) == value)
+    except (OutputNotEncodable, ValueError):  # an array has no truth value
+        return False
+
+
+def _rebuild(record: dict[str, Any]) -> Exception:
+    """Rebuild a recorded exception.
+
+    If its class is unavailable, use a subclass of the closest available base, with the same name
+    and text.
+    """
+    # A script that is also imported defines its classes twice.
+    known = {
+        _name_of(kind): kind
+        for kind in sorted(
+            _subclasses(Exception), key=lambda kind: kind.__module__ == record["module"]
+        )
+    }
+    module, _, name = record["classes"][0].partition(":")
+    namespace = {"__module__": module, "__qualname__": name, "__str__": lambda _: record["text"]}
+    for base in (known[class_name] for class_name in record["classes"] if class_name in known):
+        for is_exact in (True, False) if _name_of(base) == record["classes"][0] else (False,):
+            try:
+                error = _instantiate(
+                    base if is_exact else type(name.rpartition(".")[2], (base,), namespace), record
+                )
+            except (TypeError, AttributeError, ValueError):
+                continue
+            if _text_of(error) == record["text"]:
+                error.__cause__ = record["cause"] and _rebuild(record["cause"])
+                return error
+    raise AssertionError("internal error: the recorded exception could not be rebuilt")
+
+
+def _instantiate(kind: type[Exception], record: dict[str, Any]) -> Exception:
+    if issubclass(kind, ExceptionGroup):
+        return ExceptionGroup.__new__(
+            kind, record["args"][0], [_rebuild(member) for member in record["members"]]
+        )
+    if _is_validation_error(kind):
+        title, details = record["validation"]
+        # pydantic_core is already imported, because it defines `kind`.
+        custom = sys.modules["pydantic_core"].PydanticCustomError
+        lines = [
+            {"type": custom(name, message), "loc": loc, "input": value}
+            for name, message, loc, value in details
+        ]
+        return cast("Exception", cast("Any", kind).from_exception_data(title, lines))
+    builtin = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+    error: Exception = builtin.__new__(kind)  # type: ignore[call-overload]
+    error.args = tuple(record["args"])
+    for name, value in {
+        **dict.fromkeys(record["unset"]),
+        **record["attributes"],
+        **_enum_members(record["enums"]),
+    }.items():
+        object.__setattr__(error, name, value)
+    return error
+
+
+def _enum_members(recorded: dict[str, tuple[str, str]]) -> dict[str, Enum]:
+    """Return the recorded enum members whose classes are loaded, by attribute."""
+    known = {_name_of(kind): kind.__members__ for kind in _subclasses(Enum)} if recorded else {}
+    return {
+        name: known[kind][member]
+        for name, (kind, member) in recorded.items()
+        if member in known.get(kind, ())
+    }
+
+
+def _subclasses(kind: type[T]) -> Iterator[type[T]]:
+    """Yield a class and its loaded subclasses in order of definition.
+
+    The classes that `_rebuild` created are skipped.
+    """
+    if getattr(vars(kind).get("__str__"), "__module__", None) != __name__:
+        yield kind
+        for subclass in type.__subclasses__(kind):
+            yield from _subclasses(subclass)
+
+
+def _name_of(kind: type) -> str:
+    is_main = kind.__module__ in ("__main__", "__mp_main__") and kind.__module__ in sys.modules
+    module = module_name(vars(sys.modules[kind.__module__])) if is_main else kind.__module__
+    return f"{module}:{kind.__qualname__}"
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return plain_text(str(error))
+    except Exception:  # noqa: BLE001 - `__str__` is user code, and may need attributes that were not recorded
+        return f"<unprintable {type(error).__name__}>"

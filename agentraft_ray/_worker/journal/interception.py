@@ -1,0 +1,142 @@
+"""The hook through which an evaluation controls a run.
+
+Every function that the journal would call passes through `Interceptor.result` first, so an
+interceptor can keep effects from running and can inject faults. Recording, replay, verification and
+retries are unchanged. Ordinary runs have no interceptor.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
+from typing import Any, NamedTuple, NoReturn, Protocol
+
+from agentraft_ray._protocol.records import CallDetails, GuardCheck, Payload
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.journal.bridges import Bridge
+from agentraft_ray._worker.journal.recording import TraceSpec
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray.guard import RuleVerdict
+from agentraft_ray.pipeline import Pipeline, StepContext
+from agentraft_ray.taxonomy import Cost
+
+__all__ = [
+    "ChangedArguments",
+    "InjectedError",
+    "InterceptedCall",
+    "Interceptor",
+    "Substitute",
+    "current_interceptor",
+]
+
+
+class InjectedError(Exception):
+    """The base class of the errors that an interceptor raises instead of running a tool."""
+
+
+class Substitute(NamedTuple):
+    """The result of a call whose function does not run.
+
+    Attributes:
+        data: The encoded result.
+        view: The result as the trace shows it; see `CallDetails.view`.
+        error: The text of a failure that the result reports.
+        state: A snapshot of the agent's state to restore.
+    """
+
+    data: bytes
+    view: Payload | None = None
+    error: str = ""
+    state: bytes | None = None
+
+
+class ChangedArguments(NamedTuple):
+    """Replacement arguments for an effect.
+
+    Attributes:
+        given: The arguments as the caller passes them.
+        received: The same arguments as the effect's guard receives them.
+    """
+
+    given: Mapping[str, Any]
+    received: Mapping[str, Any]
+
+
+class _InterceptedSpec(Protocol):
+    @property
+    def arguments(self) -> bytes: ...
+
+    @property
+    def output_type(self) -> OutputType | None: ...
+
+    @property
+    def trace(self) -> TraceSpec | None: ...
+
+
+class InterceptedCall(Protocol):
+    """The members of `StepCall` that an interceptor may use."""
+
+    bridge: Bridge
+    scope: Scope
+    details: CallDetails | None
+    is_effect: bool
+
+    @property
+    def spec(self) -> _InterceptedSpec: ...
+
+    @property
+    def ctx(self) -> StepContext: ...
+
+    def encode(self, output: Any) -> bytes: ...
+
+    def charge(self, cost: Cost, scope: Scope | None) -> None: ...
+
+    async def abort(self, error: Exception) -> NoReturn: ...
+
+
+class Interceptor(Protocol):
+    """A hook that can replace the outputs and calls of one run and its child runs.
+
+    Any thread of a step may call it.
+    """
+
+    @property
+    def verifies(self) -> bool:
+        """True if verifiers attached to individual calls are run."""
+
+    def output(self, ctx: StepContext) -> bytes | None:
+        """Return an encoded output to use for this attempt, or None to run the step.
+
+        This may also raise an exception, which counts as an error of the step.
+        """
+
+    def arguments(
+        self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
+    ) -> ChangedArguments | None:
+        """Return replacement arguments for a requested effect, or None.
+
+        `checked` has the arguments that the effect's guard would receive, if it has a guard.
+        """
+
+    async def check(
+        self,
+        call: InterceptedCall,
+        guard: GuardCheck,
+        run_rules: Callable[[], Awaitable[list[RuleVerdict]]],
+    ) -> list[RuleVerdict]:
+        """Return the verdicts of a guard's rules."""
+
+    async def result(self, call: InterceptedCall) -> Substitute | None:
+        """Return a substitute for a call's result, or None to run its function.
+
+        This may also raise an exception, which counts as an error of the function.
+        """
+
+    def child(self, pipeline: Pipeline) -> Pipeline:
+        """Return the pipeline to run instead of a child run's own pipeline."""
+
+
+current_interceptor: ContextVar[Interceptor | None] = ContextVar(
+    "agentraft_interceptor", default=None
+)
+"""The interceptor of the runs that the calling code starts in this process."""

@@ -1,0 +1,314 @@
+"""Encoding of a call's arguments and result for the trace, in a framework-neutral form."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+
+from agentraft_ray._protocol.records import Payload
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.comparison import comparison_digest
+from agentraft_ray._worker.journal.masked_values import REDACTED, MaskedValues
+from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.errors import OutputNotEncodable
+from agentraft_ray.trace import BlockedAction, Redact, TracedCall, TraceKind
+
+__all__ = [
+    "ArgumentEncoder",
+    "ErrorResult",
+    "ToolReport",
+    "TraceSpec",
+    "bound_arguments",
+    "encode_actions",
+    "encode_leniently",
+    "encode_view",
+    "is_lasting",
+    "payload_of",
+    "tolerating_errors",
+]
+
+_log = logging.getLogger("agentraft_ray")
+
+
+_MAX_DEPTH = 20  # the depth of the search for parts of a value that cannot be encoded
+# Shorter strings are stored twice, because a reference to them would save no space.
+_MIN_SHARED_CHARS = 16
+_MAX_SHARED_TEXTS = 64  # Each shared text costs one search of the output.
+_ACTION_FIELDS = (
+    "kind",
+    "name",
+    "arguments",
+    "result",
+    "status",
+    "error",
+    "is_generated",
+    "started_at",
+    "seconds",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class TraceSpec:
+    """The description of a call in the trace.
+
+    Attributes:
+        kind: The kind of call.
+        name: The name in the trace and in events. It must not contain arguments.
+        arguments: Returns the arguments by parameter name. It is called before the function runs,
+            and not in a replay.
+        result: Converts the function's return value to the result in the trace. By default they are
+            the same. It returns an `ErrorResult` if that value reports a failure.
+        received: Returns the validated arguments and defaults, by which rules find the call.
+        remote_calls: Returns the calls that a service made inside this call, after it has ended.
+        function: See `CallDetails`.
+    """
+
+    kind: TraceKind
+    name: str
+    arguments: Callable[[], Mapping[str, Any]] = dict
+    result: Callable[[Any], Any] | None = None
+    received: Callable[[], Mapping[str, Any]] | None = None
+    remote_calls: Callable[[], Sequence[TracedCall]] = tuple
+    function: str = ""
+
+    def digests(self, key: bytes) -> dict[str, bytes] | None:
+        """Return the digest of each argument in `received`, or None if they are not known."""
+        if self.received is not None:
+            with tolerating_errors(self.name):
+                return {
+                    plain_text(name): comparison_digest(key, value)
+                    for name, value in self.received().items()
+                }
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class ErrorResult:
+    """A result with which a tool reports a failure to the model instead of raising an exception."""
+
+    text: str
+
+
+class ToolReport(Exception):
+    """An exception with which an adapter records that a tool has failed or paused."""
+
+    def text(self) -> str | None:
+        """Return the error text that the model sees, or None if the tool paused for a human.
+
+        A pause does not appear in the trace.
+        """
+        return str(self)
+
+
+class ArgumentEncoder:
+    """An encoder that masks and encodes the arguments of calls.
+
+    It never raises, because a problem with the trace must not fail the call.
+
+    Args:
+        redact: The redaction hook, or None.
+        max_bytes: The maximum size of the arguments of one call. The largest ones are replaced by a
+            note until the rest fits.
+    """
+
+    def __init__(self, redact: Redact | None, max_bytes: int) -> None:
+        self._redact = redact
+        self._max_bytes = max_bytes
+
+    def masked(self, name: str, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the arguments of the call `name` as they may be recorded."""
+        if self._redact is None or not arguments:
+            return arguments
+        try:
+            masked: object = self._redact(name, decode_output(_encode(dict(arguments))))
+            if isinstance(masked, Mapping):
+                return masked
+            problem = f"returned {type(masked).__name__} instead of a mapping"
+        except Exception as error:  # noqa: BLE001 - user code may raise anything
+            problem = f"raised {type(error).__name__}"  # its message may contain an argument
+        _log.warning(
+            "The redaction hook %s for call %r, so all its arguments are masked.", problem, name
+        )
+        return dict.fromkeys(arguments, REDACTED)
+
+    def hidden(self, name: str, arguments: Callable[[], Mapping[str, Any]]) -> MaskedValues:
+        """Return the values that the hook removes from the arguments of the call `name`."""
+        if self._redact is None:
+            return MaskedValues({}, {})
+        real = arguments()
+        return MaskedValues(decode_output(_encode(dict(real))), self.masked(name, real))
+
+    def encode(self, name: str, arguments: Mapping[str, Any]) -> Payload | None:
+        """Return the masked arguments as a payload, or None if there are none."""
+        masked = dict(self.masked(name, arguments))
+        if not masked:
+            return None
+        data = _encode(masked)
+        excess = len(data) - self._max_bytes
+        if excess > 0:
+            sizes = {key: len(_encode(value)) for key, value in masked.items()}
+            for key in sorted(sizes, key=sizes.__getitem__, reverse=True):
+                if excess > 0:
+                    masked[key] = f"<{sizes[key]:,} bytes omitted>"
+                    excess -= sizes[key] - len(_encode(masked[key]))
+            data = _encode(masked)
+        return payload_of(data)
+
+
+@contextlib.contextmanager
+def tolerating_errors(name: str) -> Iterator[None]:
+    """Log and suppress errors in describing a call, so that the call itself does not fail."""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - providers and frameworks can add formats at any time
+        _log.warning(
+            "The trace of call %r is incomplete, because describing it raised %s.",
+            name,
+            type(error).__name__,
+        )
+
+
+def payload_of(data: bytes) -> Payload:
+    """Return the payload that holds `data`."""
+    return Payload(digest(data), len(data), data)
+
+
+def bound_arguments(
+    fn: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the arguments of a call by parameter name.
+
+    Extra positional arguments become a list under the name of the `*args` parameter.
+    """
+    if not args:
+        return dict(kwargs)
+    names, rest = _cached_parameters(fn) if is_lasting(fn) else _parameters(fn)
+    extra = {rest: list(args[len(names) :])} if len(args) > len(names) else {}
+    return {**dict(zip(names, args, strict=False)), **extra, **kwargs}
+
+
+def is_lasting(fn: Callable[..., Any]) -> bool:
+    """Return True if `fn` is safe to use as a cache key.
+
+    A nested function is not, because it may be new in each run and hold that run's data.
+    """
+    return (
+        inspect.isfunction(fn)
+        and fn.__closure__ is None
+        and not fn.__code__.co_flags & inspect.CO_NESTED
+    )
+
+
+def _parameters(fn: Callable[..., Any]) -> tuple[list[str], str]:
+    try:
+        parameters = inspect.signature(fn).parameters.values()
+    except (TypeError, ValueError):  # some built-in functions have no signature
+        return [], "args"
+    names = [
+        parameter.name
+        for parameter in parameters
+        if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.POSITIONAL_OR_KEYWORD)
+    ]
+    return names, next(
+        (parameter.name for parameter in parameters if parameter.kind is parameter.VAR_POSITIONAL),
+        "args",
+    )
+
+
+_cached_parameters = functools.lru_cache(maxsize=1_024)(_parameters)
+
+
+def encode_leniently(value: Any, max_bytes: int) -> bytes:
+    """Encode a value for display only, replacing unsupported or large data with a note."""
+    data = _encode(value)
+    return data if len(data) <= max_bytes else _encode(f"<{len(data):,} bytes omitted>")
+
+
+def encode_actions(actions: Sequence[TracedCall], max_bytes: int) -> Payload | None:
+    """Encode a child run's actions or a provider's tool calls for the caller's trace.
+
+    If they are too large, their arguments and results are omitted.
+    """
+    if not actions:
+        return None
+    happened = (
+        action for action in actions if not (isinstance(action, BlockedAction) and action.is_shadow)
+    )
+    calls = [
+        {name: getattr(action, name) for name in _ACTION_FIELDS}
+        for action in sorted(happened, key=lambda recorded: recorded.started_at)
+    ]
+    data = _encode(calls)
+    if len(data) > max_bytes:
+        data = _encode(
+            [{name: call[name] for name in ("kind", "name", "status")} for call in calls]
+        )
+    return payload_of(data)
+
+
+def encode_view(view: Any, output: bytes) -> Payload | None:
+    """Encode a result as the trace shows it (`view`), or return None if that equals `output`.
+
+    The encoding is a list of pieces. A piece is either literal bytes or the offset and length of a
+    part of `output`, the encoded result. A string that appears in both is therefore stored once.
+    """
+    data = _encode(view)
+    if data == output:
+        return None
+    pieces: list[bytes | tuple[int, int]] = []
+    done = 0
+    parts = [data] if data in output else _long_texts(view, 0)
+    for _, part in zip(range(_MAX_SHARED_TEXTS), parts, strict=False):
+        start, offset = data.find(part, done), output.find(part)
+        if start >= 0 and offset >= 0:
+            pieces += [data[done:start], (offset, len(part))]
+            done = start + len(part)
+    return payload_of(msgspec.msgpack.encode([*pieces, data[done:]]))
+
+
+def _long_texts(value: Any, depth: int) -> Iterator[bytes]:
+    if isinstance(value, (str, bytes)):
+        if len(value) >= _MIN_SHARED_CHARS:
+            yield value.encode(errors="replace") if isinstance(value, str) else value
+    elif isinstance(value, (dict, list)) and depth < _MAX_DEPTH:
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _long_texts(item, depth + 1)
+
+
+def _encode(value: Any) -> bytes:
+    """Encode any value, replacing each unsupported part with the name of its type.
+
+    `repr` is not used, because it may contain secrets.
+    """
+    try:
+        return encode_output(value)
+    except OutputNotEncodable:
+        return encode_output(_encodable(value, ()))
+
+
+def _encodable(value: Any, enclosing: tuple[int, ...]) -> Any:
+    if isinstance(value, str):
+        return plain_text(value)
+    if (
+        isinstance(value, (Mapping, list, tuple))
+        and len(enclosing) < _MAX_DEPTH
+        and id(value) not in enclosing
+    ):
+        inner = (*enclosing, id(value))
+        if isinstance(value, Mapping):
+            return {plain_text(str(key)): _encodable(item, inner) for key, item in value.items()}
+        return [_encodable(item, inner) for item in value]
+    try:
+        # Test the value at its real nesting depth.
+        encode_output(functools.reduce(lambda item, _: [item], enclosing, value))
+    except OutputNotEncodable:
+        return f"<{type(value).__name__}>"
+    return value

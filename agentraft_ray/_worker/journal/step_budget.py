@@ -1,0 +1,120 @@
+"""The requests with which a running step checks and reserves its run's budget."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import itertools
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from typing import NoReturn, Protocol
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.budget import batch_shortfall, shortfall
+from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Quote, Replay
+from agentraft_ray._worker.journal.bridges import HostLoop
+from agentraft_ray.taxonomy import FREE, Cost
+
+_CHECK = InnerCall(b"", "call", "began", "", b"")
+_POLL_S = 0.1  # The interval between requests while calls of other steps hold the budget.
+_CHILDREN_GRACE_S = 30.0
+
+
+class _Execution(Protocol):
+    host: HostLoop
+
+    @property
+    def clock_stopped(self) -> Callable[[], AbstractContextManager[None]]: ...
+
+    async def request(self, event: InnerCall) -> CallAcknowledged: ...
+
+    def interrupt(self, event: InnerCall, /) -> NoReturn: ...
+
+
+class StepBudget:
+    """One execution's access to the budget. The coroutines run on the host's event loop.
+
+    `replay` holds the limits and the spending when the execution started.
+    """
+
+    def __init__(self, execution: _Execution, replay: Replay) -> None:
+        self._execution: _Execution = weakref.proxy(execution)  # A cycle would keep inputs alive.
+        self._at_start = ((shortfall, replay.budget), (batch_shortfall, replay.batch_budget))
+        self.of_children = FREE  # The cost of child runs since the last message.
+        self._numbers = itertools.count(1)
+        self._released: deque[int] = deque()
+        self._turn, self._has_released = asyncio.Lock(), asyncio.Event()
+        self._children: set[concurrent.futures.Future[None]] = set()
+
+    def quote(self, least: Cost, most: Cost, *, may_queue: bool) -> Quote:
+        """Return a new quote, which must be passed to `release`."""
+        return Quote(next(self._numbers), least, most, may_queue)
+
+    async def reserve(self, quote: Quote) -> None:
+        """Wait until the calls in flight leave room for a quote, or fail the run."""
+        with self._execution.clock_stopped():
+            async with self._turn if quote.may_queue else contextlib.nullcontext():
+                while not await self.check(quote):
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(_POLL_S):
+                            await self._has_released.wait()
+                    self._has_released.clear()
+
+    async def check(self, quote: Quote | None = None) -> bool:
+        """Fail the run if a budget is exhausted, and otherwise return whether `quote` is held."""
+        reply = await self._execution.request(replace(_CHECK, quote=quote))
+        if reply.exhausted is not None:
+            await self.fail(reply.exhausted)
+        return not reply.is_running
+
+    async def fail(self, exhausted: tuple[str, float]) -> None:
+        """Fail the run because a shared budget is exhausted."""
+        await self.wait_for_children()
+        await self._execution.request(replace(_CHECK, exhausted=exhausted))
+
+    def check_now(self, least: Cost) -> None:
+        """Fail the run if this execution has exhausted its budget, for code that cannot wait."""
+        cost = self._execution.host.ctx.cost
+        for rule, balance in self._at_start:
+            if balance and (exhausted := rule(balance[0], balance[1] + cost, least)):
+                self._execution.interrupt(replace(_CHECK, exhausted=exhausted))
+
+    def release(self, quote: Quote) -> None:
+        """End a quote with the step's next message, which has the actual cost. Thread-safe."""
+        self._released.append(quote.number)
+        if self._turn.locked():
+            with contextlib.suppress(RuntimeError):  # The loop may be closed.
+                self._execution.host.loop.call_soon_threadsafe(self._has_released.set)
+
+    def with_releases(self, events: tuple[InnerCall, ...]) -> tuple[InnerCall, ...]:
+        """Add the ended quotes and the cost of ended child runs to the events of a message."""
+        released = tuple(self._released.popleft() for _ in range(len(self._released)))
+        of_children, self.of_children = self.of_children, FREE
+        if not released and of_children is FREE:
+            return events
+        return (replace(events[0], released=released, of_children=of_children), *events[1:])
+
+    async def report_releases(self) -> None:
+        """Send the ended quotes now, because other runs may be waiting for them."""
+        if self._released:
+            await self._execution.request(_CHECK)
+
+    @contextlib.contextmanager
+    def child_running(self) -> Iterator[None]:
+        """Mark a child run as not yet charged to this run. Thread-safe."""
+        done: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._children.add(done)
+        try:
+            yield
+        finally:
+            self._children.discard(done)
+            done.set_result(None)
+
+    async def wait_for_children(self) -> None:
+        """Let the child runs stop at an exhausted budget, so that the result has their cost."""
+        if running := [asyncio.wrap_future(done) for done in list(self._children)]:
+            await asyncio.wait(running, timeout=_CHILDREN_GRACE_S)

@@ -1,0 +1,335 @@
+"""The permits and charges of the SDK calls in one execution of a step."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import threading
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import replace
+from functools import cached_property, partial
+
+from agentraft_ray._protocol.messages import Quote
+from agentraft_ray._providers.callers import (
+    AdapterCall,
+    current_adapter_call,
+    is_incomplete_allowed,
+)
+from agentraft_ray._providers.estimates import lost_output_tokens, output_tokens_of, tokens_in
+from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, current_meter, decoded
+from agentraft_ray._providers.limited_calls import LimitedCall, model_names
+from agentraft_ray._providers.prices import load_catalogue, usd_of, warn_estimated, warn_unpriced
+from agentraft_ray._providers.responses import ModelResponse, ModelUsage, StopReason
+from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
+from agentraft_ray._worker.journal.bridges import AttemptOver
+from agentraft_ray._worker.meter.reports import Unreported
+from agentraft_ray._worker.step_journal import StepJournal
+from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.pipeline import StepContext
+from agentraft_ray.taxonomy import Cost
+
+# A step may open more streams than its limits allow before it reads any of them.
+_MAX_UNREAD_S = 60.0
+
+
+class StepMeter:
+    """The meter of one execution of a step. Any of the step's threads may use it.
+
+    Args:
+        ctx: The context to charge.
+        loop: The host's event loop.
+        budgeted: The step's journal, or None unless tokens or dollars are limited.
+        outcomes: Returns the number of recorded calls that have ended.
+
+    Attributes:
+        adapters: The calls of adapters that may have pending charges.
+        open: The calls in flight.
+        rejection: The error for an incomplete response that could not be raised in the step.
+        paused: The errors for the paused turns that the step has not continued.
+    """
+
+    def __init__(
+        self,
+        ctx: StepContext,
+        loop: asyncio.AbstractEventLoop,
+        budgeted: StepJournal | None,
+        outcomes: Callable[[], int],
+    ) -> None:
+        self._outcomes = outcomes
+        self._reply: tuple[str | None, int] = (None, 0)
+        self.ctx, self.loop, self.budgeted = ctx, loop, budgeted
+        self.adapters = list[AdapterCall]()
+        self.open: set[_Permit] = set()
+        self.rejection: Exception | None = None
+        self.paused: list[Exception] = []
+        self._unreported = Unreported()
+        self._lock = threading.RLock()  # The garbage collector may close a stream.
+
+    async def admit(self, exchange: Exchange) -> _Permit:
+        """Wait until the rate limits and budgets allow a call, and return its permit."""
+        if exchange.request.is_async:
+            await load_catalogue()
+        del self.paused[-1:]
+        permit = _Permit(self, exchange)
+        try:
+            await permit.acquire()
+        except BaseException:
+            permit.release()
+            raise
+        self.open.add(permit)
+        return permit
+
+    def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
+        """Note a free response, which step code may report again or fail to continue."""
+        del self.paused[-1:]
+        _Permit(self, Exchange(request)).replay(response)
+
+    def note_direct(self, cost: Cost, usage: ModelUsage) -> None:
+        """Remember a charge that step code may report again."""
+        with self._lock:
+            self._unreported.add(cost, usage)
+
+    def note_reply(self, response: ModelResponse) -> None:
+        """Remember the response to a direct call, which step code may fail to parse."""
+        self._reply = (None if response.tool_calls else response.text, self._outcomes())
+
+    def latest_reply(self) -> str | None:
+        """Return the answer to the latest direct call, unless a recorded call has ended since."""
+        text, outcomes = self._reply
+        return text if outcomes == self._outcomes() else None
+
+    def claim(self, report: Cost) -> list[Cost]:
+        """Return the metered costs that a report of step code repeats."""
+        for permit in list(self.open):  # The step may be handling the last event of a stream.
+            stream = permit.exchange.stream
+            if (
+                stream
+                and permit.caller == _caller()
+                and (seen := stream.response()).usage
+                and seen.reason
+            ):
+                permit.exchange.abandon()
+        with self._lock:
+            return self._unreported.claim(report)
+
+    def close(self) -> Exception | None:
+        """Charge the calls in flight, and return the error that rejects the output, if any."""
+        for permit in list(self.open):
+            permit.exchange.give_up()
+        for adapter in list(self.adapters):
+            adapter.close()
+        return self.rejection or next(iter(self.paused), None)
+
+
+def _caller() -> object:
+    return asyncio.current_task() if has_event_loop() else threading.current_thread()
+
+
+def _is_refused(response: ModelResponse) -> bool:
+    """Return True if a stream reported a rate limit or an overload before any output."""
+    outage = response.error and outage_of(response.error)
+    return bool(outage and outage.is_harmless and not response.text and not response.tool_calls)
+
+
+class _Permit:
+    """The share of one SDK call in the rate limits and budgets; see `CallPermit`."""
+
+    def __init__(self, meter: StepMeter, exchange: Exchange) -> None:
+        self.exchange, self.caller = exchange, _caller()
+        self._meter, self._request = meter, exchange.request
+        request, submitter = exchange.request, blocked_submitter()
+        origin = thread_origin() if submitter is None and current_meter.get() is None else None
+        self._is_in_bare_thread = origin is not None
+        is_blocking = submitter is not None or (origin is not None and origin.may_block_loop)
+        self._can_wait = not is_blocking and (request.is_async or not has_event_loop())
+        # A stream may end in another context.
+        self._context = origin.context.copy() if origin else submitter or contextvars.copy_context()
+        self._adapter = self._context.get(current_adapter_call)
+        # A framework polls for a background response, and its adapter then charges the usage.
+        self._is_polled = self._adapter is not None and bool(request.body.get("background"))
+        self._is_checked = not (
+            is_incomplete_allowed.get() or self._context.get(is_incomplete_allowed)
+        )
+        names = model_names(request.provider, request.model, request.base_url)
+        self._limited: LimitedCall = self._context.run(LimitedCall, names)
+        self._quote: Quote | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    async def acquire(self) -> None:
+        # Waiting for a stream that the same caller has yet to read would deadlock.
+        own = [other._limited for other in list(self._meter.open) if other.caller is self.caller]
+        if not self._can_wait and not self._limited.is_enclosed:
+            raise NonRetryableError(
+                f"A call of the rate-limited model {self._request.model!r} must not block the "
+                "event loop. Use an async client or asyncio.to_thread(), or define the step with "
+                "`def`."
+            )
+        if self._limited.limits:
+            await self._report_releases()
+            await self._limited.acquire(prompt=self._body, beside=own, can_wait=self._can_wait)
+        if self._meter.budgeted is not None:
+            await self._reserve(self._meter.budgeted, may_queue=not own)
+        if self._adapter is not None and not self._is_polled:
+            self._adapter.metered.add(self._request.model)
+
+    async def _report_releases(self) -> None:
+        """End the step's earlier quotes, because a holder of the rate limit may wait for them."""
+        journal = self._meter.budgeted
+        if (
+            not journal
+            or not self._can_wait
+            or self._context.run(lambda: journal.scope).is_in_effect
+        ):
+            return
+        execution = journal.execution
+        if execution.is_closed:
+            raise AttemptOver
+        waiting = execution.host.enter(
+            lambda bridge: bridge.on_host(execution.budget.report_releases())
+        )
+        if waiting is not None:
+            await waiting
+
+    async def _reserve(self, journal: StepJournal, *, may_queue: bool) -> None:
+        execution = journal.execution
+        if self._context.run(lambda: journal.scope).is_in_effect:
+            return  # Stopping an effect would leave its outcome unknown.
+        if execution.is_closed:
+            raise AttemptOver
+        least = self._cost(self._estimate(0))
+        if not self._can_wait:
+            execution.budget.check_now(least)
+            return
+        most = self._cost(self._estimate(output_tokens_of(self._body)))
+        quote = self._quote = execution.budget.quote(least, most, may_queue=may_queue)
+        waiting = execution.host.enter(
+            lambda bridge: bridge.on_host(execution.budget.reserve(quote))
+        )
+        if waiting is not None:
+            await waiting
+
+    def sending(self) -> AbstractContextManager[None]:
+        return self._limited.active()
+
+    def streaming(self) -> None:
+        if self._limited.limits or self._quote:
+            self._on_host(self._watch)
+
+    def _on_host(self, callback: Callable[[], None]) -> None:
+        if not self._meter.loop.is_closed():
+            self._meter.loop.call_soon_threadsafe(callback)
+
+    def _watch(self) -> None:
+        def release_if_unread() -> None:
+            if not self.exchange.events:
+                self._free()
+
+        if self.exchange.stream is not None:
+            self._timer = self._meter.loop.call_later(_MAX_UNREAD_S, release_if_unread)
+
+    def charge(self, response: ModelResponse | None) -> None:
+        if self._is_polled:
+            return
+        usage = None if response is None else response.usage
+        if usage is None or not usage.input_tokens + usage.output_tokens:
+            if response is not None and _is_refused(response):
+                return
+            usage = self._estimate(self._output_tokens(response))
+            if response is not None and response.is_complete:
+                warn_estimated(self._request.model)
+        cost = self._cost(usage)
+        if cost.usd is None:
+            warn_unpriced(usage.model or self._request.model, has_tokens=cost.tokens > 0)
+        if self._adapter is None:
+            self._meter.note_direct(cost, usage)
+        else:
+            self._adapter.tokens += cost.tokens
+        self._limited.tokens += cost.tokens
+        book = partial(self._context.copy().run, self._meter.ctx.add_cost, cost, is_extra=True)
+        if self._adapter is None or self._quote is not None:
+            book()  # The cost must be known when the quote ends.
+        else:
+            self._meter.adapters.append(self._adapter)
+            self._adapter.on_close(book)
+
+    def replay(self, response: ModelResponse) -> None:
+        if response.usage is not None:
+            self._meter.note_direct(self._cost(response.usage), response.usage)
+        self.check(response, is_abandoned=False)
+
+    def release(self) -> None:
+        self._meter.open.discard(self)
+        self._free()
+        if self._timer is not None:
+            self._on_host(self._timer.cancel)
+
+    def _free(self) -> None:
+        self._limited.release()
+        if self._quote is not None and self._meter.budgeted is not None:
+            self._meter.budgeted.execution.budget.release(self._quote)
+
+    def check(self, response: ModelResponse, *, is_abandoned: bool) -> None:
+        if self._adapter is not None or not self._is_answer(response):
+            return
+        self._meter.note_reply(response)
+        if response.is_complete or not self._is_checked:
+            return
+        error = response.failure(
+            self._request.model,
+            "If the step handles this itself, make the call inside `with allow_incomplete():`.",
+        )
+        if response.stop is StopReason.PAUSED:
+            self._meter.paused.append(error)
+        elif not is_abandoned:
+            if self._is_in_bare_thread:  # Its exceptions do not reach the step.
+                self._meter.rejection = error
+            raise error
+        elif response.reason and response.error is None:
+            self._meter.rejection = error
+
+    def _is_answer(self, response: ModelResponse) -> bool:
+        request = self._request
+        if request.wire == "invoke_model":  # The operation also serves embeddings and images.
+            return bool(request.is_streamed or response.reason or response.text)
+        return request.wire is not None and response.reason not in ("queued", "in_progress")
+
+    @cached_property
+    def _body(self) -> Json:
+        body = self._request.body
+        return decoded(body["body"]) if isinstance(body.get("body"), str | bytes) else body
+
+    def _output_tokens(self, response: ModelResponse | None) -> int:
+        seen = 0 if response is None else tokens_in((response.text, response.tool_calls))
+        if response is not None and response.is_complete:
+            return seen
+        return max(seen, lost_output_tokens(self._body))
+
+    def _estimate(self, output_tokens: int) -> ModelUsage:
+        if self._request.wire is not None:
+            return ModelUsage("", "", tokens_in(self._body), output_tokens)
+        is_embedding = "embed" in self._request.operation.lower()
+        return ModelUsage("", "", tokens_in(self._body) if is_embedding else 0, 0)
+
+    def _cost(self, usage: ModelUsage) -> Cost:
+        request = self._request
+        # Bedrock's price depends on the requested id, and prices may use a framework's names.
+        served = "" if request.provider == "bedrock" else usage.model
+        tier = request.body.get("service_tier") or request.body.get("serviceTier")
+        tier = tier.get("type") if isinstance(tier, dict) else tier
+        aliases = self._adapter.models if self._adapter else ()
+        names = [alias for alias in aliases if alias[1].endswith(request.model)]
+        for provider, model in dict.fromkeys([*names, (request.provider, request.model)]):
+            named = replace(
+                usage,
+                provider=provider or request.provider,
+                model=served or model,
+                requested_model=model,
+                base_url=request.base_url,
+                service_tier=usage.service_tier or tier or None,
+            )
+            if (usd := usd_of(named, self._meter.ctx.prices)) is not None:
+                break
+        return Cost(usage.input_tokens + usage.output_tokens, usd)

@@ -1,0 +1,88 @@
+"""The exceptions of a step that reject a model's reply, so that the retry receives feedback."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agentraft_ray._protocol.history import STEP_VERIFIER
+from agentraft_ray._providers.responses.values import IncompleteResponse
+from agentraft_ray._util.tracebacks import brief, without_secrets
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._worker.journal.failures import explicit_causes
+from agentraft_ray.checkpoint._log.sanitize import checked_verdict, described
+from agentraft_ray.errors import AgentRaftError, OutputNotEncodable, OutputRejected
+from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
+
+# The errors of json, pydantic, msgspec, jsonschema, PyYAML, xml and LangChain's parsers.
+_PARSER_ERRORS = frozenset(
+    (
+        "JSONDecodeError",
+        "ValidationError",
+        "DecodeError",
+        "YAMLError",
+        "ParseError",
+        "OutputParserException",
+    )
+)
+# The errors of `int(reply)`, `data["city"]`, `reply.split(":")[1]` and `ast.literal_eval`.
+_CONVERSION_ERRORS = (ValueError, LookupError, SyntaxError)
+_NO_OUTPUT = encode_output(None)
+
+
+def rejection_in(
+    error: BaseException, reply: bytes | None, *, has_generated: bool
+) -> tuple[bytes, VerificationResult] | None:
+    """Return the encoded output and the verdict that an exception amounts to, or None.
+
+    Args:
+        error: The exception of a step.
+        reply: The encoded result of the step's latest call, if a model generated it.
+        has_generated: Whether the exception follows a model call, recorded or not.
+    """
+    causes = list(explicit_causes(error))
+    for cause in causes:
+        if isinstance(cause, OutputRejected):
+            # A replayed exception lacks the fields that were too large to record.
+            return _encoded(getattr(cause, "output", None)), _verdict(
+                ErrorType(cause.error_type), getattr(cause, "hint", str(cause)), str(cause)
+            )
+    found = _parse_error(causes, follows_reply=reply is not None) if has_generated else None
+    if found is None:
+        return None
+    # Grounding recognizes the first words, so the quoted values do not become sources.
+    hint = f"The output does not have the required form. {brief(found, MAX_HINT_CHARS)}"
+    output = _NO_OUTPUT if reply is None else _encoded(decode_output(reply))
+    return output, _verdict(ErrorType.FORMAT, without_secrets(hint), described(error))
+
+
+def is_incomplete(error: BaseException) -> bool:
+    """Return True if an exception rejects only one response, and not the calls before it."""
+    return any(isinstance(cause, IncompleteResponse) for cause in explicit_causes(error))
+
+
+def _parse_error(causes: Sequence[BaseException], *, follows_reply: bool) -> BaseException | None:
+    for cause in causes:
+        if not _PARSER_ERRORS.isdisjoint(kind.__name__ for kind in type(cause).__mro__):
+            return cause
+    is_conversion = isinstance(causes[0], _CONVERSION_ERRORS) and not any(
+        isinstance(cause, AgentRaftError) for cause in causes
+    )
+    return causes[0] if follows_reply and is_conversion else None
+
+
+def _verdict(error_type: ErrorType, hint: str, reasoning: str) -> VerificationResult:
+    verdict = VerificationResult.fail(
+        error_type,
+        hint=hint[:MAX_HINT_CHARS],
+        reasoning=reasoning[:MAX_HINT_CHARS],
+        verifier=STEP_VERIFIER,
+        is_fact=True,
+    )
+    return checked_verdict(verdict, STEP_VERIFIER)
+
+
+def _encoded(output: object) -> bytes:
+    try:
+        return encode_output(output)
+    except OutputNotEncodable:
+        return _NO_OUTPUT

@@ -1,0 +1,445 @@
+"""External commands for runs.
+
+Decisions and cancellations go through a run's inbox. Retry reopens the run's log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+import uuid
+from collections.abc import Callable
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import Announce, CommandReceived
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.records import (
+    RunAdmitted,
+    RunReopened,
+    abbreviated,
+    encode_record,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import wait_entries
+from agentraft_ray._util.identity import OwnerToken, chain, digest_of_parts
+from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
+from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.checkpoint._log.wait_index import index_entries
+from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, Command
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.errors import (
+    AgentRaftError,
+    InvalidConfig,
+    LogCorrupted,
+    RunExpired,
+    RunNotFound,
+    StoreFull,
+    StoreUnavailable,
+)
+from agentraft_ray.limits import Budget
+from agentraft_ray.taxonomy import FREE
+
+__all__ = [
+    "MAX_ANSWER_CHARS",
+    "add_parent",
+    "added_parents",
+    "cancel_children",
+    "cancel_command",
+    "cancel_if_abandoned",
+    "command_event",
+    "end_children",
+    "end_unattended",
+    "push",
+    "reopen",
+    "stored_command",
+    "wake_command",
+    "wake_parent",
+]
+
+_log = logging.getLogger("agentraft_ray")
+
+# This is the same limit as for hints, because a reviewer's note becomes a hint.
+_MAX_TEXT_CHARS = 2_000
+MAX_ANSWER_CHARS = 100_000
+# The prefix of the id of a command that registers a parent. The parent's run id follows.
+_ADDED_PARENT = "parent "
+# The kind of a command without effect that marks a run as about to end.
+_ENDING = "ending"
+
+
+class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
+    kind: str
+    wait: str = ""
+    value: str = ""
+    by: str = ""
+    note: str = ""
+    by_parent: bool = False
+    overrule: bool = False
+    is_bulk: bool = False
+    needs_approval: bool = False
+    data: bytes = b""
+
+
+async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
+    """Put a command into a run's inbox, encrypted like its log; see `RunStore.push_command`.
+
+    The ancestors of a child run are woken, because they may be suspended until it continues.
+
+    Raises:
+        LogCorrupted: The caller does not have the log's encryption key.
+    """
+    first = await logs.record(run_id, 0)
+    is_pushed = await logs.store.push_command(
+        run_id,
+        Command(command.id, logs.cipher.encrypt_blob(run_id, _blob_name(command), command.body)),
+    )
+    # Wake the parent for a repeated command too, because the first sender may have failed before
+    # doing so.
+    if wakes_parent and isinstance(first, RunAdmitted):
+        await wake_parent(logs, first.task.parent, run_id, command.id)
+    return is_pushed
+
+
+async def wake_parent(logs: RunLogs, parent: str, run_id: str, command_id: str) -> None:
+    """Wake the ancestors of a run that has received a command. Repeated calls have no effect.
+
+    `parent` is "" if the run has no parent.
+    """
+    if parent:
+        wake_id = f"wake-{digest_of_parts(run_id.encode(), command_id.encode()).hex()[:32]}"
+        for parent_id in (parent, *await added_parents(logs, run_id)):
+            with contextlib.suppress(RunNotFound, RunExpired):
+                await push(logs, parent_id, wake_command()._replace(id=wake_id))
+
+
+async def add_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
+    """Register `parent` to be woken by commands to a child run.
+
+    Return False if it is already registered. A fork shares child runs with its origin, but a
+    child's task names only the run that created it. The other parents are recorded in the child's
+    log as commands without effect.
+    """
+    if (await logs.first_record(run_id)).task.parent == parent:
+        return False
+    command = Command(
+        _ADDED_PARENT + parent, msgspec.msgpack.encode(_Body("share", by=parent, by_parent=True))
+    )
+    return await push(logs, run_id, command, wakes_parent=False)
+
+
+async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
+    """Return the runs that were passed to `add_parent` for a child run."""
+    # Read the inbox before the log, because a command moves from the inbox to the log.
+    ids = {command.id for command in await logs.store.inbox(run_id)}
+    with contextlib.suppress(RunNotFound, RunExpired):
+        ids.update((await logs.fold(run_id)).commands)
+    return sorted(
+        command_id.removeprefix(_ADDED_PARENT)
+        for command_id in ids
+        if command_id.startswith(_ADDED_PARENT)
+    )
+
+
+def wake_command(by: str = "") -> Command:
+    """Return a command that resumes the steps of a run that are waiting for other runs."""
+    body = _Body("wake", by=plain_text(by, _MAX_TEXT_CHARS))
+    return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(body))
+
+
+def _blob_name(command: Command) -> bytes:
+    return b"command\x00" + command.id.encode()
+
+
+def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
+    """Convert a stored command to an event for the state machine.
+
+    An unreadable command becomes an event without effect, so that it still leaves the inbox.
+    """
+    try:
+        body = msgspec.msgpack.decode(
+            cipher.decrypt_blob(run_id, _blob_name(command), command.body), type=_Body
+        )
+    except (msgspec.MsgspecError, ValueError, LogCorrupted):
+        body = _Body("unreadable")
+    return CommandReceived(command.id, **msgspec.structs.asdict(body))
+
+
+def stored_command(event: CommandReceived) -> Command:
+    """Return the command that `command_event` converts to an event, with its texts shortened."""
+    by, note = plain_text(event.by, _MAX_TEXT_CHARS), plain_text(event.note, _MAX_TEXT_CHARS)
+    body = msgspec.convert(replace(event, by=by, note=note), _Body, from_attributes=True)
+    return Command(event.id, msgspec.msgpack.encode(body))
+
+
+def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
+    """Return the command that cancels a run in any state.
+
+    `by_parent` marks the cancellation of a child run whose parent has ended.
+    """
+    body = _Body(
+        "cancel",
+        by="its parent" if by_parent else plain_text(by, _MAX_TEXT_CHARS),
+        by_parent=by_parent,
+    )
+    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
+
+
+async def _has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
+    """Return True if a run other than `parent`, such as its fork, still waits for this child."""
+    for other in {
+        (await logs.first_record(run_id)).task.parent,
+        *await added_parents(logs, run_id),
+    } - {parent, ""}:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            if not await _is_ending(logs, other) and run_id in (await logs.fold(other)).children:
+                return True
+    return False
+
+
+async def _is_ending(logs: RunLogs, run_id: str) -> bool:
+    """Return True if a run has ended or is about to end."""
+    # Read the inbox first, because the append that ends a run removes its commands.
+    commands = await logs.store.inbox(run_id)
+    kinds = {command_event(run_id, command, logs.cipher).kind for command in commands}
+    return bool(kinds & {"cancel", _ENDING}) or (await logs.meta(run_id)).status == "finished"
+
+
+async def _cancel_child(logs: RunLogs, run_id: str, parent: str) -> None:
+    if not await _has_other_parent(logs, run_id, parent):
+        await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
+
+
+async def cancel_if_abandoned(logs: RunLogs, run_id: str, parent: str) -> None:
+    """Cancel a child run that was created or reopened too late for `cancel_children` to find it."""
+    with contextlib.suppress(RunNotFound, RunExpired):
+        if await _is_ending(logs, parent) and run_id in (await logs.fold(parent)).children:
+            await _cancel_child(logs, run_id, parent)
+
+
+async def cancel_children(logs: RunLogs, parent: RunState) -> None:
+    """Cancel the child runs of a run that is about to end, unless another run waits for them.
+
+    A child may not exist yet. The parent is therefore marked as ending before it looks for its
+    children, and a child's owner calls `cancel_if_abandoned` after the child exists. In any order
+    of these operations, at least one side finds the other.
+
+    Raises:
+        StoreUnavailable: The store cannot be reached, so the parent must not end yet.
+        StoreFull: The store is full, so the parent must not end yet.
+    """
+
+    async def cancel(run_id: str) -> None:
+        try:
+            with contextlib.suppress(RunNotFound):
+                await _cancel_child(logs, run_id, parent.run_id)
+        except (StoreUnavailable, StoreFull):
+            raise
+        except AgentRaftError as error:
+            _log.warning(
+                "run %s was not cancelled with its parent: %s",
+                run_id,
+                error,
+                extra={"run_id": run_id},
+            )
+
+    if parent.children:
+        mark = Command(uuid.uuid4().hex, msgspec.msgpack.encode(_Body(_ENDING, by_parent=True)))
+        await push(logs, parent.run_id, mark, wakes_parent=False)
+        await asyncio.gather(*map(cancel, parent.children))
+
+
+async def end_unattended(
+    logs: RunLogs,
+    owner: str,
+    run_id: str,
+    *,
+    poll_s: float,
+    epoch: int = 0,
+    on_announce: Callable[[RunState, Announce], None] | None = None,
+) -> bool:
+    """Take ownership of a run and apply its pending commands without starting any step.
+
+    Args:
+        logs: The store and its cipher.
+        owner: The owner id with which to claim the run.
+        run_id: The run to claim.
+        poll_s: The delay before retrying after another process has won the claim.
+        epoch: The highest epoch (the number of an ownership period) seen for the run.
+        on_announce: Called with each resulting event.
+
+    Returns:
+        True if the run has finished. False if it has not, or if another coordinator owns it and
+        will apply the commands.
+
+    Raises:
+        StoreError: The store cannot be read or written.
+        RunNotFound: The run does not exist.
+    """
+    while True:
+        meta = await logs.meta(run_id)
+        if meta.status == "finished":
+            return True
+        if not await logs.store.inbox(run_id):
+            return False
+        claimed = await logs.claim(run_id, owner, meta, epoch)
+        if claimed.kind is AnswerKind.LEASED:
+            return False
+        if claimed.kind is AnswerKind.FOREIGN:
+            raise logs.foreign_key_error(run_id)
+        if claimed.kind is not AnswerKind.APPENDED or not await _take_commands(
+            logs, run_id, claimed.token, poll_s, on_announce
+        ):
+            await asyncio.sleep(poll_s)
+
+
+async def end_children(logs: RunLogs, owner: str, parent: RunState, *, poll_s: float) -> None:
+    """Apply the parent's cancellation to child runs that no coordinator is executing."""
+    for child in parent.children:
+        with contextlib.suppress(RunNotFound):  # The child run has not been created yet.
+            await end_unattended(logs, owner, child, poll_s=poll_s)
+
+
+async def _take_commands(
+    logs: RunLogs,
+    run_id: str,
+    token: OwnerToken,
+    poll_s: float,
+    on_announce: Callable[[RunState, Announce], None] | None,
+) -> bool:
+    """Apply the commands in an owned run's inbox. Return False if ownership was lost."""
+    state = await logs.fold(run_id)
+    if state.token != token:
+        return False
+    machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=on_announce is not None)
+    for command in await logs.store.inbox(run_id):
+        machine.feed(command_event(run_id, command, logs.cipher), time.time())
+    ready = machine.take_ready()
+    if ready is None:
+        return True
+    if state.finished is not None:
+        await cancel_children(logs, state)
+        await end_children(logs, token.owner, state, poll_s=poll_s)
+    answer = await logs.store.append(append_entry(run_id, ready, logs.cipher))
+    if answer.kind is not AnswerKind.APPENDED:
+        return False
+    for asked in ready.commands:
+        if on_announce is not None and isinstance(asked, Announce):
+            on_announce(state, asked)
+    return True
+
+
+_MAX_BY_CHARS = 200
+
+
+async def reopen(
+    logs: RunLogs,
+    run_id: str,
+    *,
+    budget: Budget | None = None,
+    by: str = "",
+    anew: bool = True,
+    fresh: bool = False,
+) -> None:
+    """Reopen a failed or cancelled run so that it can be resumed with its committed steps.
+
+    Args:
+        logs: The store and its cipher.
+        run_id: The run to reopen.
+        budget: The limits to replace. Unset limits are kept, and earlier spending still counts.
+        by: Who requested the retry.
+        anew: Whether to reset the retry counters of the failed steps.
+        fresh: Whether to discard recorded calls instead of replaying them.
+
+    Raises:
+        AgentRaftError: The run has succeeded, or is running or waiting.
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
+    """
+    while True:
+        state = await logs.fold(run_id)
+        _check_is_retryable(state)
+        owner = OwnerToken(state.token.epoch + 1, f"retry-{uuid.uuid4().hex[:16]}")
+        record = RunReopened(
+            owner.epoch,
+            owner.owner,
+            time.time(),
+            state.steps_to_restart() if anew else (),
+            None
+            if budget is None
+            else _merged_budget(state.plan.policies.budget, budget_spec(budget)),
+            plain_text(by, _MAX_BY_CHARS),
+            fresh,
+        )
+        stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
+        head = chain(state.head, stored)
+        entry = AppendEntry(
+            run_id,
+            owner,
+            head,
+            state.index,
+            state.head,
+            (stored,),
+            head,
+            state.token,
+            status="parked",
+            reopens=True,
+        )
+        state.apply(record, stored)
+        listed = index_entries(logs.cipher, run_id, wait_entries(state))
+        answer = await logs.store.append(replace(entry, listed=listed))
+        if answer.kind is AnswerKind.APPENDED:
+            return
+        if answer.kind is AnswerKind.FOREIGN:
+            raise logs.foreign_key_error(run_id)
+        if answer.kind is AnswerKind.FINISHED:  # The log has just expired.
+            raise RunExpired(
+                f"run {run_id!r} has expired. Use a new run id to run it again.",
+                run_id=run_id,
+                outcome="",
+            )
+
+
+def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
+    if present is None:
+        return given
+    names = ("attempts", "tokens", "usd", "seconds")
+    changed = {name: value for name in names if (value := getattr(given, name)) is not None}
+    return replace(
+        present, **changed, reserve=given.reserve if given.reserved != FREE else present.reserve
+    )
+
+
+def _check_is_retryable(state: RunState) -> None:
+    run_id, finished = state.run_id, state.finished
+    if finished is None and state.parked is not None:
+        waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
+        raise AgentRaftError(
+            f"run {run_id} has not failed: it is waiting for {waits}. Resume it instead.",
+            run_id=run_id,
+        )
+    if finished is None:
+        raise AgentRaftError(
+            f"run {run_id} has not failed: it is running. Wait for it to end before retrying it.",
+            run_id=run_id,
+        )
+    if finished.outcome == "succeeded":
+        raise AgentRaftError(
+            f"run {run_id} has succeeded and cannot be retried. Fork it to rerun some of its "
+            "steps.",
+            run_id=run_id,
+        )
+
+
+def budget_spec(budget: Budget) -> BudgetSpec:
+    """Convert a `Budget` to its stored form. Raise InvalidConfig for any other type."""
+    if not isinstance(budget, Budget):
+        raise InvalidConfig(
+            f"budget must be a Budget, got {budget!r:.100}. For example, pass Budget(attempts=20)."
+        )
+    reserve = (budget.reserve.tokens, budget.reserve.usd, budget.reserve.seconds)
+    return BudgetSpec(budget.attempts, budget.tokens, budget.usd, budget.seconds, reserve)

@@ -1,0 +1,342 @@
+"""The effect ledger of a lineage: a run and the forks that share its idempotency keys.
+
+The ledger consists of the effect records in the logs of these runs. A table in the store lists the
+runs, and has a term that increases whenever another run gains the right to start effects.
+
+- A run first takes a term, and then copies the effects of the other logs to its own.
+- An effect first records its start, and then checks that the term has not changed.
+
+In any order of these operations, either the effect does not run or the next run finds its start.
+A run has no table until it is forked or its task is corrected.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.messages import LedgerView
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import (
+    ORPHANED,
+    CallRecorded,
+    RunAdmitted,
+    TaskRecord,
+    decode_record,
+)
+from agentraft_ray._protocol.state import RunState, digest_of_task
+from agentraft_ray.checkpoint._holds import join_lineage, lineage_table, watch_lineage
+from agentraft_ray.checkpoint._key_record import KEY_TABLE, OLD_FORKS_FIELD
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.stored_value import StoredValue, despite_outage
+from agentraft_ray.checkpoint._log.traces import CallReader
+from agentraft_ray.checkpoint._tables import TableChange
+from agentraft_ray.checkpoint.encryption import NoCipher, is_encrypted
+from agentraft_ray.errors import (
+    LogCorrupted,
+    NonRetryableError,
+    RunExpired,
+    RunNotFound,
+    StoreError,
+)
+from agentraft_ray.taxonomy import FREE
+
+_MAX_CONFLICTS = 100
+
+CORRECTED = "a corrected input"
+"""The sentinel value of `LedgerView.replaced_by` for a run whose task is outdated."""
+
+
+class _Lineage(msgspec.Struct):
+    """The content of a lineage's table.
+
+    Attributes:
+        admitted_at: When the first run was created, or 0 if that is unknown. A later run can have
+            the same id once the first has expired.
+        origins: The origin of each fork, oldest fork first.
+        holder: The run that has taken the current term, or "".
+        unread: For each run, the runs that may have effects that it was not created with.
+        task: The digest of the task that a run must have to start effects, or None for any task.
+    """
+
+    admitted_at: float = 0.0
+    origins: dict[str, str] = {}
+    term: int = 0
+    holder: str = ""
+    unread: dict[str, set[str]] = {}
+    task: bytes | None = None
+
+    def add(self, origin: str, fork_id: str) -> None:
+        self.unread[fork_id] = {*self.unread.setdefault(origin, set()), origin}
+        self.origins[fork_id], self.holder = origin, ""
+        self.term += 1
+
+    def excludes(self, task: TaskRecord) -> bool:
+        return self.task is not None and self.task != digest_of_task(task)
+
+
+class _Table:
+    """The table of a lineage, as of its latest read or write."""
+
+    def __init__(self, logs: RunLogs, run_id: str, keys_of: str, admitted_at: float) -> None:
+        self.root = keys_of or run_id
+        self._value = StoredValue(logs, lineage_table(self.root), "lineage", _Lineage)
+        self._admitted_at = 0.0 if keys_of else admitted_at
+
+    @classmethod
+    def of(cls, logs: RunLogs, state: RunState) -> _Table:
+        return cls(logs, state.run_id, state.keys_of, state.admitted_at)
+
+    async def read(self) -> _Lineage:
+        lineage = await self._value.read()
+        if lineage and (not self._admitted_at or lineage.admitted_at in (0.0, self._admitted_at)):
+            return lineage
+        return _Lineage(self._admitted_at)
+
+    async def write(self, lineage: _Lineage) -> bool:
+        """Replace the content, or return False if it has changed in the meantime."""
+        return await self._value.write(lineage)
+
+    def contention(self) -> StoreError:
+        return StoreError(f"run {self.root!r} is being forked by too many processes. Try again.")
+
+
+async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
+    """Make a fork of `origin` the only run of its lineage that may start effects."""
+    await _adopt_old_forks(logs)
+    table = _Table.of(logs, origin)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if fork_id in lineage.origins:
+            return
+        lineage.add(origin.run_id, fork_id)
+        if await table.write(lineage):
+            # If the origin has not advanced, the fork copies all its effects and can outlive it.
+            if (await logs.meta(origin.run_id)).head == origin.head:
+                lineage.unread[fork_id] = lineage.unread[origin.run_id]
+                await table.write(lineage)
+            return
+    raise table.contention()
+
+
+async def forks_of(logs: RunLogs, root: str, admitted_at: float) -> list[str]:
+    """Return the forks in the lineage of a run. `admitted_at` is 0 if it is unknown."""
+    return list((await _Table(logs, root, "", admitted_at).read()).origins)
+
+
+async def add_successor(
+    logs: RunLogs, root: str, origin: str, run_id: str, *, is_read: bool
+) -> None:
+    """Make a new run replace an expired run. `is_read` means that the latter had no effects."""
+    table = _Table(logs, root, "", 0.0)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if run_id in lineage.origins:
+            return
+        lineage.add(origin, run_id)
+        if is_read:
+            lineage.unread[run_id].discard(origin)
+        if await table.write(lineage):
+            return
+    raise table.contention()
+
+
+async def require_task(
+    logs: RunLogs, root: str, task: TaskRecord | None, *, if_restricted: bool = False
+) -> None:
+    """Allow effects only to those runs of a lineage that have this task, or with None to no run.
+
+    With `if_restricted`, a lineage that allows any task is left unchanged.
+    """
+    table, wanted = _Table(logs, root, "", 0.0), b"" if task is None else digest_of_task(task)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if lineage.task == wanted or (if_restricted and lineage.task is None):
+            return
+        await watch_lineage(logs.store, root)
+        lineage.task, lineage.term = wanted, lineage.term + 1
+        if await table.write(lineage):
+            return
+    raise table.contention()
+
+
+async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
+    """Return whether a run may start effects and, if `reads_logs` is set, the effects it lacks."""
+    return await despite_outage(partial(_view, logs, state, reads_logs=reads_logs))
+
+
+async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
+    await _adopt_old_forks(logs)
+    table, run_id = _Table.of(logs, state), state.run_id
+    replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
+    root_task = await _root_task(logs, state.task.parent) if reads_logs else None
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        if lineage.excludes(state.task):
+            replaced_by = CORRECTED
+        if not lineage.origins or not reads_logs:
+            return LedgerView(lineage.term, replaced_by, root_task=root_task)
+        active = await _active_run(logs, lineage)
+        if active == run_id and lineage.holder != run_id:
+            if run_id == table.root:  # Its forks will need the effects that it starts now.
+                await logs.store.hold_run(run_id)
+            lineage.term, lineage.holder = lineage.term + 1, run_id
+            for other in lineage.unread.keys() - {run_id}:
+                lineage.unread[other].add(run_id)
+            if not await table.write(lineage):
+                continue
+        others = {
+            other: await _read_log(logs, other) for other in lineage.unread if other != run_id
+        }
+        expired = [other for other in sorted(lineage.unread.get(run_id, ())) if not others[other]]
+        return LedgerView(
+            lineage.term,
+            replaced_by if active == run_id else active,
+            await _missing_effects(logs, run_id, filter(None, others.values())),
+            tuple(expired),
+            root_task,
+        )
+    raise table.contention()
+
+
+async def _adopt_old_forks(logs: RunLogs) -> None:
+    """Add the forks of release 0.2, which had no tables, to their lineages, once for each store."""
+    store = logs.store
+    if not store.has_old_forks:
+        return
+    async with logs.upgrade_lock:
+        if not (await store.read_table(KEY_TABLE, [OLD_FORKS_FIELD]))[1][0]:
+            store.has_old_forks = False
+            return
+        forks = []
+        async for run_id, stored in store.first_records(()):
+            if is_encrypted(stored) == isinstance(logs.cipher, NoCipher):
+                continue  # A store could mix plain and encrypted runs, but a lineage could not.
+            try:
+                first = decode_record(logs.cipher.decrypt(run_id, 0, stored))
+            except LogCorrupted as error:
+                raise NonRetryableError(
+                    f"No effect can start, because run {run_id!r} of release 0.2 is unreadable and "
+                    "may be a fork that has performed it. Pass all of the store's encryption keys. "
+                    "If the effects of that run no longer matter, prune or erase it."
+                ) from error
+            if isinstance(first, RunAdmitted) and first.keys_of and first.forked_from:
+                forks.append((first.at, first.keys_of, first.forked_from[0], run_id))
+        for _, root, origin, run_id in sorted(forks):
+            await join_lineage(store, root, run_id)
+            if origin != root:  # The origin is missing from `forks` if it has expired.
+                await add_successor(logs, root, root, origin, is_read=False)
+            await add_successor(logs, root, origin, run_id, is_read=False)
+        await store.change_table(KEY_TABLE, TableChange({}, {OLD_FORKS_FIELD: b""}))
+        store.has_old_forks = False
+
+
+async def _root_task(logs: RunLogs, parent: str) -> TaskRecord | None:
+    """Return the task of a run's outermost ancestor, or None if it has none or that has expired."""
+    task, seen = None, {""}
+    while parent not in seen:
+        seen.add(parent)
+        try:
+            task = (await logs.first_record(parent)).task
+        except (RunNotFound, RunExpired):
+            return None
+        parent = task.parent
+    return task
+
+
+async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:
+    """Return the newest fork, or else the closest of its origins that is not cancelled."""
+    run_id = next(reversed(lineage.origins))
+    while run_id in lineage.origins:
+        meta = await logs.store.meta(run_id)
+        if meta is not None and meta.outcome != "cancelled":
+            break
+        run_id = lineage.origins[run_id]
+    return run_id
+
+
+async def _replacing_ancestor(logs: RunLogs, child: str, parent: str) -> str:
+    """Return the run that has replaced an ancestor of a child run without requesting the child."""
+    seen = {""}
+    while parent not in seen:
+        seen.add(parent)
+        try:
+            first = await logs.first_record(parent)
+            table, task = _Table(logs, parent, first.keys_of, first.at), first.task
+        except (RunNotFound, RunExpired):
+            table, task = _Table(logs, parent, "", 0.0), None
+        lineage, grandparent = await table.read(), task.parent if task else ""
+        if lineage.origins and (active := await _active_run(logs, lineage)) != parent:
+            log = await _read_log(logs, active)
+            if log is None or child not in log.state.children:
+                return active
+            task = log.state.task
+        if task is not None and lineage.excludes(task):
+            return CORRECTED
+        child, parent = table.root, grandparent
+    return ""
+
+
+class _Log(NamedTuple):
+    """A run's state, and its records of effects and child runs by position."""
+
+    state: RunState
+    records: dict[int, CallRecorded]
+
+
+async def _read_log(logs: RunLogs, run_id: str) -> _Log | None:
+    records: dict[int, CallRecorded] = {}
+    state = None
+    try:
+        async for state, record in logs.replay(run_id):
+            if isinstance(record, CallRecorded) and record.kind in ("effect", "run"):
+                records[state.index - 1] = record
+    except (RunNotFound, RunExpired):
+        return None
+    return None if state is None else _Log(state, records)
+
+
+def _event(record: CallRecorded) -> tuple[bytes, str, float]:
+    """Return the properties that a record shares with its copies in other logs."""
+    return record.id, record.stage, record.at
+
+
+async def _missing_effects(
+    logs: RunLogs, run_id: str, others: Iterable[_Log]
+) -> tuple[CallRecorded, ...]:
+    """Return the latest records of other runs' effects that are new to a run."""
+    own = await _read_log(logs, run_id)
+    if own is None:
+        raise RunNotFound(f"run {run_id!r} has no log in this store.", run_id=run_id)
+    latest = [(log, set(log.state.effect_positions)) for log in others]
+    seen = set(map(_event, own.records.values()))
+    # A record is also outdated if any run has recorded a later event of its effect.
+    for log, positions in latest:
+        current = {_event(log.records[position]) for position in positions}
+        seen |= set(map(_event, log.records.values())) - current
+    missing: list[CallRecorded] = []
+    for log, positions in latest:
+        new = [
+            position for position in sorted(positions) if _event(log.records[position]) not in seen
+        ]
+        for record in await CallReader(logs.store, logs.cipher, log.state.run_id).records(new):
+            seen.add(_event(record))
+            missing.append(inherited(record, log.state.plan, own.state.plan, 0))
+    return tuple(missing)
+
+
+def inherited(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
+    """Return a copy of the record of an effect or child run for a run that has another plan.
+
+    If `plan` lacks the record's step, the copy is stored under step `at` and matches in any step.
+    """
+    name = record.former_step if record.lineage == ORPHANED else source.name(record.step)
+    # Without a path, the effect counts as performed but is not part of any journal.
+    record = replace(record, cost=FREE, path=b"", is_delivered=False, disproves=False)
+    if (step := plan.index_of(name)) is None:
+        return replace(record, step=at, lineage=ORPHANED, former_step=record.former_step or name)
+    return replace(record, step=step, lineage=max(record.lineage, 0))

@@ -1,0 +1,742 @@
+"""Access to run logs in a store: creating, claiming and reading runs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from agentraft_ray._protocol.messages import Ready
+from agentraft_ray._protocol.plan import Plan, StepSpec, identifying_part, plan_of
+from agentraft_ray._protocol.records import (
+    AttemptRejected,
+    CallRecorded,
+    OwnerClaimed,
+    OwnerCode,
+    Payload,
+    Record,
+    RunAdmitted,
+    TaskRecord,
+    decode_record,
+    encode_record,
+)
+from agentraft_ray._protocol.state import RunState, digest_of_task
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
+from agentraft_ray._values.codec import decode_output, encode_output, legacy_encoding
+from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
+from agentraft_ray.checkpoint._log.labels import encode_label
+from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
+from agentraft_ray.checkpoint._log.wait_index import index_entries
+from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
+from agentraft_ray.checkpoint.base import (
+    ERASED,
+    Admission,
+    Answer,
+    AnswerKind,
+    AppendEntry,
+    NewRun,
+    RunMeta,
+    RunStore,
+)
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.errors import (
+    ForeignKey,
+    InvalidConfig,
+    LogCorrupted,
+    OutputNotEncodable,
+    PayloadTooLarge,
+    RunExpired,
+    RunIdConflict,
+    RunNotFound,
+    StoreError,
+)
+from agentraft_ray.limits import Limits
+from agentraft_ray.pipeline import Task
+from agentraft_ray.telemetry._tracing import Tracing, current_trace, tracing
+
+__all__ = [
+    "Acknowledged",
+    "AcknowledgedLogs",
+    "PendingSubmission",
+    "RunLogs",
+    "append_entry",
+    "blobs_of",
+    "changed_between",
+    "conflict",
+    "is_partial",
+    "is_same",
+    "payloads_of",
+    "run_id_of",
+    "task_record",
+]
+
+# The number of unfinished runs whose acknowledged log length a manager remembers.
+MAX_REMEMBERED_RUNS = 10_000
+
+
+def is_same(task: TaskRecord, other: TaskRecord) -> bool:
+    """Return True if two tasks have the same goal and inputs, regardless of their ids."""
+    if task.goal != other.goal:
+        return False
+    return (
+        task.inputs == other.inputs
+        or task.inputs == legacy_encoding(other.inputs)
+        or legacy_encoding(task.inputs) == other.inputs
+    )
+
+
+def run_id_of(task: Task, run_id: str | None) -> str:
+    """Return `run_id`, or else the task's id. Raise InvalidConfig if `task` is not a Task."""
+    if not isinstance(task, Task):
+        written = (
+            f"Task({task!r:.60})" if isinstance(task, str) else 'Task("the goal", {"name": value})'
+        )
+        raise InvalidConfig(f"task must be a Task, got {type(task).__name__}. Write {written}.")
+    return run_id or task.id
+
+
+def task_record(task: Task | TaskRecord, limits: Limits) -> TaskRecord:
+    """Convert a task to its stored form, unless it has that form.
+
+    Raises:
+        InvalidConfig: The goal or id is not a string.
+        OutputNotEncodable: A field of the task cannot be encoded.
+        PayloadTooLarge: The inputs exceed `limits.max_payload_bytes`.
+    """
+    if isinstance(task, TaskRecord):
+        return task
+    if not isinstance(task.goal, str) or not isinstance(task.id, str):
+        raise InvalidConfig(
+            f"a task's goal and id must be strings, got {task.goal!r:.100} and {task.id!r:.100}."
+        )
+    goal, task_id = _text_of(task, "goal"), _text_of(task, "id")
+    try:
+        inputs = encode_output(task.inputs, TASK_INPUTS)
+    except OutputNotEncodable as error:
+        field = error.field.replace("output", "inputs", 1)
+        raise OutputNotEncodable(
+            f"task {task.id!r}: {str(error).replace(error.field, field, 1)}", field=field
+        ) from None
+    if len(inputs) > limits.max_payload_bytes:
+        raise PayloadTooLarge(
+            f"task {task.id!r}: the inputs must be at most {limits.max_payload_bytes:,} bytes, "
+            f"got {len(inputs):,}. Store them elsewhere and pass a reference.",
+            step="",
+            size_bytes=len(inputs),
+            limit_bytes=limits.max_payload_bytes,
+        )
+    return TaskRecord(goal, inputs, task_id, task.parent)
+
+
+def _text_of(task: Task, field: str) -> str:
+    """Return a text field of a task as a plain `str`, even if it is a subclass."""
+    try:
+        return str.encode(getattr(task, field)).decode()
+    except UnicodeEncodeError:
+        raise OutputNotEncodable(
+            f"task {task.id!r}: the {field} must be valid Unicode, got a lone surrogate.",
+            field=field,
+        ) from None
+
+
+def is_partial(forked_from: tuple[str, int] | None, meta: RunMeta) -> bool:
+    """Return True if a run is a fork whose copy is incomplete, so that it cannot be resumed."""
+    return forked_from is not None and meta.index <= forked_from[1]
+
+
+def payloads_of(record: Record) -> list[Payload]:
+    """Return the payloads in a record: its output, call arguments and displayed results."""
+    if isinstance(record, CallRecorded):
+        return record.payloads
+    payload = getattr(record, "output", None)
+    return [payload] if isinstance(payload, Payload) else []
+
+
+def blobs_of(record: Record) -> list[bytes]:
+    """Return the digests of the blobs that a record refers to.
+
+    The blob of a rejected output exists only with `keep_rejected` or for a graded task.
+    """
+    if isinstance(record, AttemptRejected):
+        return [record.certificate.output]
+    return [payload.digest for payload in payloads_of(record) if payload.data is None]
+
+
+def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
+    """Convert a state machine's pending records to a request to append them to the log.
+
+    The request lists the blobs that must already be in the store. After an encryption key rotation,
+    a blob may have several names and is not listed. The log's hash then guarantees that the blob
+    exists, because a blob is written atomically with its record.
+    """
+    blobs: tuple[tuple[bytes, bytes], ...] = ()
+    if ready.blobs:
+        named = [(cipher.blob_name(digest), data) for digest, data in ready.blobs]
+        blobs = tuple((name, cipher.encrypt_blob(run_id, name, data)) for name, data in named)
+    return AppendEntry(
+        run_id,
+        ready.token,
+        ready.new_head,
+        ready.index,
+        ready.head,
+        ready.records,
+        ready.new_head,
+        None,
+        blobs,
+        tuple([names[0] for names in map(cipher.blob_names, ready.needs) if len(names) == 1])
+        if ready.needs
+        else (),
+        ready.taken,
+        ready.status,  # type: ignore[arg-type]
+        ready.outcome,
+        False,
+        ready.committed,
+        index_entries(cipher, run_id, ready.listed) if ready.listed else (),
+        index_entries(cipher, run_id, ready.unlisted, all_keys=True) if ready.unlisted else (),
+    )
+
+
+class RunLogs:
+    """A reader and writer of the run logs in a store, which encrypts them if it has a key."""
+
+    def __init__(self, store: RunStore, cipher: Cipher | None = None) -> None:
+        self.store = store
+        self.cipher = store.use_cipher(cipher)
+        self.upgrade_lock = asyncio.Lock()
+        self.retentions = InheritedRetention(store)
+
+    async def admit_many(
+        self, pending: Sequence[PendingSubmission]
+    ) -> list[Admission | StoreError]:
+        """Create runs with the retention that each inherits, and return the store's replies."""
+        try:
+            found = await self.retentions.of(
+                {one.new.run_id: one.state.task.parent for one in pending}
+            )
+        except StoreError as error:
+            return [copy.copy(error) for _ in pending]
+        return await self.store.admit_many(
+            [msgspec.structs.replace(one.new, retention=found[one.new.run_id]) for one in pending]
+        )
+
+    async def admit(
+        self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
+    ) -> PendingSubmission:
+        """Durably create a run, and make `owner` its owner if one is given.
+
+        Raises:
+            RunIdConflict: The id belongs to another task, or to an unfinished run of another
+                pipeline.
+            RunExpired: The run existed, but its log has expired.
+        """
+        admission = PendingSubmission(self, run_id, task, plan, owner, current_trace(), tracing())
+        [answer] = await self.admit_many([admission])
+        await admission.settle(answer)
+        return admission
+
+    def admission(
+        self, run_id: str, task: TaskRecord, plan: Plan, trace: str = ""
+    ) -> tuple[bytes, bytes, RunState]:
+        """Return a new run's task digest, its stored first record, and its initial state."""
+        record = RunAdmitted(run_id, task, plan.spec, plan.fingerprint, time.time(), trace=trace)
+        stored = self._stored(run_id, 0, record, GENESIS)
+        state = RunState(run_id)
+        state.apply(record, stored)
+        return self.admission_of(state), stored, state
+
+    def admission_of(self, state: RunState) -> bytes:
+        """Return the digest by which the store recognizes a run's task.
+
+        With an encryption key, the digest is keyed and cannot be used to confirm a guessed task.
+        """
+        return self.cipher.blob_name(state.task_digest)
+
+    def _stored(self, run_id: str, index: int, record: Record, head: bytes) -> bytes:
+        return self.cipher.encrypt(run_id, index, encode_record(record), head)
+
+    async def check_same_run(
+        self, run_id: str, task: TaskRecord, plan: Plan, meta: RunMeta
+    ) -> None:
+        """Check that the existing run `meta` has the submitted task and pipeline.
+
+        A finished run only needs the same task, because its result is read from its log.
+
+        Raises:
+            RunIdConflict: The task or pipeline differs.
+            RunExpired: The run's log has expired.
+            LogCorrupted: The log is encrypted with another key.
+            StoreError: The store cannot be read.
+        """
+        if meta.outcome == ERASED:
+            message = f"run {run_id!r} was erased, and its id cannot be used again."
+            raise RunExpired(message, run_id=run_id, outcome=ERASED)
+        is_same_task = meta.admission in self.cipher.blob_names(digest_of_task(task))
+        if meta.expired:
+            if is_same_task:
+                raise RunExpired(
+                    f"run {run_id!r} has {meta.outcome} and its log has expired. Use a new run id "
+                    "to run it again.",
+                    run_id=run_id,
+                    outcome=meta.outcome,
+                )
+            raise conflict(run_id, None, task, plan)
+        if is_same_task and meta.status == "finished":
+            return
+        try:
+            stored = await self.first_record(run_id)
+        except RunNotFound:
+            raise conflict(run_id, None, task, plan) from None
+        before = plan_of(stored.plan)
+        if not is_same(stored.task, task) or (
+            meta.status != "finished" and before.fingerprint != plan.fingerprint
+        ):
+            raise conflict(run_id, (stored.task, before), task, plan)
+
+    async def claim(
+        self,
+        run_id: str,
+        owner: str,
+        meta: RunMeta,
+        remembered: int,
+        trace: str = "",
+        code: OwnerCode | None = None,
+    ) -> Answer:
+        """Try to make `owner` the run's owner, and return the store's reply.
+
+        Read the run's log only after this succeeds. `meta` is the run's current store entry, and
+        `remembered` is the highest epoch (ownership period) of the run that this process has seen.
+        """
+        answer = await self.store.append(
+            self.claim_entry(run_id, owner, meta, remembered, trace, code)[0]
+        )
+        if (
+            answer.kind is AnswerKind.APPENDED
+            and meta.status == "parked"
+            and meta.token.owner != owner
+        ):
+            # Notify the previous owner, which may still hold the run. If that fails, its next sweep
+            # notices the claim.
+            with contextlib.suppress(StoreError):
+                await self.store.notify(meta.token.owner, run_id)
+        return answer
+
+    def claim_entry(
+        self,
+        run_id: str,
+        owner: str,
+        meta: RunMeta,
+        remembered: int,
+        trace: str = "",
+        code: OwnerCode | None = None,
+    ) -> tuple[AppendEntry, OwnerClaimed]:
+        """Return the append request that makes `owner` the run's owner, and the record in it."""
+        token = OwnerToken(max(meta.token.epoch, remembered) + 1, owner)
+        record = OwnerClaimed(token.epoch, token.owner, time.time(), trace, code)
+        stored = self._stored(run_id, meta.index, record, meta.head)
+        head = chain(meta.head, stored)
+        return AppendEntry(
+            run_id, token, head, meta.index, meta.head, (stored,), head, claim=meta.token
+        ), record
+
+    async def meta(self, run_id: str) -> RunMeta:
+        """Return the run's store entry, or raise RunNotFound."""
+        meta = await self.store.meta(run_id)
+        if meta is None:
+            raise RunNotFound(
+                f"no run {run_id!r} in this store. Create it with `submit` or `run`.", run_id=run_id
+            )
+        return meta
+
+    async def admitted(self, run_id: str) -> RunAdmitted:
+        """Return a run's first record like `first_record`, but reject incomplete forks.
+
+        Raises:
+            LogCorrupted: The run is a fork whose copy was interrupted.
+        """
+        record = await self.first_record(run_id)
+        if record.forked_from is not None:
+            (origin, _), meta = record.forked_from, await self.meta(run_id)
+            if is_partial(record.forked_from, meta) and meta.status != "finished":
+                raise LogCorrupted(
+                    f"run {run_id!r} is an incomplete fork of run {origin!r}. To complete it, "
+                    "fork again at the same step with the same id. Otherwise cancel it.",
+                    run_id=run_id,
+                    index=meta.index,
+                )
+        return record
+
+    async def first_record(self, run_id: str) -> RunAdmitted:
+        """Return the first record of a log. May raise RunNotFound, RunExpired or LogCorrupted."""
+        record = await self.record(run_id, 0)
+        if not isinstance(record, RunAdmitted):
+            meta = await self.meta(run_id)
+            if meta.expired:
+                raise _expired(run_id, meta)
+            raise RunNotFound(f"run {run_id!r} has no log in this store.", run_id=run_id)
+        return record
+
+    async def record(self, run_id: str, position: int) -> Record | None:
+        """Return the record at a log position, or None. May raise LogCorrupted."""
+        stored = await self.store.read(run_id, position, 1)
+        return decode_record(self.cipher.decrypt(run_id, position, stored[0])) if stored else None
+
+    async def admitted_plan(self, run_id: str) -> Plan:
+        """Return the plan that a run was submitted with. See `admitted` for the errors."""
+        return plan_of((await self.admitted(run_id)).plan)
+
+    async def records(self, run_id: str) -> list[tuple[Record, bytes]]:
+        """Return all records of a run with their stored bytes. May raise LogCorrupted."""
+        return await read_records(self.store, self.cipher, run_id)
+
+    async def blob(self, run_id: str, digest: bytes) -> bytes | None:
+        """Return the content of a run's blob, or None if it is missing. May raise LogCorrupted."""
+        return await read_blob(self.store, self.cipher, run_id, digest)
+
+    async def replay(
+        self, run_id: str, before: Callable[[RunState, Record], None] | None = None
+    ) -> AsyncIterator[tuple[RunState, Record]]:
+        """Validate a run's log from the start, yielding the state after each record and the record.
+
+        `before` is called with each record and the state before it.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            RunExpired: The run's log has expired.
+            LogCorrupted: A record or the hash chain is invalid.
+        """
+        state = RunState(run_id)
+        while True:
+            batch = await self.store.read(run_id, state.index, MAX_READ_RECORDS)
+            for stored in batch:
+                record = decode_record(self.cipher.decrypt(run_id, state.index, stored, state.head))
+                if before is not None:
+                    before(state, record)
+                state.apply(record, stored)
+                yield state, record
+            if len(batch) < MAX_READ_RECORDS:
+                break
+        meta = await self.meta(run_id)
+        if meta.expired:
+            raise _expired(run_id, meta)
+        if not state.index or (meta.index == state.index and meta.head != state.head):
+            raise LogCorrupted(
+                f"run {run_id}: the hash chain of its {state.index} records does not match the "
+                "stored head. Audit the log.",
+                run_id=run_id,
+                index=state.index,
+            )
+
+    async def fold(
+        self, run_id: str, note: Callable[[RunState, Record], None] | None = None
+    ) -> RunState:
+        """Rebuild the state of a run from its log. See `replay` for the errors.
+
+        `note` is called with each record and the state after it.
+        """
+        state = RunState(run_id)
+        async for state, record in self.replay(run_id):
+            if note is not None:
+                note(state, record)
+        return state
+
+    def foreign_key_error(self, run_id: str) -> ForeignKey:
+        return ForeignKey(
+            f"a store key of run {run_id!r} holds another program's data. Use a different run id "
+            "or store prefix.",
+            key=run_id,
+        )
+
+
+class PendingSubmission:
+    """A request to create a run, with the state needed to process the store's reply.
+
+    Pass the attribute `new` to `RunStore.admit_many`, and pass the reply to `settle`.
+
+    Args:
+        parent: The caller's tracing context.
+        spans: The span factory, or None if tracing is disabled.
+        code: The owner's version; see `OwnerClaimed`.
+
+    Attributes:
+        created: Whether this submission created the run.
+        is_claimed: Whether the same write also claimed the run for `owner`.
+        state: The run's initial state, if the run was claimed.
+        trace: The run's tracing spans, if the run was claimed.
+    """
+
+    __slots__ = ("_claim", "_logs", "_span", "created", "is_claimed", "new", "state", "trace")
+
+    def __init__(
+        self,
+        logs: RunLogs,
+        run_id: str,
+        task: TaskRecord,
+        plan: Plan,
+        owner: str,
+        parent: str,
+        spans: Tracing | None,
+        code: OwnerCode | None = None,
+    ) -> None:
+        self._logs = logs
+        self.created = self.is_claimed = False
+        self._span = None if spans is None else spans.admission(plan, run_id, parent)
+        wanted, stored, self.state = logs.admission(
+            run_id, task, plan, parent if self._span is None else self._span.context
+        )
+        self.trace = (
+            spans.run(plan, run_id, self.state.trace) if owner and spans is not None else None
+        )
+        entry, head = None, self.state.head
+        if owner:
+            unowned = RunMeta(NO_OWNER, 1, head, "open", wanted)
+            entry, self._claim = logs.claim_entry(
+                run_id, owner, unowned, 0, "" if self.trace is None else self.trace.context, code
+            )
+        self.new = NewRun(
+            run_id, wanted, stored, head, claim=entry, label=encode_label(logs.cipher, self.state)
+        )
+
+    async def settle(self, answer: Admission | StoreError) -> None:
+        """Process the store's reply to the submission, and raise it if it is an error.
+
+        See `RunLogs.check_same_run` for the errors about an existing run.
+        """
+        if isinstance(answer, StoreError):
+            raise answer
+        state, claim = self.state, self.new.claim
+        if not answer.created:
+            await self._logs.check_same_run(state.run_id, state.task, state.plan, answer.meta)
+            return
+        self.created = True
+        if self._span is not None:
+            self._span.end()
+        if claim is not None and answer.meta.head == claim.new_head:
+            self.is_claimed = True
+            state.apply(self._claim, claim.records[0])
+
+
+def _expired(run_id: str, meta: RunMeta) -> RunExpired:
+    return RunExpired(
+        f"run {run_id!r} has expired. Only its outcome is still stored: {meta.outcome}",
+        run_id=run_id,
+        outcome=meta.outcome,
+    )
+
+
+class Acknowledged(msgspec.Struct, frozen=True, gc=False):
+    """A log's owner, length and head hash, as last acknowledged by the store.
+
+    `admitted_at`, the Unix time of the submission, distinguishes runs that have used the same id.
+    """
+
+    token: OwnerToken
+    index: int
+    head: bytes
+    admitted_at: float | None = None
+
+    def lost(self, meta: RunMeta) -> str:
+        """Describe the acknowledged records that the stored log has lost, or return ""."""
+        if meta.index < self.index:
+            return f"the store has {meta.index} records, but {self.index} were acknowledged"
+        if meta.index == self.index and meta.head != self.head:
+            return self.other
+        if meta.token.epoch < self.token.epoch or (
+            meta.token.epoch == self.token.epoch and meta.token != self.token
+        ):
+            return (
+                f"the store has epoch {meta.token.epoch} of {meta.token.owner or 'no owner'}, but "
+                f"epoch {self.token.epoch} of {self.token.owner} was acknowledged"
+            )
+        return ""
+
+    @property
+    def other(self) -> str:
+        """The message for a log whose first `index` records differ from the acknowledged ones."""
+        return f"its first {self.index} records differ from the acknowledged records"
+
+
+class AcknowledgedLogs:
+    """A cache of where each log ended at its last confirmed write, to detect lost records.
+
+    It holds the `max_runs` most recent unfinished runs. For other runs, the store is trusted.
+    """
+
+    def __init__(self, max_runs: int = MAX_REMEMBERED_RUNS) -> None:
+        self._max_runs = max_runs
+        self._logs: dict[str, Acknowledged] = {}
+
+    def get(self, run_id: str) -> Acknowledged | None:
+        return self._logs.get(run_id)
+
+    def epoch(self, run_id: str) -> int:
+        """Return the highest epoch (ownership period) seen for a run, or 0."""
+        log = self._logs.get(run_id)
+        return 0 if log is None else log.token.epoch
+
+    def remember(self, run_id: str, log: Acknowledged) -> None:
+        self._logs.pop(run_id, None)  # Move the run to the end of the eviction order.
+        self._logs[run_id] = log
+        if len(self._logs) > self._max_runs:
+            del self._logs[next(iter(self._logs))]
+
+    def forget(self, run_id: str) -> None:
+        self._logs.pop(run_id, None)
+
+
+_MAX_LISTED_CHANGES = 10
+_MAX_NAME_CHARS = 100
+# The user-facing names of plan fields. An empty name hides a field that is derived from others.
+_OPTIONS = {
+    "parents": "after",
+    "vote_margin": "vote",
+    "max_samples": "vote",
+    "voters": "vote",
+    "output_schema": "output type",
+    "name": "",
+}
+_POLICIES = {
+    "base_delay_s": "retry",
+    "max_delay_s": "retry",
+    "breaker": "failure_threshold",
+    "keep_rejected": "",
+    "step_verifiers": "",
+    "host_times_steps": "where it runs",
+}
+
+
+def changed_between(stored: Plan, wanted: Plan) -> str:
+    """Describe how two plans differ: in their pipelines or, if those match, in their settings."""
+    if stored.fingerprint != wanted.fingerprint:
+        stored, wanted = (
+            plan_of(identifying_part(stored.spec)),
+            plan_of(identifying_part(wanted.spec)),
+        )
+    old = {step.name: step for step in stored.spec.block}
+    new = {step.name: step for step in wanted.spec.block}
+    changes = [f"step {name!r} was removed" for name in old if name not in new]
+    changes += [f"step {name!r} is new" for name in new if name not in old]
+    options = {
+        name: _differing_fields(_by_name(stored, old[name]), _by_name(wanted, new[name]), _OPTIONS)
+        for name in old
+        if name in new
+    }
+    changes += [
+        f"step {name!r} differs ({', '.join(differing)})"
+        for name, differing in options.items()
+        if differing
+    ]
+    before, after = _own_verifiers(stored), _own_verifiers(wanted)
+    changes += [
+        f"step {name!r} has a different `verifier`"
+        for name in old
+        if name in new and before[name] != after[name]
+    ]
+    policies = _differing_fields(stored.spec.policies, wanted.spec.policies, _POLICIES)
+    if policies:
+        changes.append(f"the run's policies differ ({', '.join(policies)})")
+    if stored.spec.name != wanted.spec.name:
+        changes.append(
+            f"the pipeline was renamed from {stored.spec.name!r} to {wanted.spec.name!r}"
+        )
+    if not changes:
+        changes.append("the order or length of the pipeline differs")
+    return _listed(changes)
+
+
+def _own_verifiers(plan: Plan) -> dict[str, str]:
+    own = plan.policies.step_verifiers or ("",) * plan.width
+    return {step.name: verifier for step, verifier in zip(plan.spec.block, own, strict=True)}
+
+
+def conflict(
+    run_id: str, stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan
+) -> RunIdConflict:
+    """Return the error for a run id that already belongs to a different task or pipeline.
+
+    `stored` is the existing run's task and plan, or None if they are unknown.
+    """
+    changed = (
+        ""
+        if stored is None
+        else _listed([*_changes(stored[0], task), *_plan_changes(stored[1], plan)])
+    )
+    difference = (
+        f"with a different {_subject(stored, task, plan)}{f' ({changed})' if changed else ''}"
+    )
+    return RunIdConflict(
+        f"run {run_id!r} already exists {difference}. Use another run id, or resume that run.",
+        run_id=run_id,
+        changed=changed,
+    )
+
+
+def _subject(stored: tuple[TaskRecord, Plan] | None, task: TaskRecord, plan: Plan) -> str:
+    if stored is None:
+        return "task or pipeline"
+    parts = [
+        *["task"] * bool(list(_changes(stored[0], task))),
+        *["pipeline"] * (stored[1].fingerprint != plan.fingerprint),
+    ]
+    return " and ".join(parts) or "task or pipeline"
+
+
+def _plan_changes(stored: Plan, wanted: Plan) -> list[str]:
+    return [] if stored.fingerprint == wanted.fingerprint else [changed_between(stored, wanted)]
+
+
+def _changes(stored: TaskRecord, wanted: TaskRecord) -> Iterator[str]:
+    """Yield the differences between two tasks, naming fields but never their values."""
+    if stored.goal != wanted.goal:
+        yield "its goal differs"
+    if stored.inputs == wanted.inputs:
+        return
+    old, new = decode_output(stored.inputs), decode_output(wanted.inputs)
+    if not isinstance(old, dict) or not isinstance(new, dict):
+        yield "its inputs differ"
+        return
+    yield from (f"input {_short(name)} was removed" for name in old if name not in new)
+    yield from (f"input {_short(name)} is new" for name in new if name not in old)
+    # Compare the encoded bytes, as the store does, because 1 and 1.0 are equal in Python.
+    yield from (
+        f"input {_short(name)} differs"
+        for name in old
+        if name in new and _bytes(old[name]) != _bytes(new[name])
+    )
+
+
+def _bytes(value: Any) -> bytes:
+    return msgspec.msgpack.encode(value)
+
+
+def _by_name(plan: Plan, step: StepSpec) -> dict[str, Any]:
+    """Return a step's fields, with its parents given by name instead of by position.
+
+    Unlike positions, names do not change when steps are inserted.
+    """
+    return msgspec.structs.asdict(step) | {
+        "parents": [plan.spec.block[parent].name for parent in step.parents]
+    }
+
+
+def _differing_fields(old: Any, new: Any, names: dict[str, str]) -> list[str]:
+    """Return the user-facing names of the fields in which two values differ."""
+    before, after = (
+        value if isinstance(value, dict) else msgspec.structs.asdict(value) for value in (old, new)
+    )
+    return sorted(
+        {names.get(field, field) for field in before if before[field] != after[field]} - {""}
+    )
+
+
+def _listed(changes: list[str]) -> str:
+    more = len(changes) - _MAX_LISTED_CHANGES
+    return ", ".join([*changes[:_MAX_LISTED_CHANGES], *[f"and {more} more"] * (more > 0)])
+
+
+def _short(name: object) -> str:
+    return repr(name)[:_MAX_NAME_CHARS]

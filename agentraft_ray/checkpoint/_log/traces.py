@@ -1,0 +1,341 @@
+"""Builds the trace of a step attempt (its model and tool calls) from log records.
+
+`_protocol.trace` selects the records.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+from dataclasses import fields
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.journal import enclosing_paths
+from agentraft_ray._protocol.records import CallRecorded, Payload, decode_record
+from agentraft_ray._protocol.state import RunState, fold
+from agentraft_ray._protocol.trace import status_of
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._log_reader import read_blob, read_records
+from agentraft_ray.checkpoint.base import RunMeta, RunStore
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.errors import LogCorrupted
+from agentraft_ray.trace import Action, BlockedAction, CallStatus, TracedCall
+
+__all__ = [
+    "ActionCache",
+    "CallReader",
+    "TracePosition",
+    "build_trace",
+    "calls_of",
+    "trace_order",
+    "traced_call",
+]
+
+_MAX_READ_RECORDS = 256
+_MAX_CACHED_LOG_BYTES = 64 * 1024 * 1024
+
+_PIECES = msgspec.msgpack.Decoder(list[bytes | tuple[int, int]])
+
+
+class TracePosition(NamedTuple):
+    """The position of a call in a trace.
+
+    `record` is the index of its record. See `TracedCall` for the other attributes.
+    """
+
+    record: int
+    depth: int
+    is_repeat: bool
+
+
+def build_trace(records: Sequence[CallRecorded]) -> tuple[TracedCall, ...]:
+    """Build a trace from records that are in log order and include their blobs."""
+    return tuple(
+        call
+        for place in trace_order(records)
+        for call in calls_of(records[place.record], place.depth, is_repeat=place.is_repeat)
+    )
+
+
+def calls_of(record: CallRecorded, depth: int, *, is_repeat: bool) -> list[TracedCall]:
+    """Return the call that a record describes, followed by its remote calls."""
+    calls = [traced_call(record, depth, is_repeat=is_repeat)]
+    if record.details is not None and record.details.actions is not None:
+        calls += decode_actions(_data(record.details.actions), depth + 1)
+    return calls
+
+
+def trace_order(records: Sequence[CallRecorded]) -> list[TracePosition]:
+    """Order the calls by when they finished, with each call before the calls inside it."""
+    paths = {record.path for record in records}
+    first: dict[bytes, int] = {}  # the index of the first record at or inside each path
+    effects: set[bytes] = set()
+    calls: list[tuple[list[int], TracePosition]] = []
+    for index, record in enumerate(records):
+        enclosing = [path for path in enclosing_paths(record.path) if path in paths]
+        order = (
+            [first.setdefault(path, index) for path in (*enclosing, record.path)]
+            if record.path
+            else [index]
+        )
+        is_repeat = record.stage == "reused" and record.id in effects
+        if record.kind == "effect":
+            effects.add(record.id)
+        calls.append((order, TracePosition(index, len(enclosing), is_repeat)))
+    return [trace_position for _, trace_position in sorted(calls)]
+
+
+def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedCall:
+    """Return the call that a record describes. The record must include its blobs."""
+    details = record.details
+    assert details is not None
+    result, error = None, details.error or (None if record.error is None else record.error.message)
+    if error is None and record.output is not None:
+        result = (
+            decode_output(_data(record.output))
+            if details.view is None
+            else decode_view(_data(details.view), _data(record.output))
+        )
+    return TracedCall(
+        kind=details.kind,
+        name=details.name,
+        arguments={} if details.arguments is None else decode_output(_data(details.arguments)),
+        result=result,
+        status=status_of(record),
+        error=error,
+        is_generated=record.is_generated,
+        is_repeat=is_repeat,
+        depth=depth,
+        started_at=record.at - record.seconds,
+        seconds=record.seconds,
+        cost=details.cost.view(),
+    )
+
+
+def _outcome(record: CallRecorded) -> CallStatus:
+    """Return the status of an effect that is not known to have failed."""
+    returned_error = record.error is None and status_of(record) == "failed"
+    return "succeeded" if record.is_performed and not returned_error else "unknown"
+
+
+def _action(record: CallRecorded, run_id: str, step: str, status: CallStatus) -> Action:
+    call = traced_call(record, 0, is_repeat=False)
+    return Action(
+        **{
+            field.name: getattr(call, field.name)
+            for field in fields(call)
+            if field.name != "status"
+        },
+        status=status,
+        run_id=run_id,
+        step=step,
+    )
+
+
+def _blocked(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
+    assert record.check is not None
+    call, objections = traced_call(record, 0, is_repeat=False), record.check.objections
+    hint = " ".join(dict.fromkeys(verdict.hint for verdict in objections))
+    return BlockedAction(
+        kind=call.kind,
+        name=call.name,
+        arguments=call.arguments,
+        status="refused" if call.status == "refused" else "blocked",
+        error=hint,
+        started_at=call.started_at,
+        run_id=run_id,
+        step=step,
+        rule=objections[0].rule,
+        hint=hint,
+        is_shadow=record.check.is_shadow,
+    )
+
+
+def _data(payload: Payload) -> bytes:
+    assert payload.data is not None
+    return payload.data
+
+
+class _OwnActions(NamedTuple):
+    """The effects and blocked calls of one run, excluding those of its child runs.
+
+    It also holds the `head` hash of the log that was read, and the step of each child run.
+    """
+
+    head: bytes
+    actions: list[Action]
+    children: dict[str, str]
+
+
+class ActionCache:
+    """A cache of child runs' actions, so that viewing a parent again reads only changed logs."""
+
+    def __init__(self) -> None:
+        self._runs: OrderedDict[str, tuple[_OwnActions, int]] = OrderedDict()
+        self._size_bytes = 0
+
+    def get(self, run_id: str, head: bytes) -> _OwnActions | None:
+        """Return a run's cached actions if its log still ends with `head`, otherwise None."""
+        found = self._runs.get(run_id)
+        return found[0] if found is not None and found[0].head == head else None
+
+    def put(self, run_id: str, own: _OwnActions, size_bytes: int) -> None:
+        """Store the actions of a run whose log has this size, and evict the oldest entries."""
+        self._size_bytes += size_bytes - self._runs.pop(run_id, (own, 0))[1]
+        self._runs[run_id] = (own, size_bytes)
+        while self._size_bytes > _MAX_CACHED_LOG_BYTES:
+            self._size_bytes -= self._runs.popitem(last=False)[1][1]
+
+
+class CallReader:
+    """A reader of one run's call records.
+
+    Its methods raise LogCorrupted if a record or blob is missing, and may raise StoreError.
+    """
+
+    def __init__(self, store: RunStore, cipher: Cipher, run_id: str) -> None:
+        self._store = store
+        self._cipher = cipher
+        self._run_id = run_id
+
+    async def trace(self, positions: Sequence[int]) -> tuple[TracedCall, ...]:
+        """Return the trace that consists of the records at these ascending log positions."""
+        return build_trace(await self.records(positions))
+
+    async def actions(self, state: RunState, cache: ActionCache | None = None) -> list[Action]:
+        """Return the effects and blocked calls of the run and its descendants, by start time."""
+        actions = await self._with_descendants(await self._own_actions(state), cache)
+        return sorted(actions, key=lambda action: action.started_at)
+
+    async def _own_actions(self, state: RunState) -> _OwnActions:
+        actions: list[Action] = [
+            _blocked(blocked, self._run_id, state.plan.name(blocked.step))
+            for blocked in await self.records(state.blocked)
+        ]
+        actions += [
+            _action(record, self._run_id, state.plan.name(record.step), "failed")
+            for record in await self.records(sorted(state.not_performed))
+            if record.details is not None
+        ]
+        children: dict[str, str] = {}
+        for record in await self.records(state.effect_positions):
+            if record.details is None:
+                continue
+            step = state.plan.name(record.step)
+            if record.kind == "effect":
+                actions.append(_action(record, self._run_id, step, _outcome(record)))
+            elif record.details.actions is not None or record.stage != "ended":
+                children[record.name] = step
+        return _OwnActions(state.head, actions, children)
+
+    async def _with_descendants(self, own: _OwnActions, cache: ActionCache | None) -> list[Action]:
+        actions = list(own.actions)
+        metas = await self._store.metas(list(own.children)) if own.children else []
+        for (run_id, step), meta in zip(own.children.items(), metas, strict=True):
+            if isinstance(meta, Exception):
+                raise meta
+            if meta is None:  # The child run has not been created yet.
+                continue
+            reader = CallReader(self._store, self._cipher, run_id)
+            child = None if meta.expired else await reader._read_own_actions(meta, cache)
+            if child is None:
+                error = "Its log has expired."
+                actions.append(
+                    Action(
+                        kind="child_run",
+                        name=run_id,
+                        status="unknown",
+                        error=error,
+                        run_id=self._run_id,
+                        step=step,
+                    )
+                )
+            else:
+                actions += await reader._with_descendants(child, cache)
+        return actions
+
+    async def _read_own_actions(
+        self, meta: RunMeta, cache: ActionCache | None
+    ) -> _OwnActions | None:
+        if cache is not None and (own := cache.get(self._run_id, meta.head)):
+            return own
+        records = await read_records(self._store, self._cipher, self._run_id)
+        if not records:  # The child's log has expired since `meta` was read.
+            return None
+        own = await self._own_actions(fold(self._run_id, records))
+        if cache is not None:
+            cache.put(self._run_id, own, meta.size_bytes)
+        return own
+
+    async def records(self, positions: Sequence[int]) -> list[CallRecorded]:
+        """Return the records at these ascending log positions, including their blobs."""
+        records: list[CallRecorded] = []
+        while len(records) < len(positions):
+            start = positions[len(records)]
+            wanted = [
+                log_position
+                for log_position in positions[len(records) : len(records) + _MAX_READ_RECORDS]
+                if log_position < start + _MAX_READ_RECORDS
+            ]
+            stored = await self._store.read(self._run_id, start, wanted[-1] - start + 1)
+            for position in wanted:
+                if position - start >= len(stored):
+                    raise self._missing(position)
+                record = decode_record(
+                    self._cipher.decrypt(self._run_id, position, stored[position - start])
+                )
+                if not isinstance(record, CallRecorded):
+                    raise self._missing(position)
+                records.append(await self._with_blobs(record, position))
+        return records
+
+    async def _with_blobs(self, record: CallRecorded, position: int) -> CallRecorded:
+        if all(payload.data is not None for payload in record.payloads):
+            return record
+        details = record.details
+        if details is not None:
+            arguments, view = (
+                await self._loaded(details.arguments, position),
+                await self._loaded(details.view, position),
+            )
+            details = replace(
+                details,
+                arguments=arguments,
+                view=view,
+                actions=await self._loaded(details.actions, position),
+            )
+        return replace(record, output=await self._loaded(record.output, position), details=details)
+
+    async def _loaded(self, payload: Payload | None, position: int) -> Payload | None:
+        if payload is None or payload.data is not None:
+            return payload
+        data = await read_blob(self._store, self._cipher, self._run_id, payload.digest)
+        if data is None:
+            raise self._missing(position)
+        return replace(payload, data=data)
+
+    def _missing(self, position: int) -> LogCorrupted:
+        message = (
+            f"run {self._run_id}: the call at position {position} is no longer in the store. "
+            "Audit the log."
+        )
+        return LogCorrupted(message, run_id=self._run_id, index=position)
+
+
+def decode_actions(data: bytes, depth: int) -> list[TracedCall]:
+    """Return the calls that `encode_actions` encoded."""
+    return [TracedCall(**call, depth=depth) for call in decode_output(data)]
+
+
+def decode_view(view: bytes, output: bytes) -> Any:
+    """Return the value that `encode_view` encoded."""
+    pieces = _PIECES.decode(view)
+    return decode_output(
+        b"".join(
+            piece if isinstance(piece, bytes) else output[piece[0] : piece[0] + piece[1]]
+            for piece in pieces
+        )
+    )

@@ -1,0 +1,211 @@
+"""The waits and batch states of a store, and the message about their changes.
+
+Messages use only counts, fixed words, and the names of batches and pipelines.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import suppress
+from typing import NamedTuple, get_args
+
+import msgspec
+
+from agentraft_ray._protocol.records import WaitCause
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.in_evaluation import JOBS_PIPELINE
+from agentraft_ray._worker.child_runs import family_of
+from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
+from agentraft_ray.batch._table import BatchTable, batch_names
+from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, location_of
+from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.client import Client
+from agentraft_ray.errors import (
+    BatchNotFound,
+    InvalidConfig,
+    LogCorrupted,
+    RunExpired,
+    RunNotFound,
+    StoreUnavailable,
+)
+
+_CHUNK_RUNS = 500
+_MAX_LINES = 20
+_REVIEW, _REPAIR = "review", "a service or an operator"
+_FAULTS = {"breaker", "outage", "verifier", "poisoned", "rewound"}
+_SETTLED = ("succeeded", "cancelled")  # With on_undecided="fail", a failed run may need a review.
+_STATES = {
+    "paused": "is paused",
+    "interrupted": "is interrupted",
+    "waiting": "has only waiting rows left",
+    "finished": "has ended",
+}
+
+
+class SeenRun(NamedTuple):
+    """A waiting run at one length of its log.
+
+    `waits` identifies its waits across owners. `need` is "" if nobody has to act. `root` is the
+    same for a run and its children, which count as one.
+    """
+
+    records: int
+    waits: tuple[bytes, ...]
+    need: str
+    group: str
+    root: bytes
+
+
+class SeenBatch(NamedTuple):
+    """A batch that has stopped. `stop` changes when it stops again."""
+
+    stop: bytes
+    text: str
+    updated_at: float
+
+
+class Snapshot(msgspec.Struct):
+    """The waiting runs by a digest of their id, and the stopped batches by name."""
+
+    runs: dict[bytes, SeenRun] = {}
+    batches: dict[str, SeenBatch] = {}
+
+    def after(self, old: Snapshot) -> Snapshot:
+        """Return the snapshot that a destination has once it has received `message(old)`."""
+        # A run may return to a reported wait, for example under a new owner.
+        kept = {
+            key: old.runs[key] for key, run in self.runs.items() if not run.need and key in old.runs
+        }
+        return Snapshot(self.runs | kept, self.batches)
+
+    def message(self, old: Snapshot, since: float, monitor_url: str) -> str:
+        """Describe the changes from `old`, or return "". Omit batches older than `since`."""
+        lines = [
+            batch.text
+            for name, batch in self.batches.items()
+            if batch.updated_at >= since
+            and (name not in old.batches or old.batches[name].stop != batch.stop)
+        ]
+        changed = {
+            run.root
+            for key, run in self.runs.items()
+            if run.need and (key not in old.runs or {*run.waits} - {*old.runs[key].waits})
+        }
+        # Runs are listed newest first, so a parent replaces its children.
+        roots = {run.root: (run.group, run.need) for run in self.runs.values() if run.need}
+        totals = Counter(roots.values())
+        lines += [
+            f"{group}: {totals[group, need]:,} waiting for {need} ({new:,} new)."
+            for (group, need), new in sorted(Counter(roots[root] for root in changed).items())
+        ]
+        if len(lines) > _MAX_LINES:
+            lines[_MAX_LINES:] = [f"{len(lines) - _MAX_LINES:,} more changes."]
+        if not lines:
+            return ""
+        if any(need == _REVIEW for _, need in totals):
+            page, command = "review", "review"
+        else:
+            page, command = ("", "ls") if changed else ("batches", "batch list")
+        link = f"{monitor_url.rstrip('/')}/#/{page}" if monitor_url else f"Run: agentraft {command}"
+        return "\n".join([*lines, link])
+
+
+async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snapshot:
+    """Read the store. A log is read only if the index of waits and `known` do not suffice."""
+    found, active = Snapshot(), set[str]()
+    reviews = await _review_waits(client)
+    async for run_ids in _unfinished_runs_and(client, reviews):
+        for run_id, meta in zip(run_ids, await client.store.metas(run_ids), strict=True):
+            if isinstance(meta, StoreUnavailable):
+                raise meta
+            if not isinstance(meta, RunMeta) or meta.expired or meta.outcome in _SETTLED:
+                continue
+            if meta.status != "finished":
+                active.add(batch_of(run_id))
+            seen = known.get(key := _mark(run_id))
+            with suppress(RunNotFound, RunExpired, LogCorrupted):
+                if waits := reviews.get(run_id):
+                    group = seen.group if seen else await _group_of(client, run_id)
+                    seen = SeenRun(0, waits, _REVIEW, group, _mark(family_of(run_id)))
+                elif meta.status != "parked":
+                    seen = seen and seen._replace(need="", waits=())
+                elif seen is None or seen.records != meta.index:
+                    seen = await _parked_run(client, await client.logs.fold(run_id))
+            if seen is not None:
+                found.runs[key] = seen
+        await asyncio.sleep(0)
+    for name in reversed(await batch_names(client.logs)):
+        with suppress(BatchNotFound, InvalidConfig, LogCorrupted):
+            if batch := await _seen_batch(client, name, has_runs=name in active):
+                found.batches[name] = batch
+    return found
+
+
+async def _unfinished_runs_and(client: Client, others: Iterable[str]) -> AsyncIterator[list[str]]:
+    """Yield chunks of the ids of unfinished runs, and then of the remaining `others`."""
+    before, remaining = None, set(others)
+    while places := await client.store.list_runs("unfinished", _CHUNK_RUNS, before):
+        before, run_ids = places[-1], [place.run_id for place in places]
+        remaining.difference_update(run_ids)
+        yield run_ids
+    run_ids = sorted(remaining, reverse=True)
+    for start in range(0, len(run_ids), _CHUNK_RUNS):
+        yield run_ids[start : start + _CHUNK_RUNS]
+
+
+async def _review_waits(client: Client) -> dict[str, tuple[bytes, ...]]:
+    """Return the digests of the review inbox's entries, by run id."""
+    waits: dict[str, tuple[bytes, ...]] = {}
+    for cause in get_args(WaitCause):
+        for name in list_names(client.logs.cipher, cause):
+            cursor = ""
+            while entries := (await client.store.list_waits(name, cursor, _CHUNK_RUNS))[0]:
+                for entry in entries:
+                    run_id, _ = location_of(cursor := entry.removeprefix(name))
+                    waits[run_id] = (*waits.get(run_id, ()), _mark(cursor))
+                await asyncio.sleep(0)
+    return waits
+
+
+async def _group_of(client: Client, run_id: str, state: RunState | None = None) -> str:
+    if batch := batch_of(run_id):
+        return f"Batch {batch}"
+    return f"Pipeline {(state or await client.logs.fold(run_id)).plan.spec.name}"
+
+
+async def _parked_run(client: Client, state: RunState) -> SeenRun:
+    faults = {wait.kind for wait in state.parked or ()} & _FAULTS
+    return SeenRun(
+        state.index,
+        (_mark(state.committed, sorted(faults)),),
+        _REPAIR if faults else "",
+        await _group_of(client, state.run_id, state),
+        _mark(family_of(state.run_id)),
+    )
+
+
+async def _seen_batch(client: Client, name: str, *, has_runs: bool) -> SeenBatch | None:
+    batch, head = AsyncBatch(client, name), await BatchTable(client.logs, name).head()
+    if name.startswith("eval-") and head.pipeline.startswith(JOBS_PIPELINE):
+        return None
+    # The last rows may have been decided and finished without a driver.
+    status = await batch.status(refresh=head.counts["waiting"] > 0 and not has_runs)
+    if status.state not in _STATES or not head.size:
+        return None
+    text = f"Batch {name} {_STATES[status.state]}"
+    text += f" ({status.pause_kind}): " if status.pause_kind else ": "
+    text += (
+        ", ".join(f"{n:,} {kind}" for kind in ROW_STATUSES if (n := getattr(status, kind))) + "."
+    )
+    if after_effect := status.outcomes["failed_after_effect"]:
+        text += f" {after_effect:,} failed after an effect."
+    details = {"waiting": (head.size, status.failed), "finished": (head.claims, text)}
+    stop = _mark(head.uid, status.state, details.get(status.state, head.started))
+    return SeenBatch(stop, text, status.updated_at)
+
+
+def _mark(*parts: object) -> bytes:
+    return digest(msgspec.msgpack.encode(parts))[:8]

@@ -1,0 +1,230 @@
+"""Runs every voter and retry of a step on a row, with a private store and without effects."""
+
+from __future__ import annotations
+
+import dis
+import itertools
+from dataclasses import fields, replace
+from functools import cached_property
+
+from msgspec import structs
+
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    OutputProposed,
+    SampleRecorded,
+)
+from agentraft_ray._util.code_parts import Reachable, nested_code
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, plan_of_pipeline
+from agentraft_ray._worker.journal.interception import InterceptedCall, Substitute
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.evaluation._audit.policies import Draw, seats_of
+from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
+from agentraft_ray.evaluation._faults.sandbox import (
+    NoVerifier,
+    Sandbox,
+    SandboxRun,
+    check_placement,
+)
+from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task, Vote
+from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import Verifier, VerifyInput
+from agentraft_ray.verifier.calibration._verifier import ScoreLimit
+
+__all__ = ["VoteRecorder"]
+
+_RUN_ID = "audit"
+_PASSED, _BLAMED = "audit:passed", "audit:blamed"
+
+
+class _Scoring(ScoreLimit):
+    """A verifier that passes nothing, and marks passes and blame in the verdict's certificate."""
+
+    def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
+        if verdict.kind is VerdictKind.REJECT and verdict.blame not in (None, request.step.name):
+            return replace(verdict, calibration=_BLAMED)
+        return super()._apply(verdict, request)
+
+
+class _Rejecting(CompiledPipeline):
+    """A pipeline that rejects every output of its last step, so that all retries run."""
+
+    @cached_property
+    def verifiers(self) -> tuple[Verifier, ...]:
+        *earlier, last = super().verifiers
+        return (*(NoVerifier() for _ in earlier), _Scoring(last, -1.0, _PASSED))
+
+
+class _WithoutEffects(TrialInterceptor):
+    """An interceptor that supplies the outputs of earlier steps, and stops at an effect."""
+
+    def __init__(self, earlier: dict[str, bytes]) -> None:
+        super().__init__(Safety(allowed=None))
+        self.is_quiet, self.has_effect, self._earlier = True, False, earlier
+
+    def output(self, ctx: StepContext) -> bytes | None:
+        return self._earlier.get(ctx.step_name) if ctx.run_id == _RUN_ID else None
+
+    async def result(self, call: InterceptedCall) -> Substitute | None:
+        if call.is_effect:
+            self.has_effect = True
+            await call.abort(NonRetryableError("an audit must not perform effects"))
+        return None
+
+
+class VoteRecorder:
+    """The recorder of one voting step's samples.
+
+    Attributes:
+        earlier: The steps on which the step depends.
+
+    Raises:
+        InvalidConfig: The step's policies cannot be replayed from separate samples.
+    """
+
+    def __init__(self, compiled: CompiledPipeline, name: str | None) -> None:
+        pipeline = compiled.pipeline
+        voting = [
+            (position, step, step.vote)
+            for position, step in enumerate(pipeline.block)
+            if step.vote and step.vote.voters and name in (None, step.name)
+        ]
+        if len(voting) != 1 or pipeline.repeats > 1:
+            raise InvalidConfig(
+                "An error bound requires one step with Vote(voters=) that is not repeated, got "
+                f"{len(voting) * pipeline.repeats}. Select it with --step. For one model with one "
+                "retry, write Vote(voters=[[MODEL], [MODEL]])."
+            )
+        [(self.position, self.step, self.vote)] = voting
+        self.seats = seats_of(self.vote.voters)
+        self._chains: list[list[list[str]]] = []
+        for seat in itertools.chain(*self.seats):
+            self._chains += [] if seat.retry else [[]]
+            self._chains[-1].append([seat.voter])
+        _check_step(self.step, compiled.verifier, has_several_voters=len(self._chains) > 1)
+
+        def parents(position: int) -> list[str]:
+            return [pipeline.step_name(parent) for parent in pipeline.parents(position)]
+
+        ancestors, pending = set[int](), [self.position]
+        while pending:
+            pending += (new := {*pipeline.parents(pending.pop())} - ancestors)
+            ancestors |= new
+        self.earlier = [
+            Step(step.name, step.fn, after=parents(position), vote=_single(step.vote))
+            for position, step in enumerate(pipeline.block)
+            if position in ancestors
+        ]
+        last = replace(
+            self.step, after=parents(self.position), needs_approval=False, approve_before=False
+        )
+        self._sandboxes = [
+            _sandbox(
+                compiled, [*self.earlier, replace(last, vote=Vote(voters=chain, key=self.vote.key))]
+            )
+            for chain in self._chains
+        ]
+
+    async def record(
+        self, task: Task, earlier: dict[str, bytes]
+    ) -> tuple[list[Draw], dict[bytes, bytes]]:
+        """Return the sample of each seat, and the encoded outputs by digest.
+
+        Raises:
+            InvalidConfig: The step has an effect, or a service or the budget stopped a sample.
+        """
+        draws, outputs = [], dict[bytes, bytes]()
+        for chain, sandbox in zip(self._chains, self._sandboxes, strict=True):
+            run = await sandbox.run(task, _RUN_ID, interceptor := _WithoutEffects(earlier))
+            if interceptor.has_effect:
+                raise InvalidConfig(
+                    f"step {self.step.name!r} must have no effects to be certified. Decide by vote "
+                    "in one step, and act in the next."
+                )
+            found = self._draws(run, outputs)
+            if len(found) < len(chain) and not (found and found[-1].failure):
+                raise InvalidConfig(
+                    f"The voter {chain[0][0]!r} must finish on every sampled row, got "
+                    f"{run.result.error}. Fix the cause, and repeat the audit to continue."
+                )
+            draws += found + found[-1:] * (len(chain) - len(found))
+        return draws, outputs
+
+    def _draws(self, run: SandboxRun, outputs: dict[bytes, bytes]) -> list[Draw]:
+        """Return the sample of each stage that has ended."""
+        draws, draw, step, recording = [], Draw(), len(self.earlier), run.recording
+        for position, record in enumerate(recording.records):
+            match record:
+                case SampleRecorded(output=output) if record.step == step and output:
+                    outputs[output.digest] = recording.data(output)
+                    evidence = recording.state_at(position + 1).trace_of(step).evidence
+                    draw = Draw(output.digest, evidence, record.key)
+                    continue
+                case AttemptFailed() if record.step == step:
+                    if record.final or record.cause == "no_majority":
+                        failure = record.message if record.final else ""
+                        draws.append(Draw(failure=failure, usd=record.cost.usd))
+                case AttemptRejected(certificate=verdict) | OutputProposed(certificate=verdict) if (
+                    verdict is not None and verdict.step == step
+                ):
+                    has_passed = verdict.calibration == _PASSED
+                    draws.append(
+                        structs.replace(
+                            draw,
+                            score=verdict.confidence if has_passed else None,
+                            verdict="" if verdict.is_disagreement else verdict.kind,
+                            blames=step > 0 and verdict.calibration == _BLAMED,
+                            usd=record.cost.less(verdict.cost or FREE).usd,
+                            verdict_usd=(verdict.cost or FREE).usd,
+                        )
+                    )
+                case _:
+                    continue
+            draw = Draw()
+        return draws
+
+
+def _single(vote: Vote | None) -> Vote | None:
+    """Return a vote of one sample, because `llm` requires a voter if it has no model."""
+    return Vote(voters=[vote.voters[0][:1]]) if vote and vote.voters else None
+
+
+def _sandbox(compiled: CompiledPipeline, steps: list[Step]) -> Sandbox:
+    pipeline = Pipeline(steps, compiled.pipeline.name, redact=compiled.pipeline.redact)
+    check_placement(pipeline)
+    settings = replace(compiled.settings, on_undecided="fail", max_rollback_depth=0)
+    plan = plan_of_pipeline(pipeline, compiled.verifier, settings)
+    changed = replace(compiled, pipeline=pipeline, plan=plan, definition=b"")
+    return Sandbox(_Rejecting(*(getattr(changed, field.name) for field in fields(changed))))
+
+
+def _check_step(step: Step, general: object, *, has_several_voters: bool) -> None:
+    subject = f"To be certified, step {step.name!r} must"
+    if callable(step.needs_approval):
+        raise InvalidConfig(
+            f"{subject} not have a needs_approval function. Use a verifier that abstains instead."
+        )
+    found, checks = (
+        Reachable(root, getattr(step.fn, "__module__", ""))
+        for root in (step.fn, (general, step.verifier, step.vote and step.vote.key))
+    )
+    names_of_hidden = ", ".join(sorted(found.hidden | checks.hidden))
+    hidden = "agent" if hasattr(step.fn, "defined_at") else names_of_hidden
+    if hidden and not step.version:
+        raise InvalidConfig(
+            f"{subject} have a version, because a change inside its {hidden} cannot be detected. "
+            "Set Step(version=), and change it whenever the prompt, model, key or verifier changes."
+        )
+    functions = found.functions
+    contexts = {"ctx", "context", *(functions[0].__code__.co_varnames[:1] if functions else ())}
+    for function in functions if has_several_voters else ():
+        for code in nested_code(function.__code__):
+            for owner, read in itertools.pairwise(dis.get_instructions(code)):
+                names = owner.argval if isinstance(owner.argval, tuple) else (owner.argval,)
+                is_read = read.opname == "LOAD_ATTR" and contexts & {*names[-1:]} - {"self"}
+                if is_read and read.argval in ("attempt", "is_retry", "sample"):
+                    raise InvalidConfig(
+                        f"{subject} not read ctx.{read.argval}, which differs between policies. "
+                        "Use ctx.voter and ctx.hint."
+                    )

@@ -1,1 +1,0 @@
-"""The certification of a bound on the wrong share of a step's shipped results."""

@@ -1,0 +1,166 @@
+"""The "detect" mode of an evaluation, which verifies faulty outputs without running steps."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from dataclasses import replace
+from typing import Any
+
+from agentraft_ray._engine.judging import verify_output
+from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._providers.limited_calls import LimitScope, current_limits
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray.checkpoint._log.outputs import History, PastType, task_copy
+from agentraft_ray.evaluation._faults.injection import Injection
+from agentraft_ray.evaluation._faults.recording import Recording
+from agentraft_ray.evaluation._faults.sandbox import SandboxRun
+from agentraft_ray.evaluation._faults.scoring import MAX_REASON_CHARS, Stability
+from agentraft_ray.evaluation._faults.trials import Catch, TrialRun
+from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.verifier.base import VerifyInput
+
+__all__ = ["Detector", "guard_objections"]
+
+
+class Detector:
+    """A helper that verifies outputs against a recorded run's task, earlier outputs and calls."""
+
+    def __init__(self, compiled: CompiledPipeline, clean: Recording) -> None:
+        self.plan = compiled.plan
+        self._compiled = compiled
+        self._clean = clean
+        job = current_limits.get()
+        self._limits = (
+            None if job is None else LimitScope(compiled.rate_limits, job.permits, job.is_batch)
+        )
+        self._checked = HostedPipeline(compiled).checked
+
+    def value(self, step: int) -> Any:
+        """Return the decoded output that a step committed in the fault-free run."""
+        return self.decode(step, self._clean.output(step))
+
+    def decode(self, step: int, data: bytes) -> Any:
+        """Decode an output using the step's declared type."""
+        return PastType(self._compiled.output_types[step % self.plan.width]).decode(data)
+
+    async def output(self, injection: Injection) -> tuple[TrialRun, Cost]:
+        """Return whether the verifiers detect a changed output, and the cost of their verdict."""
+        began = time.perf_counter()
+        verdict = await self._verdict(injection.site.step, injection.data)
+        spent = replace(verdict.cost.view(), seconds=time.perf_counter() - began)
+        if verdict.passed:
+            return TrialRun(outcome="missed", spent=spent), verdict.cost
+        catch = _catch(verdict, injection.step)
+        if verdict.kind is VerdictKind.FAULT:
+            return TrialRun(
+                outcome="inconclusive",
+                detail=f"The verifier {catch.by} failed: {catch.reason}",
+                spent=spent,
+            ), verdict.cost
+        return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
+
+    def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
+        """Return whether a guard detected the faulty arguments that were injected into a run."""
+        verdicts, spent = run.interceptor.verdicts, run.spent.view()
+        if verdicts is None:
+            return TrialRun(
+                outcome="inconclusive",
+                detail="The replay did not reach the guard without a new call.",
+                spent=spent,
+            )
+        found = guard_objections(run)
+        if catch := next(
+            (
+                detection
+                for detection in found
+                if not stability.doubt_about(detection.step, detection.by)
+            ),
+            None,
+        ):
+            return TrialRun(outcome="detected", caught=catch, spent=spent)
+        if found:
+            return TrialRun(
+                outcome="inconclusive",
+                detail=stability.doubt_about(found[0].step, found[0].by),
+                spent=spent,
+            )
+        if all(verdict.passed for verdict in verdicts):
+            return TrialRun(outcome="missed", spent=spent)
+        return TrialRun(
+            outcome="inconclusive", detail="A rule of the guard was unavailable.", spent=spent
+        )
+
+    async def recheck(self) -> tuple[list[Catch], Cost]:
+        """Verify a stored run's outputs again, for the steps whose verifiers have changed.
+
+        Return the verdicts that did not pass, and the total cost.
+        """
+        alarms, cost = [], FREE
+        for step in self._clean.reverified:
+            verdict = await self._verdict(step, self._clean.output(step))
+            alarms += [] if verdict.passed else [_catch(verdict, self.plan.name(step))]
+            cost += verdict.cost
+        return alarms, cost
+
+    async def _verdict(self, step: int, data: bytes) -> VerificationResult:
+        compiled, clean, timeout_s = (
+            self._compiled,
+            self._clean,
+            self._compiled.limits.verifier_timeout_s,
+        )
+
+        def request() -> VerifyInput:
+            output = compiled.output_types[step % self.plan.width].decode(data, is_new=True)
+            task, attempt = task_copy(clean.state.task), clean.commit(step).certificate.attempt
+            return VerifyInput(
+                task,
+                compiled.pipeline.steps[step],
+                output,
+                History(self, step, {}),
+                attempt,
+                timeout_s,
+                calls=clean.trace(step),
+            )
+
+        try:
+            async with asyncio.timeout(timeout_s):
+                verdict = await verify_output(
+                    compiled,
+                    step,
+                    request,
+                    "",
+                    self._checked,
+                    is_suspect=False,
+                    limits=self._limits,
+                )
+        except TimeoutError:
+            return VerificationResult.fault(
+                f"there was no verdict within {timeout_s:g} s",
+                verifier=compiled.verifier_of(step).name,
+            )
+        assert verdict is not None
+        return verdict
+
+
+def guard_objections(run: SandboxRun) -> list[Catch]:
+    """Return the guard rules that blocked, or abstained on, the call at which a run stopped."""
+    injection = run.interceptor.injection
+    assert injection is not None
+    objecting = (
+        verdict
+        for verdict in run.interceptor.verdicts or ()
+        if verdict.blocks or verdict.outcome == "abstain"
+    )
+    return [
+        Catch(objection.rule, injection.step, objection.hint[:MAX_REASON_CHARS])
+        for objection in objecting
+    ]
+
+
+def _catch(verdict: VerificationResult, step: str) -> Catch:
+    return Catch(
+        verdict.verifier,
+        step,
+        abbreviated(verdict.reasoning or verdict.hint or "", MAX_REASON_CHARS),
+    )

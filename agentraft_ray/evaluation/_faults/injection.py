@@ -1,0 +1,455 @@
+"""The interceptor that injects one fault and keeps effects and unconfirmed tools from running."""
+
+from __future__ import annotations
+
+import dataclasses
+import errno
+import functools
+import inspect
+import json
+import os
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, NoReturn
+
+from agentraft_ray._protocol.records import CallRecorded, GuardCheck
+from agentraft_ray._util.in_evaluation import note_unseen_effect, reject_in_evaluation
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.child_runs import family_of
+from agentraft_ray._worker.journal.call import CallOutcome
+from agentraft_ray._worker.journal.interception import (
+    ChangedArguments,
+    InjectedError,
+    InterceptedCall,
+    Substitute,
+)
+from agentraft_ray._worker.journal.recording import encode_view
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray.checkpoint._log.outputs import PastType
+from agentraft_ray.checkpoint._log.traces import traced_call
+from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputMismatch
+from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Disruption
+from agentraft_ray.evaluation._faults.recording import (
+    BUILT_IN_READS,
+    Recording,
+    Site,
+    is_same_effect,
+)
+from agentraft_ray.guard import RuleVerdict
+from agentraft_ray.pipeline import Pipeline, StepContext
+from agentraft_ray.taxonomy import FREE, Cost
+
+__all__ = ["Injection", "Safety", "TrialInterceptor", "grafted", "without_verifiers"]
+
+_STUB_TEXT = "The action was carried out."
+# How often a call fails in an injected outage. A whole step fails only once, because the run then
+# waits for a second or more.
+_OUTAGE_TRIES = 3
+
+
+@dataclass(frozen=True)
+class Safety:
+    """The calls that may run during an evaluation.
+
+    Attributes:
+        allowed: The tools that were declared read-only or confirmed, or None for all tools.
+        stubs: The results of effects by name, or functions of their arguments.
+    """
+
+    allowed: frozenset[str] | None = frozenset()
+    stubs: Mapping[str, Any] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Injection:
+    """A fault to inject at one place (site) in a recorded run.
+
+    Attributes:
+        step: The name of the site's step.
+        disruption: The failure to cause, or None for a changed value.
+        before: The recorded value.
+        after: The changed value.
+        data: For a step's output, the encoded form of `after`.
+        change: Applies the same fault to the value as instances of its declared classes, instead of
+            as plain data.
+    """
+
+    site: Site
+    step: str
+    disruption: Disruption | None = None
+    before: Any = None
+    after: Any = None
+    data: bytes = b""
+    change: Callable[[Any], Any] | None = None
+
+
+class InjectedTimeoutError(InjectedError, TimeoutError):
+    """A tool did not respond in time."""
+
+
+class InjectedRateLimitError(Exception):
+    """A service responded with HTTP 429."""
+
+    status_code = 429
+
+
+class TrialInterceptor:
+    """The `Interceptor` that injects one fault into a run and replaces effects with stubs.
+
+    Args:
+        clean: The fault-free run, whose recorded results are returned for effects, or None.
+        injection: The fault, or None.
+        stops_at_guard: Whether to end the run when a guard has checked the changed effect, or
+            before any other call runs.
+
+    Attributes:
+        is_injected: Whether the run has reached the fault.
+        is_applicable: False if the fault turned out not to change the value.
+        is_quiet: Whether the run's failures are expected, and are not logged.
+        undeclared: The tools that the run needed but was not allowed to call. The run has then
+            failed.
+        tools: The tools that have run.
+        verdicts: With `stops_at_guard`, the verdicts that can block the effect.
+        invalid_stub: Why a stub could not be used, or "". The run has then failed.
+        replayed: The recorded cost of the work that was replaced.
+        skipped_cost: The recorded cost of the step whose output is replaced.
+        pid: The process in which the run is in progress, or None once it has ended.
+        run_id: The id of the run, once it has started.
+    """
+
+    def __init__(
+        self,
+        safety: Safety,
+        clean: Recording | None = None,
+        injection: Injection | None = None,
+        *,
+        verifies: bool = True,
+        stops_at_guard: bool = False,
+    ) -> None:
+        self.verifies = verifies
+        self.clean = clean
+        self.injection = injection
+        # A crash is injected by truncating the log, which has already happened.
+        self.is_injected = injection is not None and injection.disruption == "killed_worker"
+        self.is_applicable = True
+        self.is_quiet = injection is not None
+        self.undeclared: set[str] = set()
+        self.tools: set[str] = set()
+        self.verdicts: list[RuleVerdict] | None = None
+        self.invalid_stub = ""
+        self.replayed = FREE
+        self.skipped_cost = FREE
+        self.pid: int | None = os.getpid()
+        self.run_id = ""
+        self._safety = safety
+        self._stops_at_guard = stops_at_guard
+        self._is_stopped = False
+        # The attempt whose output is replaced. All samples of a vote receive the replacement.
+        self._attempt: tuple[int, int] | None = None
+        self._refusals = 0
+        self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
+
+    def output(self, ctx: StepContext) -> bytes | None:
+        """Return a replacement for an attempt's encoded output, or None to run the step."""
+        injection = self.injection
+        if self._is_stopped or (self._stops_at_guard and not self._is_at_step(ctx)):
+            raise NonRetryableError("the evaluation has ended this run")
+        if injection is None or injection.site.call is not None or not self._is_at_step(ctx):
+            return None
+        if not self.is_injected:
+            self.is_injected = True
+            if injection.disruption is not None:
+                raise _error_of(injection.disruption, ctx.step_name)
+            self._attempt, self.replayed = (ctx.lineage, ctx.attempt), self.skipped_cost
+            ctx.add_cost(self.skipped_cost, is_extra=True)
+        return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
+
+    def arguments(
+        self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
+    ) -> ChangedArguments | None:
+        """Return faulty arguments for a requested effect, or None to leave them unchanged."""
+        if self.pid != os.getpid():
+            # A forked pool or a background task keeps its context, and may later serve real runs.
+            reject_in_evaluation("stub an effect outside its trial")
+        if family_of(ctx.run_id) != family_of(self.run_id):
+            note_unseen_effect()
+        injection = self._due(ctx, scope)
+        if injection is None or injection.disruption is not None:
+            return None
+        changed = {
+            name: value
+            for name, value in injection.after.items()
+            if value != injection.before[name]
+        }
+        try:
+            received = {name: _like(checked.get(name), value) for name, value in changed.items()}
+        except OutputMismatch:
+            # The framework would have rejected these arguments before the guard saw them.
+            self.is_applicable, self._is_stopped = False, True
+            return None
+        self.is_injected = True
+        return ChangedArguments(changed, received)
+
+    async def check(
+        self,
+        call: InterceptedCall,
+        guard: GuardCheck,
+        run_rules: Callable[[], Awaitable[list[RuleVerdict]]],
+    ) -> list[RuleVerdict]:
+        """Return the verdicts of a guard's rules on an effect."""
+        if not self.verifies:
+            return [RuleVerdict(rule, "pass") for rule in guard.rules]
+        verdicts = await run_rules()
+        if self._stops_at_guard and self.is_injected:
+            self.verdicts = [] if guard.is_shadow else verdicts
+            await self._stop(call)
+        return verdicts
+
+    async def result(self, call: InterceptedCall) -> Substitute | None:
+        """Return a substitute result for a call, or None to run its function."""
+        trace, is_effect = call.spec.trace, call.is_effect
+        if self._is_stopped or (
+            self._stops_at_guard and trace is not None and not call.scope.is_in_guard
+        ):
+            # The effect has no guard rules, so there are no verdicts.
+            if is_effect and self.is_injected and not self._is_stopped:
+                self.verdicts = []
+            await self._stop(call)
+        injection = self._due(call.ctx, call.scope)
+        if injection is not None and injection.disruption is not None:
+            self._refusals += 1
+            self.is_injected = injection.disruption != "outage" or self._refusals >= _OUTAGE_TRIES
+            raise _error_of(injection.disruption, injection.site.name)
+        if injection is not None and not is_effect:
+            return await self._changed_result(call, injection)
+        if is_effect or (trace is not None and trace.name in self._safety.stubs):
+            return self._receipt(call) or await self._stub(call)
+        if trace is not None and trace.kind == "tool" and trace.name not in BUILT_IN_READS:
+            if self._safety.allowed is not None and trace.name not in self._safety.allowed:
+                self.undeclared.add(trace.name)
+                await self._stop(call)
+            self.tools.add(trace.name)
+        return None
+
+    def child(self, pipeline: Pipeline) -> Pipeline:
+        """Return the pipeline to use for a child run in this trial."""
+        if self.verifies:
+            return pipeline
+        if id(pipeline) not in self._children:
+            self._children[id(pipeline)] = (pipeline, without_verifiers(pipeline))
+        return self._children[id(pipeline)][1]
+
+    @property
+    def has_had_effect(self) -> bool:
+        """Whether the fault has affected the run, even if only as an outage that ended early."""
+        return self.is_injected or self._refusals > 0
+
+    def _is_at_step(self, ctx: StepContext) -> bool:
+        clean, injection = self.clean, self.injection
+        return (
+            clean is not None
+            and injection is not None
+            and (ctx.run_id, ctx.step_name) == (clean.run_id, injection.step)
+        )
+
+    def _due(self, ctx: StepContext, scope: Scope) -> Injection | None:
+        call = None if self.injection is None or self.is_injected else self.injection.site.call
+        return (
+            self.injection
+            if call is not None and call.path == scope.path and self._is_at_step(ctx)
+            else None
+        )
+
+    async def _stop(self, call: InterceptedCall) -> NoReturn:
+        """Fail the run without raising in step code, so that the step cannot catch the error."""
+        self._is_stopped = True
+        await call.abort(NonRetryableError("the evaluation has ended this run"))
+
+    async def _changed_result(self, call: InterceptedCall, injection: Injection) -> Substitute:
+        record, output_type = injection.site.call, call.spec.output_type
+        assert record is not None
+        assert record.details is not None
+        assert injection.change is not None
+        data = CallOutcome.of(record).data
+        # The result is an adapter's record, so replace the value inside that record.
+        if record.details.view is not None:
+            changed = encode_output(grafted(decode_output(data), injection.before, injection.after))
+            view = encode_view(
+                grafted(
+                    traced_call(record, 0, is_repeat=False).result,
+                    injection.before,
+                    injection.after,
+                ),
+                changed,
+            )
+        else:
+            value = decode_output(data, PastType(output_type))
+            value = injection.after if value == injection.before else injection.change(value)
+            if value is NOT_APPLICABLE:
+                self.is_applicable = False
+                await self._stop(call)
+            changed, view = (
+                call.encode(
+                    value if output_type is not None else _as_recorded(value, injection.before)
+                ),
+                None,
+            )
+        self.is_injected = True
+        self._charge(call, record)
+        return Substitute(changed, view, state=record.state)
+
+    def _charge(self, call: InterceptedCall, record: CallRecorded) -> None:
+        assert record.details is not None
+        cost = record.details.cost
+        self.replayed += Cost(cost.tokens, cost.usd, record.seconds, cost.known_usd)
+        call.charge(cost, call.scope)
+        if record.is_generated:
+            call.scope.mark_generated()
+
+    def _receipt(self, call: InterceptedCall) -> Substitute | None:
+        """Return the fault-free run's result of an effect with the same arguments, or None."""
+        if self.clean is None or call.details is None:
+            return None
+        name, arguments, is_redacted = (
+            call.details.name,
+            call.details.arguments,
+            bool(self.clean.state.plan.policies.redacts),
+        )
+        for _, record in self.clean.effects:
+            if record.output is not None and is_same_effect(
+                record, name, call.spec.arguments, arguments, is_redacted=is_redacted
+            ):
+                assert record.details is not None
+                outcome = CallOutcome.of(record)
+                self._charge(call, record)
+                if outcome.cause is not None:
+                    raise outcome.cause
+                return Substitute(
+                    outcome.data, record.details.view, record.details.error, record.state
+                )
+        return None
+
+    async def _stub(self, call: InterceptedCall) -> Substitute:
+        trace, output_type = call.spec.trace, call.spec.output_type
+        if trace is None or trace.name not in self._safety.stubs:
+            return Substitute(
+                call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation))
+            )
+        value = self._safety.stubs[trace.name]
+        if callable(value):
+            arguments = trace.arguments()
+            if not _accepts(value, arguments):
+                await self._reject_stub(
+                    call,
+                    f"the stub of {trace.name!r} must accept the arguments {', '.join(arguments)} "
+                    "as keywords.",
+                )
+            value = await call.bridge.call(functools.partial(value, **arguments), None)
+        try:
+            return Substitute(
+                call.encode(value if output_type is not None else _as_recorded(value, ""))
+            )
+        except (AgentRaftError, TypeError, ValueError):
+            message = (
+                f"the stub of {trace.name!r} must be, or return, a value that the effect can "
+                f"return, got {value!r:.100}."
+            )
+            await self._reject_stub(call, message)
+
+    async def _reject_stub(self, call: InterceptedCall, message: str) -> NoReturn:
+        """Record that a stub is invalid and stop the run, which ends the evaluation.
+
+        If the error were raised in the step instead, it would count as a detected fault.
+        """
+        self.invalid_stub = message
+        await self._stop(call)
+
+
+def _accepts(function: Callable[..., Any], arguments: Mapping[str, Any]) -> bool:
+    try:
+        inspect.signature(function).bind(**arguments)
+    except TypeError:
+        return False
+    except ValueError:  # a built-in without a signature
+        pass
+    return True
+
+
+def _as_recorded(value: Any, like: Any) -> Any:
+    """Return `value` as JSON text if the recorded result `like` is a string, else unchanged.
+
+    A string is never converted, because every framework adapter accepts it as a recorded result.
+    """
+    return (
+        json.dumps(json_value(value), ensure_ascii=False)
+        if isinstance(like, str) and not isinstance(value, str)
+        else value
+    )
+
+
+def _empty(annotation: Any) -> Any:
+    """Return the default stub for a function with this return annotation."""
+    kind = getattr(annotation, "__origin__", annotation)
+    return (
+        _STUB_TEXT
+        if kind is str
+        else True
+        if kind is bool
+        else kind()
+        if kind in (int, float, dict, list)
+        else None
+    )
+
+
+def _like(received: Any, value: Any) -> Any:
+    """Convert a changed argument to the type of the original, or raise OutputMismatch."""
+    return (
+        value
+        if received is None or type(received) is type(value)
+        else OutputType.of_annotation(type(received)).validate(value, "")
+    )
+
+
+def _error_of(disruption: Disruption, name: str) -> Exception:
+    match disruption:
+        case "rate_limit":
+            return InjectedRateLimitError("429 Too Many Requests")
+        case "outage":
+            return ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+        case "tool_timeout":
+            return InjectedTimeoutError(f"{name} timed out")
+        case _:
+            return InjectedError(f"{name} failed with an internal error")
+
+
+def grafted(record: Any, before: Any, after: Any) -> Any:
+    """Replace the outermost occurrence of `before` in plain data, in place.
+
+    Return the result, or `NOT_APPLICABLE` if `before` does not occur.
+    """
+    root = [record]
+    containers: deque[Any] = deque([root])
+    while containers:
+        container = containers.popleft()
+        for key, item in container.items() if isinstance(container, dict) else enumerate(container):
+            if type(item) is type(before) and item == before:
+                container[key] = _as_recorded(after, before)
+                return root[0]
+            if isinstance(item, (dict, list)):
+                containers.append(item)
+    return NOT_APPLICABLE
+
+
+def without_verifiers(pipeline: Pipeline) -> Pipeline:
+    """Return a pipeline whose steps have no verifiers of their own."""
+    bare = Pipeline(
+        [dataclasses.replace(step, verifier=None) for step in pipeline.block],
+        pipeline.name,
+        on_undecided=pipeline.on_undecided,
+        redact=pipeline.redact,
+    )
+    bare.repeats = pipeline.repeats
+    return bare

@@ -1,0 +1,578 @@
+"""A copy of the logs of a run and its child runs, with the sites where faults can be injected."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._engine.forking import NOTHING
+from agentraft_ray._protocol.journal import enclosing_paths
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import (
+    EFFECT_END_STAGES,
+    AttemptStarted,
+    CallRecorded,
+    OutputProposed,
+    OwnerClaimed,
+    Payload,
+    Record,
+    RunAdmitted,
+    SampleRecorded,
+    StepCommitted,
+    encode_record,
+)
+from agentraft_ray._protocol.state import RunState, fold
+from agentraft_ray._protocol.trace import status_of
+from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
+from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
+from agentraft_ray.checkpoint.base import AppendEntry
+from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
+from agentraft_ray.evaluation._faults.fault import FaultSite
+from agentraft_ray.taxonomy import FREE
+from agentraft_ray.trace import TracedCall
+
+__all__ = ["BUILT_IN_READS", "Recording", "RunRecord", "Site", "is_same_effect", "read_recording"]
+
+BUILT_IN_READS = frozenset({"now", "random"})
+"""The names under which `StepContext.now` and `StepContext.random` are recorded."""
+
+_OWNER = "evaluation"
+
+
+class _Logs(msgspec.Struct, frozen=True, array_like=True):
+    run_id: str
+    records: dict[str, list[Record]]  # Keyed by run id.
+    blobs: dict[bytes, bytes]
+    is_simulated: bool
+    reverified: tuple[int, ...] = ()
+
+
+_decoder = msgspec.msgpack.Decoder(_Logs)
+
+
+class RunRecord(NamedTuple):
+    """A log record of a recorded run or of one of its child runs, at any depth.
+
+    For a child run's record, `position` and `step` are those of the top-level run's record that
+    started the child.
+    """
+
+    position: int
+    step: str
+    record: Record
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Site:
+    """A place in a recorded run at which a fault can be injected.
+
+    Attributes:
+        kind: The kind of place, which determines the faults that apply. Failures such as timeouts
+            are injected at separate sites of the kind "infrastructure".
+        step: The index of the step.
+        label: Identifies the site in its run, and the same site in the runs of other tasks.
+        cut: The number of log records that a trial copies from the recorded run.
+        call: The call's outcome, including its blobs, or None for the step's output.
+        began: For an effect, the position of the record of its start.
+    """
+
+    kind: FaultSite
+    step: int
+    label: str
+    cut: int
+    call: CallRecorded | None = None
+    began: int = -1
+
+    @property
+    def name(self) -> str:
+        """The name of the tool, effect or model, or "" for the step's output."""
+        return "" if self.call is None or self.call.details is None else self.call.details.name
+
+
+async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> Recording:
+    """Copy a run and its descendants from a store, without modifying the store.
+
+    Raises:
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
+        LogCorrupted: A log is damaged.
+    """
+    records: dict[str, list[Record]] = {}
+    blobs: dict[bytes, bytes] = {}
+    pending = [run_id]
+    while pending:
+        current = pending.pop()
+        try:
+            own = records[current] = [record async for _, record in logs.replay(current)]
+        except RunNotFound:
+            if current == run_id:
+                raise
+            continue  # the parent ended before it created this child
+        for record in own:
+            for digest in (
+                payload.digest
+                for payload in payloads_of(record)
+                if payload.data is None and payload.digest not in blobs
+            ):
+                if (data := await logs.blob(current, digest)) is None:
+                    raise LogCorrupted(
+                        f"run {current}: a blob of its log is missing from the store. Run "
+                        "`agentraft audit` on this run.",
+                        run_id=current,
+                        index=-1,
+                    )
+                blobs[digest] = data
+        pending += {
+            entry.name for entry in own if isinstance(entry, CallRecorded) and entry.kind == "run"
+        } - records.keys()
+    return Recording(_Logs(run_id, records, blobs, is_simulated))
+
+
+class Recording:
+    """The logs of a run and its descendants.
+
+    Attributes:
+        records: The records of the run itself.
+        is_simulated: Whether an evaluation executed the run, so that none of its effects really
+            happened.
+        reverified: The steps whose verifiers have changed since the run.
+    """
+
+    def __init__(self, logs: _Logs) -> None:
+        self._logs = logs
+        self.run_id = logs.run_id
+        self.records = logs.records[logs.run_id]
+        self.is_simulated = logs.is_simulated
+        self.reverified = logs.reverified
+        self._traces: dict[int, tuple[TracedCall, ...]] = {}
+
+    @classmethod
+    def decode(cls, data: bytes) -> Recording:
+        """Return the recording that `encode` encoded."""
+        return cls(_decoder.decode(data))
+
+    def encode(self) -> bytes:
+        """Return the recording as bytes."""
+        return msgspec.msgpack.encode(self._logs)
+
+    @cached_property
+    def state(self) -> RunState:
+        """The state after the last record."""
+        return self.state_at(len(self.records))
+
+    def state_at(self, cut: int) -> RunState:
+        """Return the state after the first `cut` records."""
+        return fold(self.run_id, [(record, b"") for record in self.records[:cut]])
+
+    def under(self, plan: Plan) -> Recording:
+        """Return a copy of this successful run that uses `plan`, whose verifiers may differ.
+
+        Raises:
+            FingerprintMismatch: The steps differ, or the run's log is invalid under this plan.
+        """
+        old, admitted = self.state.plan, self.records[0]
+        if _shape(old) != _shape(plan):
+            raise FingerprintMismatch(
+                "the run was recorded with different steps than the evaluated pipeline has",
+                run_id=self.run_id,
+                changed="steps",
+            )
+        assert isinstance(admitted, RunAdmitted)
+        first = replace(
+            admitted,
+            plan=plan.spec,
+            fingerprint=plan.fingerprint,
+            forked_from=(self.run_id, len(self.records)),
+        )
+        records = [first, *(_certified(record, plan) for record in self.records[1:])]
+        certificates = (self.commit(step).certificate for step in range(plan.size))
+        reverified = tuple(
+            certificate.step
+            for certificate in certificates
+            if (certificate.goal, certificate.policy)
+            != plan.standards[certificate.step % plan.width]
+        )
+        changed = Recording(
+            replace(
+                self._logs,
+                records={**self._logs.records, self.run_id: records},
+                reverified=reverified,
+            )
+        )
+        try:
+            _ = changed.state
+        except LogCorrupted as error:
+            message = "the run's log violates the pipeline's current approval or retry settings"
+            raise FingerprintMismatch(message, run_id=self.run_id, changed="policies") from error
+        return changed
+
+    async def restore(self, logs: RunLogs, cut: int) -> RunState:
+        """Write the first `cut` records to an empty, unencrypted store, and return the state.
+
+        The restored run looks as if its owner had crashed.
+        """
+        admitted, shared = self.records[0], self.records[1:cut]
+        assert isinstance(admitted, RunAdmitted)
+        # The attempt at the cut starts again with all its samples, and must not be charged twice.
+        at_cut = self.state_at(cut)
+
+        def is_repeated(entry: Record) -> bool:
+            if isinstance(entry, AttemptStarted):
+                return (entry.step, entry.attempt, entry.sample) in at_cut.reservations
+            return (
+                isinstance(entry, SampleRecorded)
+                and entry.step in at_cut.polls.keys() - at_cut.proposed.keys()
+                and entry.attempt == at_cut.history(entry.step).attempt
+            )
+
+        shared = [NOTHING if is_repeated(entry) else entry for entry in shared]
+        state, now = RunState(self.run_id), time.time()
+        first = replace(admitted, at=now, forked_from=(self.run_id, cut), trace="")
+        state.apply(first, stored := encode_record(first))
+        head, (_, meta) = (
+            state.head,
+            await logs.store.admit(self.run_id, logs.admission_of(state), stored, state.head),
+        )
+        token = OwnerToken(self.state.token.epoch + 1, _OWNER)
+        rest = []
+        for record in (*shared, OwnerClaimed(token.epoch, token.owner, now)):
+            rest.append(encode_record(record))
+            state.apply(record, rest[-1])
+        blobs = tuple(self._logs.blobs.items())
+        await logs.store.append(
+            AppendEntry(
+                self.run_id, token, state.head, 1, head, tuple(rest), state.head, meta.token, blobs
+            )
+        )
+        return state
+
+    # --- reading ---
+
+    def commit(self, step: int) -> StepCommitted:
+        """Return the commit of a step."""
+        record = self.records[self.state.position(step)]
+        assert isinstance(record, StepCommitted)
+        return record
+
+    def output(self, step: int) -> bytes:
+        """Return the encoded output of a committed step."""
+        return self.data(self.commit(step).output)
+
+    def data(self, payload: Payload) -> bytes:
+        """Return the content of a payload, which may be stored as a blob."""
+        return self._logs.blobs[payload.digest] if payload.data is None else payload.data
+
+    def trace(self, step: int) -> tuple[TracedCall, ...]:
+        """Return the calls of a committed step as its verifier saw them."""
+        if step not in self._traces:
+            self._traces[step] = build_trace([call for _, call in self._calls(step)])
+        return self._traces[step]
+
+    @cached_property
+    def entries(self) -> list[RunRecord]:
+        """The records and blobs of the run and its descendants, excluding work inside effects."""
+        return [RunRecord(*entry) for entry in self._entries(self.run_id)]
+
+    @cached_property
+    def effects(self) -> list[tuple[int, CallRecorded]]:
+        """The position and the latest record of each effect that has started."""
+        latest: dict[tuple[int, bytes], tuple[int, CallRecorded]] = {}
+        child_of: dict[int, bool] = {}
+        for position, _, record in self.entries:
+            if (
+                isinstance(record, CallRecorded)
+                and record.kind == "effect"
+                and record.stage in ("began", *EFFECT_END_STAGES)
+            ):
+                is_in_child = child_of.setdefault(
+                    position, getattr(self.records[position], "kind", "") == "run"
+                )
+                latest[position if is_in_child else -1, record.id] = (position, record)
+        return [
+            (position, record)
+            for position, record in latest.values()
+            if record.stage != "void" or record.output is not None
+        ]
+
+    @cached_property
+    def answers(self) -> dict[str, str]:
+        """The answers that humans gave, keyed by the text of the question."""
+        calls = [
+            record
+            for _, _, record in self.entries
+            if isinstance(record, CallRecorded) and record.kind == "question"
+        ]
+        texts = {call.id: call.question.text for call in calls if call.question is not None}
+        return {
+            texts[call.id]: decode_output(call.output.data)
+            for call in calls
+            if call.id in texts and call.output and call.output.data
+        }
+
+    @cached_property
+    def tools(self) -> set[str]:
+        """The names of the tools that the run called, excluding effects and reads by guards."""
+        calls = (
+            record
+            for _, _, record in self.entries
+            if isinstance(record, CallRecorded) and record.is_delivered
+        )
+        return {
+            call.details.name
+            for call in calls
+            if call.details is not None and call.details.kind == "tool"
+        } - BUILT_IN_READS
+
+    def _entries(self, run_id: str) -> Iterator[tuple[int, str, Record]]:
+        records, seen = self._logs.records.get(run_id, []), set()
+        effects = {
+            (entry.step, entry.path)
+            for entry in records
+            if isinstance(entry, CallRecorded) and entry.kind == "effect" and entry.stage == "began"
+        }
+        for position, record in enumerate(records):
+            step = getattr(getattr(record, "certificate", None) or record, "step", -1)
+            name = self.state.plan.name(step) if step >= 0 and run_id == self.run_id else ""
+            if not isinstance(record, CallRecorded):
+                yield position, name, record
+            elif effects.isdisjoint((step, outer) for outer in enclosing_paths(record.path)):
+                yield position, name, self._with_blobs(record)
+                if record.kind == "run" and record.name not in seen:
+                    seen.add(record.name)
+                    yield from (
+                        (position, name, inner) for _, _, inner in self._entries(record.name)
+                    )
+
+    def _calls(self, step: int) -> list[tuple[int, CallRecorded]]:
+        records = (
+            (position, self.records[position]) for position in self.state.trace_of(step).positions
+        )
+        return [
+            (position, self._with_blobs(record))
+            for position, record in records
+            if isinstance(record, CallRecorded)
+        ]
+
+    def _with_blobs(self, record: CallRecorded) -> CallRecorded:
+        if not self._logs.blobs:
+            return record
+
+        def loaded(payload: Payload | None) -> Payload | None:
+            return (
+                payload
+                if payload is None or payload.data is not None
+                else replace(payload, data=self._logs.blobs[payload.digest])
+            )
+
+        details = record.details
+        if details is not None:
+            details = replace(
+                details,
+                arguments=loaded(details.arguments),
+                view=loaded(details.view),
+                actions=loaded(details.actions),
+            )
+        return replace(record, output=loaded(record.output), details=details)
+
+    # --- sites ---
+
+    @cached_property
+    def sites(self) -> list[Site]:
+        """The places in a successful run where faults can be injected, in step order."""
+        return [site for step in range(self.state.plan.size) for site in self._sites_of(step)]
+
+    def value(self, site: Site) -> bytes:
+        """Return the encoded value that a fault changes at a site."""
+        if site.call is None:
+            return self.output(site.step)
+        call = traced_call(site.call, 0, is_repeat=False)
+        if site.kind == "effect_arguments":
+            return encode_output(dict(call.arguments))
+        assert site.call.details is not None
+        if site.call.details.view is None:
+            assert site.call.output is not None
+            return site.call.output.data or b""
+        return encode_output(_text_of(call) if site.kind == "model_response" else call.result)
+
+    def may_have_rules(self, site: Site) -> bool:
+        """Return True if a guard's rules may block the effect at a site.
+
+        Rules may have been added since a stored run was recorded.
+        """
+        check = getattr(self.records[site.began], "check", None)
+        return not self.is_simulated or (
+            check is not None and bool(check.rules) and not check.is_shadow
+        )
+
+    def uncovered(self, step: int) -> Iterator[str]:
+        """Describe the parts of a step in which no fault can be injected."""
+        calls, commit = [call for _, call in self._calls(step)], self.commit(step)
+        enclosing = {outer for call in calls for outer in enclosing_paths(call.path)}
+        for call in calls:
+            assert call.details is not None
+            if call.details.kind == "child_run":
+                yield f"the child run {call.details.name}"
+            elif call.kind == "call" and call.path in enclosing:
+                yield f"the results of {call.details.name}, which contains other calls"
+        if not calls and commit.cost.less(commit.certificate.cost or FREE).tokens:
+            yield f"the unrecorded calls of step {self.state.plan.name(step)}"
+
+    def earlier_results(self, site: Site) -> list[Any]:
+        """Return the earlier results of a site's tool for the same arguments."""
+        if site.call is None or site.kind != "tool_result":
+            return []
+        wanted = traced_call(site.call, 0, is_repeat=False)
+        records = (entry.record for entry in self.entries if entry.position < site.cut)
+        calls = (
+            traced_call(record, 0, is_repeat=False)
+            for record in records
+            if isinstance(record, CallRecorded) and record.details is not None
+        )
+        return [
+            call.result
+            for call in calls
+            if (call.name, call.arguments, call.status)
+            == (wanted.name, wanted.arguments, "succeeded")
+        ]
+
+    def _sites_of(self, step: int) -> Iterator[Site]:
+        name, calls, counts = self.state.plan.name(step), self._calls(step), Counter[str]()
+        effects = {call.path for _, call in calls if call.kind == "effect"}
+        enclosing = {outer for _, call in calls for outer in enclosing_paths(call.path)}
+        for position, call in calls:
+            assert call.details is not None
+            kind = _SITE_KINDS.get(call.details.kind)
+            if (
+                kind is None
+                or call.stage != "ended"
+                or status_of(call) != "succeeded"
+                or call.details.name in BUILT_IN_READS
+            ):
+                continue
+            if not effects.isdisjoint(enclosing_paths(call.path)) or (
+                call.path in enclosing and call.kind != "effect"
+            ):
+                # Faults are injected only into innermost calls, and never inside an effect.
+                continue
+            counts[call.details.name] += 1
+            began = self._start_of(call, position) if call.kind == "effect" else -1
+            label, cut = (
+                f"{name}/{call.details.name}.{counts[call.details.name]}",
+                self._cuts[position if began < 0 else began],
+            )
+            if not self._is_final_answer(step, call):
+                yield Site(kind=kind, step=step, label=label, cut=cut, call=call, began=began)
+            yield Site(
+                kind="infrastructure", step=step, label=label, cut=cut, call=call, began=began
+            )
+        cut = self._cuts[self._first_record_of_output(step)]
+        yield Site(kind="step_output", step=step, label=name, cut=cut)
+        if not calls:
+            yield Site(kind="infrastructure", step=step, label=name, cut=cut)
+
+    def _is_final_answer(self, step: int, call: CallRecorded) -> bool:
+        """Return True if a model response has no text, or its text is the step's output."""
+        traced = traced_call(call, 0, is_repeat=False)
+        return traced.kind == "model" and _text_of(traced) in ("", decode_output(self.output(step)))
+
+    def _start_of(self, effect: CallRecorded, end: int) -> int:
+        starts = (
+            index
+            for index, record in enumerate(self.records[:end])
+            if isinstance(record, CallRecorded) and record.id == effect.id
+        )
+        return next(starts, end)
+
+    def _first_record_of_output(self, step: int) -> int:
+        certificate, end = self.commit(step).certificate, self.state.position(step)
+        key = (step, certificate.lineage, certificate.attempt)
+        proposals = (
+            index
+            for index, proposal in self._proposals
+            if (proposal.step, proposal.lineage, proposal.attempt) == key
+        )
+        return next(proposals, end)
+
+    @cached_property
+    def _proposals(self) -> list[tuple[int, OutputProposed]]:
+        return [
+            (index, record)
+            for index, record in enumerate(self.records)
+            if isinstance(record, OutputProposed)
+        ]
+
+    @cached_property
+    def _cuts(self) -> list[int]:
+        """For each log position, the latest position up to it where the log can be truncated.
+
+        The log can be truncated only where no effect or child run is in progress.
+        """
+        cuts: list[int] = []
+        running: set[bytes] = set()
+        for position, record in enumerate(self.records):
+            cuts.append(cuts[-1] if running else position)
+            if isinstance(record, CallRecorded) and record.kind in ("effect", "run"):
+                if record.stage == "began":
+                    running.add(record.id)
+                elif record.stage in ("ended", "void"):
+                    running.discard(record.id)
+        return cuts
+
+
+_SITE_KINDS: dict[str, FaultSite] = {
+    "model": "model_response",
+    "tool": "tool_result",
+    "effect": "effect_arguments",
+}
+
+
+def _text_of(call: TracedCall) -> Any:
+    """Return the text of an agent's model call, or else the whole result."""
+    is_response = isinstance(call.result, dict) and call.result.keys() == {"content", "tool_calls"}
+    return call.result["content"] if is_response else call.result
+
+
+def is_same_effect(
+    recorded: CallRecorded,
+    name: str,
+    digest: bytes,
+    arguments: Payload | None,
+    *,
+    is_redacted: bool,
+) -> bool:
+    """Return True if an effect has the name and arguments of a recorded one.
+
+    In older logs, the digest of a repeatable effect includes its position. So the arguments are
+    compared too, unless they may have been redacted.
+    """
+    assert recorded.details is not None
+    if recorded.details.name != name:
+        return False
+    return recorded.arguments == digest or (
+        not is_redacted and _arguments(recorded.details.arguments) == _arguments(arguments)
+    )
+
+
+def _arguments(payload: Payload | None) -> Any:
+    return {} if payload is None or payload.data is None else decode_output(payload.data)
+
+
+def _shape(plan: Plan) -> tuple[Any, ...]:
+    return plan.spec.repeats, [(step.name, step.parents, step.version) for step in plan.spec.block]
+
+
+def _certified(record: Record, plan: Plan) -> Record:
+    certificate = getattr(record, "certificate", None)
+    if certificate is None:
+        return record
+    goal, policy = plan.standards[certificate.step % plan.width]
+    return replace(record, certificate=replace(certificate, goal=goal, policy=policy))

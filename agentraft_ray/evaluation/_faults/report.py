@@ -1,0 +1,152 @@
+"""The report of an evaluation."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import msgspec
+
+from agentraft_ray._util.intervals import Estimate, percent
+from agentraft_ray._util.private_files import open_private
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._faults.report_html import render_html
+from agentraft_ray.evaluation._faults.report_text import (
+    gaps_of,
+    render_text,
+    silent_word,
+    skipped_tasks,
+)
+from agentraft_ray.evaluation._faults.summary import compare, summarize
+from agentraft_ray.evaluation._faults.trials import Evaluation
+
+__all__ = ["EvaluationReport"]
+
+
+class _Saved(msgspec.Struct):
+    evaluation: Evaluation
+
+
+class EvaluationReport:
+    """The results of an evaluation. ``print(report)`` shows them in a terminal.
+
+    Args:
+        evaluation: The records of the evaluation.
+        baseline: The records of an earlier evaluation to compare with.
+
+    Attributes:
+        evaluation: The records, including every trial.
+        summary: The statistics.
+        comparison: The pairwise comparison with the baseline, or None.
+    """
+
+    def __init__(self, evaluation: Evaluation, baseline: Evaluation | None = None) -> None:
+        self.evaluation = evaluation
+        self.summary = summarize(evaluation)
+        self.comparison = None if baseline is None else compare(baseline, evaluation)
+
+    @property
+    def silent_rate(self) -> Estimate:
+        """The highest of the three rates in `summary.silent_rates`."""
+        rates = self.summary.silent_rates.values()
+        return max(rates, key=lambda rate: (rate.value is not None, rate.value, rate.high))
+
+    @classmethod
+    def load(cls, path: str | os.PathLike[str]) -> EvaluationReport:
+        """Read a report that was saved as JSON.
+
+        Raises:
+            InvalidConfig: The file cannot be read or is not a report.
+        """
+        try:
+            return cls(msgspec.json.decode(Path(path).read_bytes(), type=_Saved).evaluation)
+        except (OSError, msgspec.DecodeError) as error:
+            raise InvalidConfig(
+                f"cannot load {path} as the JSON report of an evaluation: {error}."
+            ) from None
+
+    def compare(self, baseline: EvaluationReport) -> EvaluationReport:
+        """Return this report with a pairwise comparison to an earlier one.
+
+        Raises:
+            InvalidConfig: The reports have no trials in common, or differ in their mode or in the
+                use of a scorer.
+        """
+        return EvaluationReport(self.evaluation, baseline.evaluation)
+
+    def violation(self, max_silent_rate: float) -> str | None:
+        """Return why the rate of undetected faults fails `max_silent_rate`, or None if it passes.
+
+        The limit applies to each of `summary.places`, so easy faults cannot hide a blind spot.
+        Inconclusive trials and unusable tasks count as undetected. An evaluation also fails if it
+        ended early, or if a selected step, effect, argument or category has no trial.
+
+        Raises:
+            InvalidConfig: The limit is not between 0 and 1.
+        """
+        if not 0 <= max_silent_rate <= 1:
+            raise InvalidConfig(
+                f"max_silent_rate must be between 0 and 1, got {max_silent_rate}. Write 5 % as "
+                "0.05."
+            )
+        for place in self.summary.places:
+            if place.worst_case > max_silent_rate:
+                doubt = f", and {place.inconclusive:,} inconclusive" if place.inconclusive else ""
+                return (
+                    f"{place.name} in step {place.step}: {place.silent:,} of "
+                    f"{place.trials + place.inconclusive:,} faults "
+                    f"were {silent_word(self.evaluation)}{doubt}. The rate counts as "
+                    f"{percent(place.worst_case)} %, above the limit of "
+                    f"{percent(max_silent_rate)} %. {skipped_tasks(self.evaluation)}"
+                ).strip()
+        return next(gaps_of(self.evaluation), None)
+
+    def check(self, *, max_silent_rate: float) -> None:
+        """Assert that the rate of undetected faults is at most `max_silent_rate`.
+
+        Use this in tests. The `AssertionError` contains the whole report. See `violation` for the
+        exact conditions.
+        """
+        if (reason := self.violation(max_silent_rate)) is not None:
+            raise AssertionError(f"{reason}\n\n{self}")
+
+    def to_json(self) -> str:
+        """Return a JSON object with the keys "summary", "comparison" and "evaluation"."""
+        return msgspec.json.encode(
+            {"summary": self.summary, "comparison": self.comparison, "evaluation": self.evaluation}
+        ).decode()
+
+    def to_html(self) -> str:
+        """Return one HTML page that needs no network and runs no script.
+
+        Raises:
+            MissingExtra: The `report` extra is not installed.
+        """
+        return render_html(self.evaluation, self.summary, self.comparison)
+
+    def save(self, path: str | os.PathLike[str]) -> None:
+        """Write the report to a ``.json`` or ``.html`` file.
+
+        A new file is readable only by its owner, because the report quotes outputs.
+
+        Raises:
+            InvalidConfig: The file has another suffix.
+            MissingExtra: The suffix is ``.html``, and the `report` extra is not installed.
+        """
+        render = {".json": self.to_json, ".html": self.to_html}.get(Path(path).suffix.lower())
+        if render is None:
+            raise InvalidConfig(
+                f"the name of a report must end in .json or .html, got {os.fspath(path)!r}."
+            )
+        content = render().encode()
+        with open_private(Path(path), "wb") as file:
+            file.write(content)
+
+    def __str__(self) -> str:
+        return render_text(self.evaluation, self.summary, self.comparison)
+
+    def __repr__(self) -> str:
+        return (
+            f"<EvaluationReport of {self.evaluation.pipeline!r}: {self.silent_rate} "
+            f"{silent_word(self.evaluation)}>"
+        )

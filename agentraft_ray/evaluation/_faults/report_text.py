@@ -1,0 +1,363 @@
+"""The wording and tables of a report, and their rendering for a terminal."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+from collections.abc import Iterator
+from difflib import SequenceMatcher
+
+from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._util.intervals import Estimate, percent
+from agentraft_ray._util.terminal import one_line, table_text
+from agentraft_ray.evaluation._faults.suggestions import Suggestion
+from agentraft_ray.evaluation._faults.summary import (
+    OUTCOMES,
+    Cell,
+    Comparison,
+    EvaluationSummary,
+    Outcomes,
+    Place,
+)
+from agentraft_ray.evaluation._faults.trials import Evaluation, Trial
+from agentraft_ray.taxonomy import CostView
+
+Table = list[list[str]]
+"""Rows of cells. The first row holds the headings."""
+
+MEANINGS = {
+    "recovered": "caught, and the run ended correctly",
+    "stopped": "caught, and the run failed or waits for a human",
+    "harmless": "not caught, but output and effects are correct",
+    "silent": "a wrong output or effect shipped",
+    "detected": "a verifier or guard objected",
+    "missed": "no verifier or guard objected",
+    "inconclusive": "left out of the rates, and counted against a limit",
+}
+_WIDTH = 100
+_MAX_EXAMPLES = 3
+_MAX_SUGGESTIONS = 3
+_MAX_MATRIX_ROWS = 40
+
+
+def silent_word(evaluation: Evaluation) -> str:
+    """Return the word for an undetected fault: "silent", or "missed" in the mode "detect"."""
+    return OUTCOMES[evaluation.mode][-1]
+
+
+def scope(evaluation: Evaluation) -> str:
+    """Return one sentence about the size and method of an evaluation."""
+    tasks = len({trial.task_id for trial in evaluation.trials})
+    basis = "A scorer" if evaluation.has_scorer else "Equality with the clean run"
+    method = (
+        f"{basis} decides what is correct."
+        if evaluation.mode == "full"
+        else "Only verifiers and guards were called."
+    )
+    return (
+        f"{len(evaluation.trials):,} faults in {tasks:,} tasks, seed {evaluation.seed}. {method} "
+        "Intervals are 95 %, clustered by task."
+    )
+
+
+def gaps_of(evaluation: Evaluation) -> Iterator[str]:
+    """Yield the reasons for which an evaluation fails every limit."""
+    if evaluation.incomplete:
+        yield f"The evaluation is incomplete: {evaluation.incomplete}"
+    elif not evaluation.trials:
+        yield "No fault was injected."
+    elif all(trial.verified.outcome == "inconclusive" for trial in evaluation.trials):
+        yield "No trial was conclusive."
+    elif evaluation.untested:
+        yield (
+            f"No trial tested {abbreviated('; '.join(evaluation.untested), 1_000)}. Add faults "
+            "that apply, or select other steps with steps= (--step). Evaluate child pipelines "
+            "separately."
+        )
+
+
+def skipped_tasks(evaluation: Evaluation) -> str:
+    """Describe the tasks whose clean run was unusable, or return ""."""
+    if not (skipped := [run for run in evaluation.clean_runs if run.skipped]):
+        return ""
+    return (
+        f"{len(skipped):,} of {len(evaluation.clean_runs):,} tasks got no faults, such as "
+        f"{skipped[0].task_id}: {skipped[0].skipped}"
+    )
+
+
+def alerts(evaluation: Evaluation, summary: EvaluationSummary) -> list[str]:
+    """Describe the wrong actions, and the parts that the rates do not cover."""
+    wrong = f"Faults that led to a wrong action: {summary.wrong_actions:,}."
+    found = [
+        wrong if summary.wrong_actions else "",
+        *gaps_of(evaluation),
+        skipped_tasks(evaluation),
+    ]
+    return [text for text in found if text]
+
+
+def category_table(evaluation: Evaluation, summary: EvaluationSummary) -> Table:
+    """Return the silent rate of each category, with and without verification."""
+    word = silent_word(evaluation)
+    rows = [["faults in", word, "rate", "inconclusive", "without verification"]]
+    for category, rate in summary.silent_rates.items():
+        if (outcomes := summary.verified.get(category)) is None:
+            rows.append([category, "", "not measured", "", ""])
+            continue
+        counts, bare = outcomes.counts, summary.unverified.get(category)
+        share = f"{counts[word]:,} of {sum(counts.values()):,}"
+        unverified = str(bare.rates[word]) if bare else ""
+        rows.append([category, share, str(rate), f"{counts['inconclusive']:,}", unverified])
+    return rows if summary.unverified else [row[:-1] for row in rows]
+
+
+def counts_text(group: Cell | Place) -> str:
+    """Return the number of undetected faults among all trials of a group."""
+    doubt = f", {group.inconclusive:,} inconclusive" if group.inconclusive else ""
+    return f"{group.silent:,} of {group.trials + group.inconclusive:,}{doubt}"
+
+
+def outcome_table(verified: Outcomes, unverified: Outcomes | None) -> Table:
+    """Return the counts and rates of the outcomes of the clean runs."""
+    arms = [verified, *([unverified] if unverified else [])]
+    names = [
+        name
+        for name in verified.counts
+        if name != "inconclusive" or any(arm.counts[name] for arm in arms)
+    ]
+    rows = [
+        [
+            name,
+            *(
+                cell
+                for arm in arms
+                for cell in (f"{arm.counts[name]:,}", str(arm.rates.get(name, "")))
+            ),
+        ]
+        for name in names
+    ]
+    return [
+        ["outcome", "clean runs", "with verification", "clean runs", "without verification"][
+            : 1 + 2 * len(arms)
+        ],
+        *rows,
+    ]
+
+
+def catchers(cell: Cell) -> str:
+    """Return the verifiers and guard rules that caught the faults in a group of trials."""
+    return ", ".join(f"{name} ({count:,})" for name, count in cell.caught_by.items())
+
+
+def cost_table(summary: EvaluationSummary) -> Table:
+    """Return the costs of verification, of recovery and of the evaluation itself."""
+    costs = {
+        "a clean run": summary.clean_cost,
+        "verification, as part of it": summary.verification_cost,
+        "extra for a recovered fault": summary.recovery_cost,
+        "this evaluation in total": summary.spent,
+    }
+    return [
+        ["cost of", "tokens", "dollars", "seconds"],
+        *(
+            [name, *_amounts(cost, is_difference=cost is summary.recovery_cost)]
+            for name, cost in costs.items()
+            if cost is not None
+        ),
+    ]
+
+
+def _amounts(cost: CostView, sign: str = "", *, is_difference: bool) -> list[str]:
+    usd = f"{cost.usd_at_least:{sign},.5f}"
+    if cost.usd is None:
+        # The difference between two lower bounds is not a lower bound.
+        usd = f"at least {usd}" if cost.usd_at_least and not is_difference else "unknown"
+    return [f"{cost.tokens:{sign},}", usd, f"{cost.seconds:{sign},.3f}"]
+
+
+def false_alarms(summary: EvaluationSummary) -> str:
+    """Describe how often verifiers and guards objected in runs without an injected fault."""
+    if summary.false_alarm_rate.value is None:
+        return "No clean run was checked."
+    sources = ", ".join(f"{name} ({count:,})" for name, count in summary.false_alarms.items())
+    detail = (
+        f": {sources}. Some of these objections may be real errors of the pipeline"
+        if sources
+        else ""
+    )
+    return f"{summary.false_alarm_rate} of clean runs had an objection{detail}."
+
+
+def top_suggestions(summary: EvaluationSummary) -> tuple[Suggestion, ...]:
+    """Return the suggestions for all unguarded arguments, and the most urgent of the others."""
+    guards = sum(place.category == "actions" and place.silent > 0 for place in summary.places)
+    return summary.suggestions[: guards + _MAX_SUGGESTIONS]
+
+
+def differences(text: str, other: str) -> list[tuple[str, bool]]:
+    """Return the parts of a text, and whether each part differs from another text.
+
+    >>> differences("Pay 120 EUR.", "Pay 130 EUR.")
+    [('Pay ', False), ('120', True), (' EUR.', False)]
+    """
+    words, others = (re.findall(r"\w+|\W", item) for item in (text, other))
+    parts = SequenceMatcher(None, words, others).get_opcodes()
+    return [("".join(words[start:end]), tag != "equal") for tag, start, end, _, _ in parts]
+
+
+def advice(suggestion: Suggestion) -> str:
+    """Describe the purpose of a suggested check and the faults that it targets."""
+    return f"{suggestion.purpose} ({suggestion.silent:,} faults: {', '.join(suggestion.faults)})"
+
+
+def site_text(trial: Trial) -> str:
+    """Return where a fault was injected."""
+    return (
+        f"{trial.site.replace('_', ' ')}{f' of {trial.call}' if trial.call else ''} in step "
+        f"{trial.step}, task {trial.task_id}"
+    )
+
+
+def example_fields(trial: Trial) -> list[tuple[str, str]]:
+    """Return the labelled details of a trial whose fault went undetected."""
+    fields = {
+        "before": trial.before,
+        "after": trial.after,
+        "result": trial.verified.detail,
+        "reproduce": trial.reproduce,
+    }
+    return [(label, text) for label, text in fields.items() if text]
+
+
+def comparison_lines(comparison: Comparison, word: str) -> list[str]:
+    """Return sentences that compare two evaluations. `word` comes from `silent_word`."""
+    worse = abbreviated("; ".join(comparison.worse_places), 1_000)
+    lines = [
+        f"Verdict: {comparison.verdict}.",
+        *(
+            f"{category.capitalize()}: the {word} rate changed by {_points(rate.change)}, from "
+            f"{rate.before} to {rate.after}."
+            for category, rate in comparison.rates.items()
+        ),
+        *([f"Worse or no longer measured: {worse}."] if worse else []),
+        (
+            f"Of {comparison.pairs:,} paired faults, {comparison.fixed:,} are no longer {word} "
+            f"and {comparison.regressed:,} became {word}."
+        )
+        + (
+            (
+                f" {comparison.unpaired:,} trials are excluded because they have no conclusive "
+                "counterpart."
+            )
+            if comparison.unpaired
+            else ""
+        ),
+    ]
+    if comparison.cost_change is not None:
+        tokens, usd, seconds = _amounts(comparison.cost_change, "+", is_difference=True)
+        dollars = f", {usd} dollars" if comparison.cost_change.usd else ""
+        lines.append(f"False alarms changed by {_points(comparison.false_alarm_change)}.")
+        lines.append(
+            f"The cost of a clean run changed by {tokens} tokens{dollars} and {seconds} seconds."
+        )
+    return lines
+
+
+def _points(change: Estimate) -> str:
+    value, low, high = (
+        ("+" if rate > 0 else "") + percent(rate)
+        for rate in (change.value or 0, change.low, change.high)
+    )
+    return f"{value} points ({low} to {high})"
+
+
+def comparison_table(comparison: Comparison, word: str) -> Table:
+    """Return the steps and faults whose results changed."""
+    rows = [
+        [cell.step, cell.fault, f"{cell.pairs:,}", f"{cell.before:,}", f"{cell.after:,}"]
+        for cell in comparison.cells
+    ]
+    return [["step", "fault", "pairs", f"{word} before", f"{word} now"], *rows]
+
+
+def render_text(
+    evaluation: Evaluation, summary: EvaluationSummary, comparison: Comparison | None
+) -> str:
+    """Return the report for a terminal."""
+    word = silent_word(evaluation)
+    blocks = [
+        _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
+        table_text(category_table(evaluation, summary)),
+        *map(_paragraph, alerts(evaluation, summary)),
+        *_weak_places(summary, word),
+        *_matrix(summary, word),
+        *(
+            [table_text(outcome_table(summary.natural, summary.natural_unprotected))]
+            if summary.natural
+            else []
+        ),
+        _paragraph(f"False alarms: {false_alarms(summary)}"),
+        table_text(cost_table(summary)),
+        *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),
+        *(
+            _paragraph(f"In step {item.step}, add {item.check}, which {advice(item)}.")
+            for item in top_suggestions(summary)
+        ),
+        *(_paragraph(f"Note: {warning}") for warning in evaluation.warnings),
+    ]
+    if comparison is not None:
+        blocks.append(
+            "\n".join(
+                [
+                    "Compared with the baseline",
+                    *(_paragraph(line, "  ") for line in comparison_lines(comparison, word)),
+                ]
+            )
+        )
+        blocks += (
+            [table_text(comparison_table(comparison, word)[: _MAX_MATRIX_ROWS + 1])]
+            if comparison.cells
+            else []
+        )
+    return "\n\n".join(blocks)
+
+
+def _weak_places(summary: EvaluationSummary, word: str) -> Iterator[str]:
+    rows = [
+        [place.step, place.name, counts_text(place)]
+        for place in summary.places
+        if place.category == "actions" or place.silent or place.inconclusive
+    ]
+    if rows:
+        yield table_text([["step", "place", word], *rows[:_MAX_MATRIX_ROWS]])
+    if hidden := rows[_MAX_MATRIX_ROWS:]:
+        yield f"{len(hidden):,} more places are in the HTML and JSON reports."
+
+
+def _matrix(summary: EvaluationSummary, word: str) -> Iterator[str]:
+    worst = sorted(summary.matrix, key=lambda cell: -cell.silent)[:_MAX_MATRIX_ROWS]
+    shown = [cell for cell in summary.matrix if cell in worst]
+    rows = [[cell.step, cell.fault, counts_text(cell), catchers(cell)] for cell in shown]
+    if rows:
+        yield table_text([["step", "fault", word, "caught by"], *rows])
+    if hidden := len(summary.matrix) - len(shown):
+        yield f"{hidden:,} more rows with fewer {word} faults are in the HTML and JSON reports."
+
+
+def _example(trial: Trial, word: str) -> str:
+    lines = (f"  {label:<10}{one_line(text)}" for label, text in example_fields(trial))
+    return "\n".join(
+        [one_line(f"{word.capitalize()}: {trial.fault} in the {site_text(trial)}"), *lines]
+    )
+
+
+def _paragraph(text: str, indent: str = "") -> str:
+    unbroken = one_line(text).replace(" %", "\0%")
+    return textwrap.fill(
+        unbroken,
+        _WIDTH,
+        initial_indent=indent,
+        subsequent_indent=2 * indent,
+        break_on_hyphens=False,
+    ).replace("\0", " ")

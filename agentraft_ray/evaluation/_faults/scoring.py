@@ -1,0 +1,471 @@
+"""Scoring of evaluation runs: whether a run is correct, and the outcome of its fault."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from agentraft_ray._protocol.records import (
+    AttemptFailed,
+    AttemptRejected,
+    CallRecorded,
+    OutputProposed,
+    RolledBack,
+    abbreviated,
+    waits_only_for_humans,
+)
+from agentraft_ray._protocol.trace import status_of
+from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.in_evaluation import REJECTED
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._log.outputs import PastType, task_copy
+from agentraft_ray.checkpoint._log.traces import traced_call
+from agentraft_ray.errors import CallRejected, InvalidConfig
+from agentraft_ray.evaluation._faults.excerpts import excerpt
+from agentraft_ray.evaluation._faults.recording import (
+    BUILT_IN_READS,
+    Recording,
+    RunRecord,
+    is_same_effect,
+)
+from agentraft_ray.evaluation._faults.sandbox import SandboxRun
+from agentraft_ray.evaluation._faults.trials import Catch, TrialOutcome, TrialRun
+from agentraft_ray.taxonomy import Cost
+
+__all__ = [
+    "MAX_REASON_CHARS",
+    "NOT_HAPPENED",
+    "Judge",
+    "Objection",
+    "Scorer",
+    "Stability",
+    "objections",
+    "scorer_parameters",
+]
+
+Scorer = Callable[..., Any]
+"""A sync or async function that returns True for a correct run; see `evaluate`."""
+
+_PARAMETERS = ("task", "output", "outputs", "effects", "expected")
+MAX_REASON_CHARS = 300
+NOT_HAPPENED = "which has not really happened"
+_NEEDS_SCORER = "Pass a scorer to decide whether that is correct."
+
+
+def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
+    """Return the names of a scorer's parameters, or raise InvalidConfig for an unknown name."""
+    if scorer is None:
+        return ()
+    if not callable(scorer):
+        raise InvalidConfig(f"scorer must be a function, got {type(scorer).__name__}.")
+    parameters = inspect.signature(scorer).parameters.values()
+    if unknown := [
+        parameter.name
+        for parameter in parameters
+        if parameter.name not in _PARAMETERS and parameter.default is parameter.empty
+    ]:
+        raise InvalidConfig(
+            f"the parameters of a scorer must be among {', '.join(_PARAMETERS)}, got {unknown}."
+        )
+    return tuple(parameter.name for parameter in parameters if parameter.name in _PARAMETERS)
+
+
+class Objection(NamedTuple):
+    """A rejected output, blocked call or error, with the digest of the output or arguments."""
+
+    catch: Catch
+    subject: bytes
+
+
+def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
+    """Yield the rejections, abstentions, blocks and errors in these records."""
+    for _, step, record in entries:
+        by, reason, subject = "", "", b""
+        if isinstance(record, AttemptRejected | RolledBack):
+            by, reason, subject = (
+                record.certificate.verifier,
+                getattr(record, "reasoning", "") or record.hint,
+                record.certificate.output,
+            )
+        elif (
+            isinstance(record, OutputProposed)
+            and record.certificate is not None
+            and not record.certificate.passed
+        ):
+            remarks = record.certificate.remarks
+            by, reason, subject = (
+                record.certificate.verifier,
+                "" if remarks is None else remarks.reasoning,
+                record.output.digest,
+            )
+        elif isinstance(record, AttemptFailed):
+            by, reason = "error", record.message
+        elif (
+            isinstance(record, CallRecorded)
+            and record.check is not None
+            and record.check.is_blocked
+            and not record.check.is_copy
+        ):
+            verdict = record.check.objections[0]
+            by, reason, subject = verdict.rule or "reviewer", verdict.hint, record.arguments
+        elif (
+            isinstance(record, CallRecorded)
+            and record.error is not None
+            and record.error.kind == CallRejected.__name__
+        ):
+            by, reason, subject = (
+                record.error.message.partition(" rejected ")[0].partition(" could ")[0],
+                record.error.message,
+                record.arguments,
+            )
+        if by:
+            yield Objection(Catch(by, step, abbreviated(reason, MAX_REASON_CHARS)), subject)
+
+
+class Stability(NamedTuple):
+    """How a task behaves when it is repeated without a fault.
+
+    Attributes:
+        output: Whether the repetitions had the same output as the task's first, fault-free run.
+        effects: Whether the repetitions had the same effects as that run.
+        stale_rules: The steps and guard rules that now object to the unchanged effects of a stored
+            run.
+    """
+
+    output: bool = True
+    effects: bool = True
+    stale_rules: tuple[tuple[str, str], ...] = ()
+
+    def doubt_about(self, step: str, rule: str) -> str:
+        """Return a caveat if a guard rule also objects without the injected fault, or else ""."""
+        return (
+            f"The rule {rule} also objects without the fault."
+            if (step, rule) in self.stale_rules
+            else ""
+        )
+
+
+class _Comparison(NamedTuple):
+    """The differences between a run and the fault-free run of the same task.
+
+    `unexpected` lists changed and extra effects, and `missing` lists the effects that did not
+    occur.
+    """
+
+    has_same_output: bool
+    effects: list[CallRecorded]
+    unexpected: list[CallRecorded]
+    missing: list[CallRecorded]
+
+    @property
+    def wrong_effect(self) -> str:
+        for word, records in (("Changed or extra", self.unexpected), ("Missing", self.missing)):
+            for call in (traced_call(record, 0, is_repeat=False) for record in records):
+                return f"{word} effect: {call.name} {excerpt(dict(call.arguments))}."
+        return ""
+
+
+class Judge:
+    """A comparator that scores runs against the fault-free (clean) run of the same task.
+
+    Args:
+        independent_reads: The names of the tools whose results do not depend on any side effect.
+    """
+
+    def __init__(
+        self,
+        compiled: CompiledPipeline,
+        clean: Recording,
+        scorer: Scorer | None,
+        independent_reads: Collection[str],
+    ) -> None:
+        self._compiled = compiled
+        self._clean = clean
+        self._scorer = scorer
+        self._parameters = scorer_parameters(scorer)
+        self._independent = BUILT_IN_READS.union(independent_reads)
+        self._last = compiled.plan.size - 1
+
+    async def accepts(self, run: Recording, effects: list[CallRecorded] | None = None) -> bool:
+        """Return whether the user's scorer considers a successful run correct.
+
+        If `effects` is given, the scorer receives it instead of the run's own effects.
+        """
+        assert self._scorer is not None
+        plan, records = (
+            self._compiled.plan,
+            _effects_in_force(run.effects) if effects is None else effects,
+        )
+        values: dict[str, Callable[[], Any]] = {
+            "task": lambda: task_copy(run.state.task),
+            "output": lambda: self._output(run, self._last),
+            "outputs": lambda: {
+                plan.name(step): self._output(run, step) for step in range(plan.size)
+            },
+            "effects": lambda: tuple(traced_call(record, 0, is_repeat=False) for record in records),
+            "expected": lambda: self._output(self._clean, self._last),
+        }
+        scorer, arguments = self._scorer, {name: values[name]() for name in self._parameters}
+        decision = await (
+            scorer(**arguments) if is_async(scorer) else in_thread(lambda: scorer(**arguments))
+        )
+        if type(decision).__name__ not in ("bool", "bool_"):  # NumPy has its own boolean type.
+            raise InvalidConfig(f"a scorer must return True or False, got {decision!r:.100}.")
+        return bool(decision)
+
+    async def control(self, run: SandboxRun) -> tuple[bool, Stability]:
+        """Return whether a fault-free repetition is correct, and how it matches the clean run."""
+        found = self._compare(run)
+        stability = Stability(found.has_same_output, not found.wrong_effect)
+        return run.result.success and not any(await self._flaws(run, found)), stability
+
+    async def trial(self, run: SandboxRun, stability: Stability) -> TrialRun:
+        """Return the outcome of a run with an injected fault."""
+        live = [entry for entry in run.recording.entries if entry.position >= run.cut]
+        caught, found = self._first_catch(run, live), self._compare(run)
+        try:
+            outcome, detail = await self._outcome(run, found, live, caught, stability)
+        except Exception as error:  # noqa: BLE001 - the boundary to the scorer, which may not expect a corrupted output
+            outcome, detail = "inconclusive", f"The scorer raised {brief(error)}."
+        if outcome == "inconclusive" and (wrong := await self._wrong_action(run, found, stability)):
+            outcome, detail = "silent", wrong
+        cost = run.result.cost.to_cost() + Cost(seconds=run.interceptor.replayed.seconds)
+        return TrialRun(
+            outcome=outcome,
+            caught=caught,
+            detail=detail,
+            output=excerpt(run.result.output) if run.result.success else "",
+            extra=cost.less(self._clean.state.cost).view(),
+            spent=run.spent.view(),
+            has_wrong_action=outcome == "silent" and bool(found.unexpected),
+        )
+
+    async def _wrong_action(self, run: SandboxRun, found: _Comparison, stability: Stability) -> str:
+        """Describe a wrong effect that no later doubt can excuse, or return ""."""
+        end, _ = self._read_after_stub(run, found)
+        is_proven = self._ships_changed_effect(run, found) or (
+            stability.effects
+            and not stability.stale_rules
+            and any(at < end and effect in found.unexpected for at, effect in run.recording.effects)
+        )
+        if not is_proven or not run.interceptor.has_had_effect:
+            return ""
+        with suppress(Exception):  # The scorer may not expect a corrupted effect.
+            if "effects" in self._parameters and await self.accepts(self._clean, found.effects):
+                return ""
+        return found.wrong_effect
+
+    async def _outcome(
+        self,
+        run: SandboxRun,
+        found: _Comparison,
+        live: list[RunRecord],
+        caught: Catch | None,
+        stability: Stability,
+    ) -> tuple[TrialOutcome, str]:
+        result = run.result
+        if not run.interceptor.has_had_effect:
+            return (
+                "inconclusive",
+                (
+                    "The replay diverged from the clean run and did not reach the fault. Make the "
+                    "step's code deterministic."
+                ),
+            )
+        for doubt in filter(
+            None,
+            (
+                stability.doubt_about(objection.catch.step, objection.catch.by)
+                for objection in objections(live)
+            ),
+        ):
+            return "inconclusive", doubt
+        for objection in objections(live):
+            if REJECTED in objection.catch.reason:  # In production, the step would have continued.
+                return "inconclusive", objection.catch.reason
+        if read := self._read_after_stub(run, found)[1]:
+            return (
+                "inconclusive",
+                f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip(),
+            )
+        if result.status == "waiting" and not waits_only_for_humans(result.waits):
+            return "inconclusive", abbreviated(result.error or "", MAX_REASON_CHARS)
+        wrong_output, wrong_effect = await self._flaws(run, found)
+        if not wrong_output and not wrong_effect:
+            if not result.success:
+                return "stopped", abbreviated(result.error or "", MAX_REASON_CHARS)
+            return "harmless" if caught is None else "recovered", ""
+        is_proven = bool(wrong_output) and (
+            self._scorer is not None or self._proves_output(run, caught, stability)
+        )
+        if is_proven or (
+            wrong_effect
+            and (
+                "effects" in self._parameters
+                or stability.effects
+                or self._ships_changed_effect(run, found)
+            )
+        ):
+            return "silent", f"{wrong_output} {wrong_effect}".strip()
+        return (
+            "inconclusive",
+            (
+                f"{wrong_output} {wrong_effect} It can also differ without the fault. "
+                f"{_NEEDS_SCORER}"
+            ).strip(),
+        )
+
+    async def _flaws(self, run: SandboxRun, found: _Comparison) -> tuple[str, str]:
+        """Return why the output is wrong and why the effects are wrong, with "" for correct."""
+        scores_effects = "effects" in self._parameters
+        # A failed run delivers no output, so the scorer sees its effects with the clean output.
+        if not run.result.success:
+            is_wrong = bool(found.unexpected) and not (
+                scores_effects and await self.accepts(self._clean, found.effects + found.missing)
+            )
+            return "", found.wrong_effect if is_wrong else ""
+        if self._scorer is None:
+            return (
+                "" if found.has_same_output else "The output differs from that of the clean run.",
+                found.wrong_effect,
+            )
+        if await self.accepts(run.recording, found.effects):
+            return "", "" if scores_effects else found.wrong_effect
+        return "The scorer rejects the result.", found.wrong_effect
+
+    def _proves_output(self, run: SandboxRun, caught: Catch | None, stability: Stability) -> bool:
+        """Return True if a changed output can only have been caused by the injected fault.
+
+        A retry receives a hint, so its output may be correct but worded differently.
+        """
+        injection = run.interceptor.injection
+        assert injection is not None
+        if (
+            injection.site.kind == "step_output"
+            and run.recording.output(self._last) == injection.data
+        ):
+            return True
+        return stability.output and (
+            caught is None or caught.step != injection.step or caught.by == "runtime"
+        )
+
+    def _ships_changed_effect(self, run: SandboxRun, found: _Comparison) -> bool:
+        injection = run.interceptor.injection
+        assert injection is not None
+        changed = injection.after if injection.site.kind == "effect_arguments" else None
+        return any(
+            traced_call(record, 0, is_repeat=False).arguments == changed
+            for record in found.unexpected
+        )
+
+    def _compare(self, run: SandboxRun) -> _Comparison:
+        effects = [effect for effect in self._clean.effects if effect[0] < run.cut] + [
+            effect for effect in run.recording.effects if effect[0] >= run.cut
+        ]
+        records, missing, unexpected = (
+            _effects_in_force(effects),
+            _effects_in_force(self._clean.effects),
+            [],
+        )
+        for record in records:
+            index = next(
+                (index for index, item in enumerate(missing) if self._is_same(item, record)), None
+            )
+            if index is None:
+                unexpected.append(record)
+            else:
+                del missing[index]
+        has_same_output = run.result.success and _is_equal(
+            run.recording.output(self._last), self._clean.output(self._last)
+        )
+        return _Comparison(has_same_output, records, unexpected, missing)
+
+    def _is_same(self, recorded: CallRecorded, effect: CallRecorded) -> bool:
+        assert effect.details is not None
+        is_redacted = bool(self._compiled.plan.policies.redacts)
+        return is_same_effect(
+            recorded,
+            effect.details.name,
+            effect.arguments,
+            effect.details.arguments,
+            is_redacted=is_redacted,
+        )
+
+    def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> tuple[int, str]:
+        """Return the position and description of the first read that may depend on a stub.
+
+        The side effect did not really happen, so the result of that call may be misleading.
+        Without such a read, return the length of the log and "".
+        """
+        stubbed = found.effects if self._clean.is_simulated else found.unexpected
+        copied = (record for position, record in self._clean.effects if position < run.cut)
+        write = next((record for record in copied if record in stubbed), None)
+        injection = run.interceptor.injection
+        replaced = (
+            injection.site.call
+            if injection is not None and injection.site.kind == "tool_result"
+            else None
+        )
+        for position, _, record in run.recording.entries:
+            if position < run.cut or not isinstance(record, CallRecorded) or record.details is None:
+                continue
+            if replaced is not None and record.path == replaced.path:
+                replaced = None
+            elif write is None:
+                write = record if record in stubbed else None
+            elif (
+                record.details.kind == "tool"
+                and not record.is_generated
+                and record.details.name not in self._independent
+            ):
+                return position, (
+                    f"The tool {record.details.name} ran after the effect {write.public_name}, "
+                    f"{NOT_HAPPENED}."
+                )
+        return len(run.recording.records), ""
+
+    def _first_catch(self, run: SandboxRun, live: list[RunRecord]) -> Catch | None:
+        injection = run.interceptor.injection
+        assert injection is not None
+        if injection.site.kind == "infrastructure":
+            return Catch("runtime", injection.step)
+        usual = {
+            (objection.catch.by, objection.catch.step, objection.subject)
+            for objection in objections(self._clean.entries)
+            if objection.subject
+        }
+        for catch, subject in objections(live):
+            if (catch.by, catch.step, subject) not in usual:
+                return catch
+        if run.result.success:
+            return None
+        waits = run.result.waits
+        step = next(
+            (step.name for step in run.result.steps if step.status != "committed"), injection.step
+        )
+        return Catch(
+            "reviewer" if waits else "error",
+            step,
+            abbreviated(waits[0].detail if waits else run.result.error or "", MAX_REASON_CHARS),
+        )
+
+    def _output(self, run: Recording, step: int) -> Any:
+        return PastType(self._compiled.output_types[step % self._compiled.plan.width]).decode(
+            run.output(step)
+        )
+
+
+def _effects_in_force(effects: list[tuple[int, CallRecorded]]) -> list[CallRecorded]:
+    return [record for _, record in effects if status_of(record) != "failed"]
+
+
+def _is_equal(first: bytes, other: bytes) -> bool:
+    """Compare encoded values. The order of the keys of a dict does not matter."""
+    try:
+        return first == other or bool(decode_output(first) == decode_output(other))
+    except ValueError:  # an array has no truth value
+        return False

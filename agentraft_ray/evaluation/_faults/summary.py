@@ -1,0 +1,500 @@
+"""The statistics of an evaluation, and the pairwise comparison of two evaluations."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar, get_args
+
+from agentraft_ray._util.intervals import Estimate, clustered_change, clustered_rate
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._faults.suggestions import Suggestion, suggestions_for, urgency
+from agentraft_ray.evaluation._faults.trials import (
+    Category,
+    CleanRun,
+    Evaluation,
+    Mode,
+    Trial,
+    TrialOutcome,
+    TrialRun,
+)
+from agentraft_ray.taxonomy import CostView
+
+__all__ = [
+    "CATEGORIES",
+    "OUTCOMES",
+    "Cell",
+    "CellChange",
+    "Comparison",
+    "EvaluationSummary",
+    "Outcomes",
+    "Place",
+    "RateChange",
+    "compare",
+    "is_silent",
+    "summarize",
+]
+
+K = TypeVar("K", bound=Hashable)
+T = TypeVar("T")
+
+OUTCOMES: Mapping[Mode, tuple[TrialOutcome, ...]] = {
+    "full": ("recovered", "stopped", "harmless", "silent"),
+    "detect": ("detected", "missed"),
+}
+CATEGORIES: tuple[Category, ...] = get_args(Category)
+_NATURAL = ("right", "wrong", "stopped")
+_MAX_EXAMPLES = 10
+
+
+@dataclass(frozen=True, slots=True)
+class Outcomes:
+    """The outcomes of a group of trials.
+
+    Attributes:
+        counts: The number of trials by outcome, including "inconclusive".
+        rates: The share of each outcome among the conclusive trials.
+    """
+
+    counts: dict[str, int]
+    rates: dict[str, Estimate]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Cell:
+    """The results of injecting one kind of fault into one step.
+
+    Attributes:
+        step: The step.
+        fault: The name of the fault.
+        trials: The number of conclusive trials.
+        inconclusive: The number of other trials.
+        silent: The number of undetected faults (the outcome "silent", or "missed" in the mode
+            "detect").
+        silent_rate: `silent` as a share of `trials`.
+        caught_by: The number of faults that each verifier or guard rule caught, highest first.
+    """
+
+    step: str
+    fault: str
+    trials: int
+    inconclusive: int
+    silent: int
+    silent_rate: Estimate
+    caught_by: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Place:
+    """The results at one argument of an effect, or at one kind of site in a step.
+
+    Attributes:
+        category: The category of the faults.
+        step: The step.
+        name: A description such as "refund(amount)" or "step output".
+        trials: The number of conclusive trials.
+        inconclusive: The number of inconclusive trials.
+        silent: The number of undetected faults.
+        silent_rate: `silent` as a share of the conclusive trials.
+        worst_case: The rate that a limit applies to. Inconclusive trials count as silent, and so
+            does the share of the tasks whose clean run was unusable.
+    """
+
+    category: Category
+    step: str
+    name: str
+    trials: int
+    inconclusive: int
+    silent: int
+    silent_rate: Estimate
+    worst_case: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EvaluationSummary:
+    """The statistics of an evaluation. All intervals are clustered by task.
+
+    Attributes:
+        silent_rates: For "actions", "outputs" and "infrastructure", the share of conclusive trials
+            whose fault went undetected (the outcome "silent", or "missed" in the mode "detect").
+        wrong_actions: The number of faults of any category that led to a changed or extra effect.
+        verified: The outcomes with verifiers and guards, for each category that has trials.
+        unverified: The outcomes without them, unless those runs were skipped.
+        places: The results at each place, by category and then worst first.
+        matrix: The results of each kind of fault in each step, by category.
+        suggestions: Checks for all steps, starting with those that prevent wrong actions.
+        false_alarm_rate: The share of fault-free (clean) runs in which a verifier or guard
+            objected.
+        false_alarms: The number of those objections by verifier or guard rule.
+        natural: How the scorer rated the runs without a fault: "right", "wrong" or "stopped". None
+            without a scorer.
+        natural_unprotected: Like `natural`, but for the runs without verifiers and guards, or None
+            if those runs were skipped.
+        clean_cost: The mean cost of a clean run.
+        verification_cost: The mean cost of verification in a clean run.
+        recovery_cost: The mean extra cost of a recovered fault, or None if there was none.
+        spent: The total cost of the work that the evaluation ran live.
+        examples: Silent trials of different steps and faults, wrong actions first.
+    """
+
+    silent_rates: dict[Category, Estimate]
+    wrong_actions: int
+    verified: dict[Category, Outcomes]
+    unverified: dict[Category, Outcomes]
+    places: tuple[Place, ...]
+    matrix: tuple[Cell, ...]
+    suggestions: tuple[Suggestion, ...]
+    false_alarm_rate: Estimate
+    false_alarms: dict[str, int]
+    natural: Outcomes | None
+    natural_unprotected: Outcomes | None
+    clean_cost: CostView | None
+    verification_cost: CostView | None
+    recovery_cost: CostView | None
+    spent: CostView
+    examples: tuple[Trial, ...]
+
+
+def is_silent(run: TrialRun) -> bool:
+    """Return True if a trial's fault caused harm and was not detected."""
+    return run.outcome in ("silent", "missed")
+
+
+def summarize(evaluation: Evaluation) -> EvaluationSummary:
+    """Return the statistics of an evaluation."""
+    order = {step: position for position, step in enumerate(evaluation.steps)}
+    trials = sorted(
+        evaluation.trials,
+        key=lambda trial: (
+            CATEGORIES.index(trial.category),
+            order.get(trial.step, len(order)),
+            trial.step,
+            trial.fault,
+            trial.id,
+        ),
+    )
+    names, clean = OUTCOMES[evaluation.mode], evaluation.clean_runs
+    verified, unverified = {}, {}
+    for category, found in _grouped(trials, lambda trial: trial.category).items():
+        verified[category] = _outcomes(
+            [(one.task_id, one.verified.outcome) for one in found], names
+        )
+        if bare := [(one.task_id, one.unverified.outcome) for one in found if one.unverified]:
+            unverified[category] = _outcomes(bare, names)
+    silent = [trial for trial in trials if is_silent(trial.verified)]
+    catchers = {
+        step: _cell(step, "", found).caught_by
+        for step, found in _grouped(trials, lambda trial: trial.step).items()
+    }
+    unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
+    # Exclude the stored runs that could not be used.
+    measured = [run for run in clean if run.verdicts or run.cost != CostView()]
+    return EvaluationSummary(
+        silent_rates={
+            name: verified[name].rates[names[-1]] if name in verified else clustered_rate(())
+            for name in CATEGORIES
+        },
+        wrong_actions=sum(trial.is_wrong_action for trial in silent),
+        verified=verified,
+        unverified=unverified,
+        places=_places(trials, clean),
+        matrix=tuple(
+            _cell(*key, found)
+            for key, found in _grouped(trials, lambda trial: (trial.step, trial.fault)).items()
+        ),
+        suggestions=suggestions_for(silent, catchers),
+        false_alarm_rate=clustered_rate(
+            (run.task_id, bool(run.alarms)) for run in clean if run.verdicts or run.alarms
+        ),
+        false_alarms=dict(Counter(alarm.by for run in clean for alarm in run.alarms).most_common()),
+        natural=_outcomes([(run.task_id, _natural(run)) for run in clean], _NATURAL)
+        if evaluation.has_scorer
+        else None,
+        natural_unprotected=_outcomes(unprotected, _NATURAL) if unprotected else None,
+        clean_cost=_mean([run.cost for run in measured]),
+        verification_cost=_mean([run.verification for run in measured]),
+        recovery_cost=_mean(
+            [trial.verified.extra for trial in trials if trial.verified.outcome == "recovered"]
+        ),
+        spent=_total(
+            [
+                *(run.spent for run in clean),
+                *(trial.verified.spent for trial in trials),
+                *(trial.unverified.spent for trial in trials if trial.unverified),
+            ]
+        ),
+        examples=_examples(silent),
+    )
+
+
+def _grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
+    groups = defaultdict(list)
+    for item in items:
+        groups[key(item)].append(item)
+    return groups
+
+
+def _outcomes(runs: Sequence[tuple[str, str]], names: Sequence[str]) -> Outcomes:
+    counts = Counter(outcome for _, outcome in runs)
+    conclusive = [(task, outcome) for task, outcome in runs if outcome != "inconclusive"]
+    rates = {
+        name: clustered_rate((task, outcome == name) for task, outcome in conclusive)
+        for name in names
+    }
+    return Outcomes({name: counts[name] for name in (*names, "inconclusive")}, rates)
+
+
+def _natural(run: CleanRun) -> str:
+    if run.is_correct is None:
+        return "inconclusive" if run.status == "succeeded" else "stopped"
+    return "right" if run.is_correct else "wrong"
+
+
+def _cell(step: str, fault: str, trials: Sequence[Trial]) -> Cell:
+    runs = [
+        (trial.task_id, trial.verified)
+        for trial in trials
+        if trial.verified.outcome != "inconclusive"
+    ]
+    return Cell(
+        step=step,
+        fault=fault,
+        trials=len(runs),
+        inconclusive=len(trials) - len(runs),
+        silent=sum(is_silent(run) for _, run in runs),
+        silent_rate=clustered_rate((task, is_silent(run)) for task, run in runs),
+        caught_by=dict(
+            Counter(
+                run.caught.by for _, run in runs if run.caught and not is_silent(run)
+            ).most_common()
+        ),
+    )
+
+
+def _place_name(trial: Trial) -> str:
+    if trial.category == "actions":
+        return f"{trial.call}({trial.argument})"
+    if trial.category == "infrastructure":
+        return (
+            "runtime" + (trial.call and f" at {trial.call}")
+            if trial.site == "infrastructure"
+            else f"failure of {trial.call or 'the step'}"
+        )
+    return trial.site.replace("_", " ") + (trial.call and f" of {trial.call}")
+
+
+def _places(trials: Sequence[Trial], clean: Sequence[CleanRun]) -> tuple[Place, ...]:
+    tasks, places = len(clean) or 1, []
+    used = tasks - sum(bool(run.skipped) for run in clean)
+    groups = _grouped(trials, lambda trial: (trial.category, trial.step, _place_name(trial)))
+    for (category, step, name), found in groups.items():
+        cell, total = _cell(step, "", found), len(found) * tasks
+        places.append(
+            Place(
+                category=category,
+                step=step,
+                name=name,
+                trials=cell.trials,
+                inconclusive=cell.inconclusive,
+                silent=cell.silent,
+                silent_rate=cell.silent_rate,
+                worst_case=(total - (cell.trials - cell.silent) * used) / total,
+            )
+        )
+    return tuple(sorted(places, key=lambda at: (CATEGORIES.index(at.category), -at.worst_case)))
+
+
+def _total(costs: Sequence[CostView]) -> CostView:
+    return sum(costs, CostView())
+
+
+def _mean(costs: Sequence[CostView]) -> CostView | None:
+    if not costs:
+        return None
+    total, count = _total(costs), len(costs)
+    return CostView(
+        round(total.tokens / count),
+        None if total.usd is None else total.usd / count,
+        total.seconds / count,
+        total.usd_at_least / count,
+    )
+
+
+def _examples(silent: Sequence[Trial]) -> tuple[Trial, ...]:
+    groups = _grouped(
+        sorted(silent, key=lambda trial: not trial.is_wrong_action),
+        lambda trial: (trial.step, trial.fault, trial.argument and _place_name(trial)),
+    ).values()
+    ranked = sorted(groups, key=urgency)
+    return tuple(group[0] for group in ranked[:_MAX_EXAMPLES])
+
+
+@dataclass(frozen=True, slots=True)
+class CellChange:
+    """The change between two evaluations, for one kind of fault in one step.
+
+    Attributes:
+        step: The step.
+        fault: The name of the fault.
+        pairs: The number of trials that are conclusive in both evaluations.
+        before: The number of these trials whose fault went undetected in the baseline.
+        after: The number of these trials whose fault goes undetected now.
+    """
+
+    step: str
+    fault: str
+    pairs: int
+    before: int
+    after: int
+
+
+@dataclass(frozen=True, slots=True)
+class RateChange:
+    """The change of one category's silent rate between two evaluations.
+
+    Attributes:
+        before: The share of the paired faults that went undetected in the baseline.
+        after: The same share in the current evaluation.
+        change: `after` minus `before`. A negative change is an improvement.
+    """
+
+    before: Estimate
+    after: Estimate
+    change: Estimate
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The difference between two evaluations, on the trials that are conclusive in both.
+
+    Attributes:
+        pairs: The number of trials with the same task, place, fault and seed in both evaluations.
+        unpaired: The number of trials of either evaluation that are left out.
+        rates: The change in each category that has pairs.
+        fixed: The number of pairs that are no longer silent.
+        regressed: The number of pairs that have become silent.
+        cells: The steps and faults with a fixed or regressed pair, worst first.
+        worse_places: The places with a higher `Place.worst_case`, and the newly untested parts.
+            Unlike the other attributes, this also covers the unpaired trials.
+        false_alarm_change: The change in the share of clean runs with an objection.
+        cost_change: The mean change in the cost of a clean run, or None without common tasks.
+    """
+
+    pairs: int
+    unpaired: int
+    rates: dict[Category, RateChange]
+    fixed: int
+    regressed: int
+    cells: tuple[CellChange, ...]
+    worse_places: tuple[str, ...]
+    false_alarm_change: Estimate
+    cost_change: CostView | None
+
+    @property
+    def verdict(self) -> str:
+        """The conclusion: "worse", "better", "mixed" or "no significant change".
+
+        A change is significant if its confidence interval excludes zero. An improvement in one
+        category or place never outweighs an increase in another.
+        """
+        changes = [rate.change for rate in self.rates.values()]
+        if any(change.low > 0 for change in changes):
+            return "worse"
+        if not any(change.high < 0 for change in changes):
+            return "no significant change"
+        is_mixed = self.worse_places or any((change.value or 0) > 0 for change in changes)
+        return "mixed" if is_mixed else "better"
+
+
+def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
+    """Compare two evaluations pairwise, or raise InvalidConfig if they cannot be paired."""
+    if baseline.mode != current.mode:
+        raise InvalidConfig(
+            f"compared evaluations must have the same mode, got {baseline.mode!r} and "
+            f"{current.mode!r}."
+        )
+    if baseline.has_scorer != current.has_scorer and current.mode == "full":
+        raise InvalidConfig(
+            "compared evaluations must both have a scorer or both have none, because the scorer "
+            "decides which faults count as silent."
+        )
+    earlier = {
+        trial.id: is_silent(trial.verified)
+        for trial in baseline.trials
+        if trial.verified.outcome != "inconclusive"
+    }
+    paired = [
+        trial
+        for trial in current.trials
+        if trial.id in earlier and trial.verified.outcome != "inconclusive"
+    ]
+    if not paired:
+        raise InvalidConfig(
+            "the compared evaluations have no conclusive trials in common. Use the same "
+            "tasks, faults and seed."
+        )
+    changes = {trial.id: is_silent(trial.verified) - earlier[trial.id] for trial in paired}
+    cells = [
+        CellChange(
+            *key,
+            len(found),
+            sum(earlier[trial.id] for trial in found),
+            sum(is_silent(trial.verified) for trial in found),
+        )
+        for key, found in _grouped(paired, lambda trial: (trial.step, trial.fault)).items()
+        if any(changes[trial.id] for trial in found)
+    ]
+    clean = list(_paired_clean_runs(baseline, current))
+    return Comparison(
+        pairs=len(paired),
+        unpaired=len(baseline.trials) + len(current.trials) - 2 * len(paired),
+        rates={
+            category: RateChange(
+                clustered_rate((trial.task_id, earlier[trial.id]) for trial in found),
+                clustered_rate((trial.task_id, is_silent(trial.verified)) for trial in found),
+                clustered_change((trial.task_id, changes[trial.id]) for trial in found),
+            )
+            for category in CATEGORIES
+            if (found := [trial for trial in paired if trial.category == category])
+        },
+        fixed=sum(change < 0 for change in changes.values()),
+        regressed=sum(change > 0 for change in changes.values()),
+        cells=tuple(
+            sorted(
+                cells,
+                key=lambda cell: (
+                    cell.after <= cell.before,
+                    -abs(cell.after - cell.before),
+                    cell.step,
+                    cell.fault,
+                ),
+            )
+        ),
+        worse_places=tuple(_worse_places(baseline, current)),
+        false_alarm_change=clustered_change(
+            (new.task_id, bool(new.alarms) - bool(old.alarms)) for old, new in clean
+        ),
+        cost_change=_mean(
+            [new.cost.to_cost().less(old.cost.to_cost()).view() for old, new in clean]
+        ),
+    )
+
+
+def _worse_places(baseline: Evaluation, current: Evaluation) -> Iterable[str]:
+    before, after = (
+        {
+            f"{at.name} in step {at.step}": at.worst_case
+            for at in _places(one.trials, one.clean_runs)
+        }
+        for one in (baseline, current)
+    )
+    yield from (name for name, rate in after.items() if rate > before.get(name, 0))
+    yield from (name for name in current.untested if name not in baseline.untested)
+
+
+def _paired_clean_runs(
+    baseline: Evaluation, current: Evaluation
+) -> Iterable[tuple[CleanRun, CleanRun]]:
+    earlier = {run.task_id: run for run in baseline.clean_runs}
+    return ((earlier[run.task_id], run) for run in current.clean_runs if run.task_id in earlier)

@@ -1,0 +1,204 @@
+"""The records from which a report is computed. They round-trip through `msgspec.json`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+from agentraft_ray.evaluation._faults.fault import FaultSite
+from agentraft_ray.taxonomy import CostView
+
+__all__ = [
+    "Catch",
+    "Category",
+    "CleanRun",
+    "Evaluation",
+    "Mode",
+    "Trial",
+    "TrialOutcome",
+    "TrialRun",
+    "category_of",
+    "parts_at",
+]
+
+TrialOutcome = Literal[
+    "recovered", "stopped", "harmless", "silent", "inconclusive", "detected", "missed"
+]
+"""The outcome of a trial. The mode "full" yields the first five, and "detect" the last three."""
+
+Mode = Literal["full", "detect"]
+
+Category = Literal["actions", "outputs", "infrastructure"]
+"""The subject of a fault: an effect's arguments, another value, or a failing call or worker."""
+
+
+def category_of(site: FaultSite, *, is_disruption: bool) -> Category:
+    """Return the category of a fault at a site."""
+    if is_disruption or site == "infrastructure":
+        return "infrastructure"
+    return "actions" if site == "effect_arguments" else "outputs"
+
+
+def parts_at(category: Category, step: str, call: str, argument: str = "") -> list[str]:
+    """Return the names of the parts of a pipeline that a trial tests."""
+    if category == "infrastructure":
+        return ["the infrastructure"]
+    own = f"the effect {call} in step {step}" if category == "actions" else "any output"
+    return [own, f"step {step}", *([f"{call}({argument}) in step {step}"] if argument else [])]
+
+
+@dataclass(frozen=True, slots=True)
+class Catch:
+    """The detection of a problem, such as a verifier's rejection or a guard's block.
+
+    Attributes:
+        by: The name of the verifier or guard rule. It is "error" if a step raised, and "runtime" if
+            an outage or a lost worker was handled.
+        step: The step whose attempt received the objection.
+        reason: An excerpt of the reason.
+    """
+
+    by: str
+    step: str
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrialRun:
+    """One run with an injected fault.
+
+    Attributes:
+        outcome: How the fault ended.
+        caught: The first objection after the injection, or None.
+        detail: Why the run is wrong, stopped or inconclusive.
+        output: An excerpt of the run's output, or "" if there is none.
+        extra: The cost of this run minus that of the clean run. Replayed work counts at its
+            recorded cost. If a price is unknown, `usd_at_least` compares only the known prices.
+        spent: The cost of the work that ran live. It counts against the evaluation's budget.
+        has_wrong_action: Whether the fault was silent and caused a changed or extra effect.
+    """
+
+    outcome: TrialOutcome
+    caught: Catch | None = None
+    detail: str = ""
+    output: str = ""
+    extra: CostView = CostView()
+    spent: CostView = CostView()
+    has_wrong_action: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Trial:
+    """One injected fault.
+
+    Attributes:
+        id: Identifies task, site, fault and seed. Two evaluations are compared on the trials with
+            equal ids.
+        task_id: The task. Trials of one task are not independent.
+        step: The step in which the fault was injected.
+        site: The kind of place where the fault was injected.
+        call: The name of the tool, effect or model call, or "" for a step's output.
+        argument: The name of the effect's changed argument or field, or "".
+        fault: The name of the fault.
+        is_disruption: Whether the fault causes a failure instead of changing a value.
+        error_type: The fault's class: a value of `ErrorType`.
+        seed: The seed of the fault's random choices.
+        before: An excerpt of the value around the change.
+        after: The same excerpt with the fault.
+        verified: The run with the pipeline's verifiers and guards.
+        unverified: The run without them, or None if that run was skipped.
+        reproduce: A shell command that repeats this trial, or a Python argument if the pipeline has
+            no import path.
+    """
+
+    id: str
+    task_id: str
+    step: str
+    site: FaultSite
+    call: str = ""
+    argument: str = ""
+    fault: str
+    is_disruption: bool = False
+    error_type: str = "NONE"
+    seed: int = 0
+    before: str = ""
+    after: str = ""
+    verified: TrialRun
+    unverified: TrialRun | None = None
+    reproduce: str = ""
+
+    @property
+    def category(self) -> Category:
+        """The rate in which the trial counts: "actions", "outputs" or "infrastructure"."""
+        return category_of(self.site, is_disruption=self.is_disruption)
+
+    @property
+    def is_wrong_action(self) -> bool:
+        """True if the verifiers and guards let a changed or extra effect through."""
+        is_missed = self.category == "actions" and self.verified.outcome == "missed"
+        return is_missed or self.verified.has_wrong_action
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CleanRun:
+    """The run of one task without an injected fault, and its fault-free repetitions (controls).
+
+    Attributes:
+        task_id: The task.
+        status: The status of the run.
+        is_correct: The scorer's decision, or None without a scorer or an output.
+        skipped: Why no faults were injected into this run, or "".
+        verdicts: The number of outputs and guarded actions that were checked.
+        alarms: The objections among them. They are false alarms unless the pipeline made a real
+            mistake.
+        cost: The cost of the run.
+        verification: The part of `cost` that went to verifiers and rejected attempts.
+        spent: The cost of the work that ran live, including the controls.
+        controls: The number of fault-free repetitions.
+        controls_differing: The repetitions whose output or effects were not correct.
+        unprotected: How a run without verifiers and guards ended, or None if that run was skipped.
+    """
+
+    task_id: str
+    status: str = "succeeded"
+    is_correct: bool | None = None
+    skipped: str = ""
+    verdicts: int = 0
+    alarms: tuple[Catch, ...] = ()
+    cost: CostView = CostView()
+    verification: CostView = CostView()
+    spent: CostView = CostView()
+    controls: int = 0
+    controls_differing: int = 0
+    unprotected: Literal["right", "wrong", "stopped"] | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evaluation:
+    """The records of one evaluation.
+
+    Attributes:
+        pipeline: The name of the pipeline.
+        steps: The names of its steps, in order.
+        mode: "full" continues the run after each fault. "detect" only calls the verifiers and
+            guards at the fault.
+        seed: The seed of the evaluation.
+        has_scorer: Whether a scorer decided what is correct. If not, equality with the clean run
+            did.
+        clean_runs: One record for each task.
+        trials: One record for each fault that changed a value.
+        incomplete: Why the evaluation ended early, such as an exhausted budget, or "".
+        untested: The selected steps, effects, arguments and categories that have no trial.
+        warnings: Caveats that apply to the results.
+    """
+
+    pipeline: str
+    steps: tuple[str, ...] = ()
+    mode: Mode = "full"
+    seed: int = 0
+    has_scorer: bool = False
+    clean_runs: tuple[CleanRun, ...] = ()
+    trials: tuple[Trial, ...] = ()
+    incomplete: str = ""
+    warnings: tuple[str, ...] = ()
+    untested: tuple[str, ...] = ()

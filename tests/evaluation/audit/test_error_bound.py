@@ -1,0 +1,425 @@
+"""Tests of `VoteAudit`, the replay of policies and `Vote(calibration=)`."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from scipy.stats import binom
+
+from agentraft_ray import (
+    ErrorType,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Vote,
+    keys,
+    llm,
+    recorded,
+    wrap,
+)
+from agentraft_ray._util.intervals import Proportion, binomial_cdf
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.step_digests import step_digests
+from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputRejected
+from agentraft_ray.evaluation import PolicyOutcomes, VoteAudit
+from agentraft_ray.evaluation._audit.certification import LabelledResult
+from agentraft_ray.evaluation._audit.policies import THRESHOLDS, candidates, replay, seats_of
+from agentraft_ray.evaluation._audit.recorder import VoteRecorder
+from agentraft_ray.pipeline import ErrorBound
+from agentraft_ray.taxonomy import Cost
+from agentraft_ray.verifier import CallableVerifier
+
+RULES = RulesVerifier()
+VOTE = Vote(voters=[["a", "b"], ["big"]], key=keys.number)
+SHAPES = [
+    ([["a", "b", "c"], ["x", "y"]], None),
+    ([["a", "b", "c", "d"], ["x"]], 2),
+    ([["a"], ["a"], ["a"], ["x"]], None),
+    ([["a", "b"], ["x"], ["x"]], None),
+]
+_calls: list[str | None] = []
+
+
+async def count(ctx: StepContext) -> str:
+    """Return the row's number. The voter "a" is wrong on odd rows, and all fail below 0."""
+    _calls.append(ctx.voter)
+    ctx.spend(usd=1 if ctx.voter == "big" else 0.01)
+    number = ctx.outputs.get("read", ctx.task.inputs["n"])
+    return "no idea" if number < 0 else str(number + (ctx.voter == "a" and number % 2))
+
+
+STEP = Step("count", count, vote=VOTE)
+
+
+def coordinator_for(*steps: Step, **options: Any) -> Any:
+    return wrap(Pipeline(steps), **{"verifier": RULES, "store": "memory", **options})
+
+
+def under(step: Step, bound: Any) -> Step:
+    assert step.vote is not None
+    return replace(step, vote=replace(step.vote, calibration=bound))
+
+
+def bound_for(step: Step, stages: Any, threshold: float | None = None) -> ErrorBound:
+    return ErrorBound(
+        step=step.name,
+        max_error_rate=0.1,
+        confidence=0.9,
+        stages=stages,
+        threshold=threshold,
+        wrong=Proportion(0, 100),
+        review=Proportion(0, 100),
+        digests=step_digests(step, RULES),
+    )
+
+
+@asynccontextmanager
+async def audited(
+    numbers: Any, *steps: Step, **options: Any
+) -> AsyncIterator[tuple[Any, VoteAudit]]:
+    rows = [{"n": number, "pair": number // 2, "truth": number} for number in numbers]
+    options = {"answer_column": "truth", "max_failure_rate": 1, **options}
+    async with coordinator_for(*(steps or [STEP])) as coordinator:
+        await coordinator.batch(rows, name="rows", id_column="n", goal="Count", **options).aio.run()
+        _calls.clear()
+        yield coordinator, VoteAudit(coordinator.client, "rows")
+
+
+async def erratic(ctx: StepContext) -> str:
+    def ask() -> str:
+        ctx.spend(usd=ord(ctx.voter or ""))
+        replies = ["1", "1", "1", "1.0", "1.00", "$1", "2", "none", "raise", "cut"]
+        return random.Random(f"{ctx.task.id}{ctx.voter}{ctx.hint}").choice(replies)
+
+    if (reply := await ctx.call(ask, kind="model")) in ("raise", "cut"):
+        raise ValueError(reply) if reply == "raise" else OutputRejected("cut off")
+    return reply
+
+
+def moody(request: Any) -> VerificationResult:
+    verdicts = [
+        *(VerificationResult.ok(confidence=level) for level in (1, 0.8, 0.6)),
+        VerificationResult.fail(ErrorType.CONTRADICTION, hint=f"Not {request.output}."),
+        VerificationResult.abstain("Unsure."),
+    ]
+    verdict = random.Random(f"{request.task.id}{request.output}").choice(verdicts)
+    return replace(verdict, cost=Cost(usd=0.5))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("voters", "margin"), SHAPES)
+async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | None) -> None:
+    vote = Vote(voters=voters, margin=margin, key=keys.number)
+    step = Step("count", erratic, vote=vote, verifier=CallableVerifier(moody))
+    recorder = VoteRecorder(coordinator_for(step).compiled, None)
+    tasks = [Task("Count", id=f"t{number}") for number in range(20)]
+    rows = [await recorder.record(task, {}) for task in tasks]
+    for policy in dict(itertools.chain(*candidates(recorder.seats, (0.1, 0.3)))):
+        stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
+        certified, unknown = under(step, bound_for(step, stages, policy.threshold)), 0
+        async with coordinator_for(certified, failure_threshold=1000) as coordinator:
+            for task, (draws, outputs) in zip(tasks, rows, strict=True):
+                found, real = replay(policy, margin, draws), await coordinator.run(task)
+                unknown += not found.is_known
+                if found.is_known:
+                    shipped = found.output and decode_output(outputs[found.output])
+                    assert shipped == (real.output if real.success else None), (policy, task)
+                    # The runtime cancels the samples that run beside an unusable sample.
+                    if max(map(len, stages)) == 1 or all(draw.key for draw in draws):
+                        assert found.usd == real.cost.usd, (policy, task)
+        assert unknown <= (len(tasks) / 4 if stages[1:] == (("x",), ("x",)) else 0)
+
+
+@pytest.mark.parametrize("thresholds", [(), THRESHOLDS])
+@pytest.mark.parametrize("voters", [[["a"]], [["a", "a"]], *(voters for voters, _ in SHAPES)])
+def test_candidates_share_one_risk(voters: Any, thresholds: Any) -> None:
+    shares = [share for _, share in itertools.chain(*candidates(seats_of(voters), thresholds))]
+    assert sum(shares) == pytest.approx(1)
+
+
+def test_binomial_test_is_exact() -> None:
+    for case in itertools.product((0, 3, 24, 500), (0, 3, 500, 20_000), (0.001, 0.05, 0.7)):
+        assert binomial_cdf(*case) == pytest.approx(binom.cdf(*case))
+
+
+@pytest.mark.parametrize(
+    ("errors", "tries", "certified"),
+    [((4, 4), 1, [1, 1]), ((4, 5), 1, [1, 0]), ((5, 0), 1, [0, 0]), ((4, 4), 3, [0, 0])],
+)
+def test_sequence_stops_at_its_first_failure(errors: Any, tries: int, certified: Any) -> None:
+    policies = [policy for policy, _ in candidates(seats_of([["a", "b"]]), ())[0]]
+    outcomes = PolicyOutcomes(
+        step="s",
+        digests={},
+        names={},
+        is_priced=True,
+        sequences=[list(zip(policies, (1.0, 0.0), strict=True))],
+        outcomes={
+            policy: [LabelledResult(True, row < wrong, 1) for row in range(100)]
+            for policy, wrong in zip(policies, errors, strict=True)
+        },
+    )
+    assert [item.is_certified for item in outcomes.certify(0.1, tries=tries).policies] == certified
+
+
+async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
+    async with audited(range(-2, 20)) as (coordinator, audit):
+        for _ in range(2):
+            await audit.draw(coordinator)
+        assert len(_calls) == 3 * 22
+        report, none = await audit.calibrate(0.25), await audit.calibrate(0.01)
+        again = await VoteAudit(coordinator.client, "rows").calibrate(0.25, review_cost=0)
+    assert (report.risk, none.risk, again.risk) == (0.05, 0.025, 0.05)
+    assert none.bound is None
+    for text in ("No policy can be certified", "cheapest model alone", "strongest model alone"):
+        assert text in str(none)
+    assert report.bound is not None
+    assert (report.bound.stages, report.bound.review) == (VOTE.stages, Proportion(2, 22))
+    report.bound.save(path := tmp_path / "bound.json")
+    async with coordinator_for(under(STEP, path)) as coordinator:
+        assert (await coordinator.run(Task("Count", {"n": 3}))).output == "3"
+    path.write_text(path.read_text().replace("0.25", "0.01"))
+    with pytest.raises(InvalidConfig, match="edited"):
+        under(STEP, path)
+
+
+async def test_threshold_is_certified() -> None:
+    def doubt(request: Any) -> VerificationResult:
+        return VerificationResult.ok(confidence=0.7 if request.task.inputs["n"] % 2 else 0.93)
+
+    step = Step("count", count, vote=Vote(voters=["a"]), verifier=CallableVerifier(doubt))
+    async with audited(range(40), step) as (plain, audit):
+        await audit.draw(plain)
+        bound = (await audit.calibrate(0.3)).bound
+    async with coordinator_for(under(step, bound)) as certified:
+        results = [await certified.run(Task("Count", {"n": number})) for number in (2, 3)]
+    assert [result.status for result in results] == ["succeeded", "waiting"]
+    assert certified.compiled.plan.fingerprint != plain.compiled.plan.fingerprint
+
+
+async def test_only_audit_labels_count() -> None:
+    step = replace(STEP, needs_approval=True)
+    async with audited(range(4), step, answer_column=None) as (coordinator, audit):
+        await coordinator.batch(name="rows").aio.approve(status="waiting", overrule=True)
+        with pytest.raises(InvalidConfig, match="--all-voters"):
+            await audit.calibrate(0.9)
+        await audit.draw(coordinator)
+        with pytest.raises(InvalidConfig, match="got 6 without"):
+            await audit.calibrate(0.9)
+        for label, tries in (("unsure", 1), ("right", 2)):
+            if tries == 1:
+                items = await audit.unlabelled(None)
+            for item in items:
+                await audit.label(item.run_id, label)
+            report = await audit.calibrate(0.9)
+            assert (report.tries, report.bound is None) == (tries, label == "unsure")
+
+
+async def test_new_sample_has_fresh_groups() -> None:
+    async with audited(range(12)) as (coordinator, audit):
+        await audit.draw(coordinator, size=4, group_column="pair")
+        await audit.calibrate(0.5)
+        with pytest.raises(InvalidConfig, match="size"):
+            await audit.draw(coordinator, size=5)
+        with pytest.raises(InvalidConfig, match="prompt"):
+            await audit.draw(coordinator_for(replace(STEP, version="2")))
+        await audit.draw(coordinator, again=True)
+        report = await audit.calibrate(0.5)
+        assert (report.tries, report.policies[0].review.of) == (2, 2)
+        with pytest.raises(InvalidConfig, match="Add new rows"):
+            await audit.draw(coordinator, again=True)
+
+
+async def act(ctx: StepContext) -> int:
+    await ctx.once(ctx.step_name, _calls.append, "effect")
+    return 100
+
+
+async def test_other_steps_do_not_run() -> None:
+    async with audited([1], Step("read", act), STEP, Step("send", act)) as (coordinator, audit):
+        await audit.draw(coordinator)
+        assert _calls == ["a", "b", "big"]
+        assert [item.output for item in await audit.unlabelled(None)] == ["100"]
+
+
+async def test_possible_rollback_counts_as_wrong() -> None:
+    blame = CallableVerifier(lambda _: VerificationResult.fail(ErrorType.INCOMPLETE, blame="read"))
+    async with audited([1], Step("read", act), replace(STEP, verifier=blame)) as (
+        coordinator,
+        audit,
+    ):
+        await audit.draw(coordinator)
+        assert {item.wrong for item in (await audit.calibrate(0.5)).policies} == {Proportion(1, 1)}
+
+
+def refuse(ctx: StepContext) -> str:
+    raise NonRetryableError("no key")
+
+
+async def delegate(ctx: StepContext) -> Any:
+    return await ctx.run(CHILD, Task("Act"))
+
+
+CHILD = Pipeline([act])
+
+
+def import_late(ctx: StepContext) -> str:
+    from benchmarks import __doc__ as prompt
+
+    return str(prompt)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        ({"fn": act}, "no effects"),
+        ({"fn": delegate}, "no effects"),
+        ({"fn": refuse}, "failed on every sampled row.*no key"),
+        ({"fn": lambda step: step.attempt}, "ctx.attempt"),
+        ({"fn": recorded(lambda _: binom.name)}, "version"),
+        ({"fn": lambda _, file=Path("prompt.txt"): file.read_text()}, "version"),
+        ({"fn": import_late}, "version.*import of benchmarks"),
+        ({"vote": None}, "voters="),
+        ({"vote": Vote(voters=[["a", "b"], ["a", "b"]])}, "one stage"),
+        ({"needs_approval": bool}, "needs_approval"),
+    ],
+)
+async def test_step_that_cannot_be_replayed_is_rejected(change: Any, message: str) -> None:
+    async with audited([1]) as (_, audit):
+        with pytest.raises(InvalidConfig, match=message):
+            await audit.draw(coordinator_for(replace(STEP, **change)))
+    assert not _calls
+
+
+async def test_interrupted_audit_continues() -> None:
+    def stop(finished: int, _: int) -> None:
+        raise OSError
+
+    async with audited(range(3)) as (coordinator, audit):
+        with pytest.raises(OSError, match=r"^$"):
+            await audit.draw(coordinator, progress=stop, max_concurrency=1)
+        with pytest.raises(InvalidConfig, match="complete sample"):
+            await audit.calibrate(0.5)
+        await audit.draw(coordinator)
+    assert len(_calls) == 3 * 3
+
+
+SOURCE = """
+from decimal import Decimal
+from functools import partial
+examples, _cache = ["one"], {}
+class Rule:
+    def __init__(self): self.limit = Decimal(11)
+    def __call__(self, request): return len(request.output) < self.limit
+def intro(): return "Count"
+def prompt(tone, ctx): return tone + intro() + str(examples) + _cache.get("", "")
+step = Step("count", llm(partial(prompt, "kind"), system="Be brief", api_key="old"),
+    verifier=CallableVerifier(Rule()),
+    vote=Vote(voters=["openai:a", "openai:b"], key=keys.fields("sum", unit=keys.text)))
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "part"),
+    [
+        ('"Count"', '"Add"', "prompt or code"),
+        ('"one"', '"two"', "prompt or code"),
+        ("kind", "firm", "prompt or code"),
+        ("brief", "exact", "prompt or code"),
+        ("openai:b", "openai:c", "models"),
+        ('"sum"', '"total"', "key"),
+        ("keys.text", "keys.number", "key"),
+        ("11", "12", "verifier"),
+        ("<", ">", "verifier"),
+        ("def intro", "# A comment\ndef intro", ""),
+        ("{}", "{1: 2}", ""),
+        ('"old"', '"rotated"', ""),
+        ('"count"', '"renamed"', ""),
+    ],
+)
+def test_bound_is_void_after_a_change(old: str, new: str, part: str) -> None:
+    before, after = dict(globals(), llm=llm), dict(globals())
+    exec(SOURCE, before)
+    exec(SOURCE.replace(old, new), after)
+    step = under(after["step"], bound_for(before["step"], (("openai:a",),)))
+    if not part:
+        assert coordinator_for(step).compiled.plan.step(0).voters == (("openai:a",),)
+    with pytest.raises(InvalidConfig, match=rf"void.*changed: {part or 'verifier'}\."):
+        coordinator_for(step, verifier=RULES if part else RulesVerifier(min_length=2))
+
+
+@pytest.mark.parametrize(
+    ("source", "old", "new"),
+    [
+        ("A, B = %s", "[1, 2], [3]", "[1], [2, 3]"),
+        ("A = %s", "(1, 2), (3,)", "(1,), (2, 3)"),
+        ("A, B = %s", "None, 5", "5, None"),
+        ("A = [['kind'], ['firm']]; B = A[%s]", "0", "1"),
+        ("A = enum.Enum('Tone', 'KIND FIRM'); B = A.%s", "KIND", "FIRM"),
+        ("A = {('NO', %s), ('SE', 46)}", "47", "48"),
+        ("A = '%s {}'.format", "Add", "Count"),
+        ("A = re.compile('%s').fullmatch", "a", "b"),
+        ("A = re.compile('a', %s)", "0", "re.I"),
+        ("A = types.MappingProxyType({'prompt': '%s'})", "Add", "Count"),
+        ("A = collections.deque(['%s'])", "Add", "Count"),
+        ("A = argparse.Namespace(prompt='%s')", "Add", "Count"),
+        ("A = operator.%s", "lt", "gt"),
+        ("A = operator.itemgetter('%s')", "net", "gross"),
+        ("A = %s", "int", "float"),
+        ("class A:\n def __str__(self): return '%s'", "Add", "Count"),
+        ("class A:\n def __init__(self): self.prompt = '%s'", "Add", "Count"),
+        ("class A:\n @functools.cached_property\n def text(self): return '%s'", "Add", "Count"),
+        ("@dataclasses.dataclass\nclass A:\n def __post_init__(self): assert %s", "B", "not B"),
+    ],
+)
+def test_digests_follow_a_variable(source: str, old: str, new: str) -> None:
+    def step_with(value: str) -> Step:
+        names: dict[str, Any] = {"__name__": __name__, "B": None}
+        exec("import argparse,collections,dataclasses,enum,functools,operator,re,types", names)
+        exec(f"{source % value}\ndef fn(ctx): return A, B", names)
+        return replace(STEP, fn=names["fn"])
+
+    before, same, after = (step_digests(step_with(value), RULES) for value in (old, old, new))
+    assert before == same != after
+
+
+@pytest.mark.parametrize("hard", [0, 8])
+async def test_drifting_review_share_warns(hard: int, caplog: pytest.LogCaptureFixture) -> None:
+    async with audited(range(-hard, 10), under(STEP, bound_for(STEP, VOTE.stages))):
+        assert ("may not hold" in caplog.text) is bool(hard)
+
+
+def read_setting(*_: Any) -> str:
+    return os.environ.get("SETTING", "1")
+
+
+def read_file(*_: Any) -> bool:
+    with open(__file__) as file:
+        return bool(file.read())
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"fn": read_setting},
+        {"fn": read_file},
+        {"verifier": CallableVerifier(read_file)},
+        {"vote": replace(VOTE, key=read_setting)},
+    ],
+)
+async def test_files_and_variables_require_a_version(change: dict[str, Any]) -> None:
+    async with audited(range(2), step := replace(STEP, **change)) as (coordinator, audit):
+        with pytest.raises(InvalidConfig, match="must have a version"):
+            await audit.draw(coordinator)
+        await audit.draw(coordinator_for(replace(step, version="1")))

@@ -1,0 +1,180 @@
+"""No effect runs in the threads and processes that work for an evaluated step."""
+
+from __future__ import annotations
+
+import asyncio
+import multiprocessing
+import subprocess
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from multiprocessing.pool import ThreadPool
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import MockVerifier, Pipeline, Step, Task
+from agentraft_ray.evaluation import Fault, evaluate
+from tests.evaluation.faults.payments import pay
+
+REJECTED = "an evaluation must not"
+
+
+async def output_of(step: Callable[[Any], Any]) -> str:
+    outputs: list[str] = []
+    await evaluate(
+        Pipeline([Step("settle", step)]),
+        [Task("Settle")],
+        faults=[],
+        controls=0,
+        scorer=lambda output: outputs.append(output) is None,
+        verifier=MockVerifier(),
+    )
+    return outputs[0]
+
+
+@pytest.fixture
+def receipt(tmp_path: Path) -> Path:
+    return tmp_path / "receipt"
+
+
+async def test_earlier_thread_is_rejected_until_the_evaluation_ends(receipt: Path) -> None:
+    with ThreadPool(1) as pool:
+        assert REJECTED in await output_of(lambda _: pool.apply(pay, [str(receipt)]))
+        assert not receipt.exists()
+        assert pool.apply(pay, [str(receipt)]) == "paid"
+    assert receipt.exists()
+
+
+@pytest.mark.parametrize("way", ["default executor", "own executor", "blocking"])
+async def test_executors_of_an_async_step(receipt: Path, way: str) -> None:
+    async def settle(_: object) -> str:
+        if way == "blocking":
+            return pool.submit(pay, str(receipt)).result()
+        executor = pool if way == "own executor" else None
+        return await asyncio.get_running_loop().run_in_executor(executor, pay, str(receipt))
+
+    with ThreadPoolExecutor(1) as pool:
+        await output_of(settle)
+        assert not receipt.exists()
+        pool.submit(pay, str(receipt)).result()
+    assert receipt.exists()
+
+
+async def test_thread_that_outlives_the_evaluation(receipt: Path) -> None:
+    ended, results = threading.Event(), list[str]()
+    thread = threading.Thread(
+        target=lambda: ended.wait() and results.append(pay(str(receipt))), daemon=True
+    )
+    await output_of(lambda _: thread.start() or "started")
+    ended.set()
+    thread.join()
+    assert REJECTED in results[0]
+    assert not receipt.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize(
+    ("method", "is_earlier"),
+    [("fork", False), ("fork", True), ("spawn", False), ("forkserver", True)],
+)
+async def test_process_pools(receipt: Path, method: str, is_earlier: bool) -> None:
+    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
+        if is_earlier:
+            await asyncio.to_thread(lambda: pool.submit(int).result())
+        await output_of(lambda _: pool.submit(pay, str(receipt)).result())
+        assert not receipt.exists()
+        later = pool.submit(pay, str(receipt)).result()
+    assert receipt.exists() == is_earlier
+    assert is_earlier or REJECTED in later
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["inherited", "cleared", "detached"])
+async def test_program_that_a_shell_starts(receipt: Path, way: str) -> None:
+    script = 'setsid "$@" &' if way == "detached" else '"$@"; true'
+    env = None if way == "inherited" else {"TMPDIR": str(receipt.parent)}
+    program = f"from {pay.__module__} import pay; print(pay({str(receipt)!r}))"
+    command, root = (
+        ["sh", "-c", script, "sh", sys.executable, "-c", program],
+        Path(__file__).parents[3],
+    )
+    assert REJECTED in await output_of(
+        lambda _: subprocess.check_output(command, text=True, cwd=root, env=env)
+    )
+    assert not receipt.exists()
+
+
+async def test_production_run_fails_visibly_while_any_evaluation_runs(receipt: Path) -> None:
+    started, release = asyncio.Event(), asyncio.Event()
+
+    async def hold(_: object) -> str:
+        started.set()
+        await release.wait()
+        return "done"
+
+    longer = asyncio.create_task(output_of(hold))
+    await started.wait()
+    await output_of(lambda _: "done")
+    error = await asyncio.to_thread(pay, str(receipt))
+    release.set()
+    await longer
+    assert "in a separate process" in error
+    await asyncio.to_thread(pay, str(receipt))
+    assert receipt.exists()
+
+
+async def test_rejected_effect_does_not_count_as_a_caught_fault(receipt: Path) -> None:
+    def settle(ctx: Any) -> str:
+        if ctx.outputs["due"] and (error := pool.apply(pay, [str(receipt)])) != "paid":
+            raise RuntimeError(error)
+        return "done"
+
+    with ThreadPool(1) as pool:
+        report = await evaluate(
+            Pipeline([Step("due", lambda _: 0), settle]),
+            [Task("Settle")],
+            faults=[Fault("debt", lambda *_: 1)],
+            steps=["due"],
+            verifier=MockVerifier(),
+        )
+    assert [trial.verified.outcome for trial in report.evaluation.trials] == ["inconclusive"]
+
+
+async def test_task_that_outlives_the_evaluation_gets_no_stub(receipt: Path) -> None:
+    ended, tasks = asyncio.Event(), list[asyncio.Task[str]]()
+
+    async def serve() -> str:
+        await ended.wait()
+        return await asyncio.to_thread(pay, str(receipt))
+
+    async def start(_: object) -> str:
+        tasks.append(asyncio.create_task(serve()))
+        return "started"
+
+    await output_of(start)
+    ended.set()
+    assert REJECTED in await tasks[0]
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("way", ["direct", "thread", pytest.param("fork", marks=pytest.mark.slow)])
+async def test_effect_that_no_trial_sees_fails_the_limit(receipt: Path, way: str) -> None:
+    def settle(ctx: Any) -> str:
+        if ctx.outputs["due"]:
+            _ = pay(str(receipt)) if way == "direct" else pool.apply(pay, [str(receipt)])
+        return "done"
+
+    with multiprocessing.get_context(way).Pool(1) if way == "fork" else ThreadPool(1) as pool:
+        report = await evaluate(
+            Pipeline([Step("due", lambda _: 0), settle]),
+            [Task("Settle")],
+            faults=[Fault("debt", lambda *_: 1)],
+            steps=["due"],
+            verifier=MockVerifier(),
+        )
+    assert "outside the evaluated run" in (report.violation(1) or "")
+    assert not receipt.exists()

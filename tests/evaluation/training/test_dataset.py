@@ -1,0 +1,185 @@
+"""Tests for validating, splitting and sampling training data, without torch."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import math
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.dataset import (
+    Example,
+    LabelledOutput,
+    Pair,
+    corrupted,
+    examples_of,
+    read_outputs,
+    schedule,
+    split,
+)
+from agentraft_ray.verifier import LabelledCase
+from tests.evaluation.training.command import verifier_command
+
+SOURCE = "The shop is in Oslo. It sold 120 lamps."
+OUTPUT = "The shop is in Oslo. It gives discounts."
+ROW = {"sources": SOURCE, "output": OUTPUT, "label": "unsupported"}
+
+
+def write(folder: Path, rows: list[Any]) -> Path:
+    path = folder / "outputs.jsonl"
+    path.write_text("".join(f"{json.dumps(row)}\n" for row in rows))
+    return path
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        ROW,
+        ROW | {"sources": [SOURCE], "label": "CONTRADICTION"},
+        {
+            "id": "7",
+            "set": "shops",
+            "model": "m",
+            "sources": {"note": SOURCE},
+            "output": OUTPUT,
+            "wrong": True,
+        },
+        LabelledCase.of(OUTPUT, "HALLUCINATION", history=[("read", SOURCE)]).to_dict(),
+    ],
+)
+def test_spans_label_the_sentences_they_overlap(row: dict[str, Any], tmp_path: Path) -> None:
+    (output,) = read_outputs(write(tmp_path, [row | {"spans": [[21, 29, "any kind"]]}]))
+    examples = examples_of(output)
+    assert [(example.pairs[0].sentence, example.is_unsupported) for example in examples] == [
+        ("The shop is in Oslo.", False),
+        ("It gives discounts.", True),
+    ]
+    assert "The shop is in Oslo." in examples[0].pairs[0].evidence
+
+
+def test_wrong_output_without_error_spans_becomes_one_example(tmp_path: Path) -> None:
+    (example,) = examples_of(read_outputs(write(tmp_path, [ROW]))[0])
+    assert example.is_unsupported
+    assert [pair.sentence for pair in example.pairs] == [
+        "It gives discounts.",
+        "The shop is in Oslo.",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("row", "message"),
+    [
+        ([], "must be an object"),
+        (ROW | {"wrong": True}, 'either "label" or "wrong"'),
+        ({"sources": SOURCE, "output": OUTPUT, "wrong": "no"}, "must be true or false"),
+        (ROW | {"label": 1}, "must be one of supported, unsupported"),
+        (ROW | {"sources": ""}, "must be a non-empty"),
+        ({"output": OUTPUT, "label": "supported"}, "has no sources"),
+        (ROW | {"span": [[0, 3]]}, "span"),
+        (ROW | {"spans": [[0, 41]]}, "end <= 40"),
+        (ROW | {"spans": [0, 3]}, r"must be \[start, end\]"),
+        (ROW | {"spans": [[0, 3]], "label": "supported"}, "labelled as wrong"),
+        (ROW | {"spans": [[0, 3]], "output": {"city": "Oslo"}}, "is a string"),
+    ],
+)
+def test_invalid_line_error_names_the_line(row: Any, message: str, tmp_path: Path) -> None:
+    with pytest.raises(InvalidConfig, match=f"outputs.jsonl, line 2: .*{message}"):
+        read_outputs(write(tmp_path, [ROW, row]))
+
+
+def test_gzip_is_read_and_truncated_gzip_is_rejected(tmp_path: Path) -> None:
+    path = write(tmp_path, [ROW])
+    path.write_bytes(gzip.compress(path.read_bytes()))
+    assert read_outputs(path)[0].case.request.output == OUTPUT
+    path.write_bytes(path.read_bytes()[:-9])
+    with pytest.raises(InvalidConfig, match="complete gzip file"):
+        read_outputs(path)
+
+
+@pytest.mark.parametrize("is_logged", [False, True])
+def test_split_keeps_all_questions_about_a_document_together(is_logged: bool) -> None:
+    outputs = [
+        LabelledOutput(
+            LabelledCase.of(
+                "x",
+                goal=f"Question {at}",
+                inputs={"text": at % 10},
+                group=f"{at}" * is_logged,
+                pipeline="p" * is_logged,
+            )
+        )
+        for at in range(50)
+    ]
+    training, held_out = (
+        {example.case.request.task.inputs["text"] for example in part}
+        for part in split(outputs, 0.2)
+    )
+    assert (len(training), len(held_out)) == (8, 2)
+    assert split(outputs[::-1], 0.2)[1] == split(outputs, 0.2)[1][::-1]
+
+
+def test_schedule_samples_new_supported_sentences_in_each_epoch() -> None:
+    examples = [Example((Pair("", f"sentence {at}"),), at < 5) for at in range(105)]
+    plan = schedule(examples, 3, random.Random(0))
+    assert sum(example.is_unsupported for example in plan.examples) == 15
+    assert len({example for example in plan.examples if not example.is_unsupported}) == 30
+    assert plan.log_odds_shift == pytest.approx(math.log(10))
+
+
+@pytest.mark.parametrize(
+    ("sentence", "expected"),
+    [
+        ("The shop is in Oslo.", {"The shop is not in Oslo."}),
+        ("It did not close.", {"It did close."}),
+        ("It sold 120 lamps.", {f"It sold {digit}20 lamps." for digit in "23456789"}),
+        ("It sold 99 lamps.", {None}),
+        ("This is a summary of my findings.", {None}),
+    ],
+)
+def test_corrupted_sentence_contradicts_its_evidence(
+    sentence: str, expected: set[str | None]
+) -> None:
+    copies = (
+        corrupted(Pair(f"{SOURCE} It did not close.", sentence), random.Random(seed))
+        for seed in range(50)
+    )
+    assert {copy and copy.sentence for copy in copies} == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "options", "message"),
+    [
+        ({"label": "supported"}, [], "got 32 correct and 0 wrong outputs from 32 documents"),
+        ({"group": "same"}, [], "Training data must have at least 10"),
+        ({"origin": "log:committed"}, [], "Skipped 40 outputs that only a verifier has labelled"),
+        ({"label": "FORMAT"}, [], "Skipped 40 outputs whose error"),
+        ({}, ["--holdout", "1"], "--holdout must be between 0 and 1"),
+        ({}, ["--batch-size", "0"], "--batch-size must be positive"),
+        ({}, ["--out", str(Path(__file__).parent)], "--out must be a new or empty folder"),
+    ],
+)
+def test_invalid_input_is_rejected_before_loading_a_model(
+    change: dict[str, Any],
+    options: list[str],
+    message: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    rows = [
+        {"sources": f"Note {at}", "output": OUTPUT, "label": ("supported", "unsupported")[at % 2]}
+        | change
+        for at in range(40)
+    ]
+    assert (
+        verifier_command(
+            ["train", str(write(tmp_path, rows)), "--out", str(tmp_path / "model"), *options]
+        )
+        == 2
+    )
+    assert message in "".join(capsys.readouterr())
+    assert not (tmp_path / "model").exists()

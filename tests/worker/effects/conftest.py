@@ -1,0 +1,8 @@
+"""Fixtures for the tests of effects."""
+
+import pytest
+
+
+@pytest.fixture(autouse=True)
+def short_waits(fast_polling: None) -> None:
+    """Shorten the waits of every test in this folder."""

@@ -1,0 +1,115 @@
+"""Tests that a recorded exception is rebuilt with its class, text and plain attributes."""
+
+from __future__ import annotations
+
+import enum
+import json
+import subprocess
+from datetime import date
+from decimal import Decimal
+from http import HTTPStatus
+from uuid import UUID
+
+import httpx
+import openai
+import pydantic
+import pytest
+
+from agentraft_ray._worker.journal.failures import decode_failure, encode_failure
+from agentraft_ray.errors import CallFailed
+
+
+class Declined(Exception):
+    def __init__(self, card: object, *, amount: int) -> None:
+        super().__init__()
+        self.card, self.amount = card, amount
+
+    def __str__(self) -> str:
+        return f"{type(self.card).__name__} declined for {self.amount}"
+
+
+def validation_error() -> Exception:
+    with pytest.raises(pydantic.ValidationError) as caught:
+        pydantic.TypeAdapter(int).validate_python("many")
+    return caught.value
+
+
+def rebuilt(error: Exception) -> Exception:
+    return decode_failure(encode_failure(error, None))[0]
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        KeyError("total"),
+        KeyError(object()),
+        FileNotFoundError(2, "No such file", "report.pdf"),
+        UnicodeDecodeError("utf-8", b"\xff", 0, 1, "invalid start byte"),
+        json.JSONDecodeError("Expecting value", "x", 0),
+        subprocess.CalledProcessError(3, ["make"]),
+        ExceptionGroup("two", [KeyError("a"), ValueError("b")]),
+        CallFailed("inner", call="fetch", kind="KeyError"),
+        Declined(object(), amount=5),
+        openai.BadRequestError(
+            "bad",
+            response=httpx.Response(400, request=httpx.Request("GET", "http://127.0.0.1")),
+            body={"code": "x"},
+        ),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_rebuilt_exception_keeps_class_and_text(error: Exception) -> None:
+    copy = rebuilt(error)
+    assert isinstance(copy, type(error))
+    assert (type(copy).__name__, str(copy)) == (type(error).__name__, str(error))
+
+
+def test_rebuilt_exception_keeps_attributes_members_and_cause() -> None:
+    error = ExceptionGroup(
+        "all", [Declined(object(), amount=5), FileNotFoundError(2, "No such file")]
+    )
+    error.__cause__ = KeyError("card")
+    copy = rebuilt(error)
+    assert isinstance(copy, ExceptionGroup)
+    assert (copy.exceptions[0].amount, copy.exceptions[1].errno, repr(copy.__cause__)) == (
+        5,
+        2,
+        "KeyError('card')",
+    )
+
+
+def test_validation_error_keeps_its_class() -> None:
+    error = validation_error()
+    copy = rebuilt(error)
+    assert isinstance(copy, pydantic.ValidationError)
+    assert str(copy) == str(error)
+    assert [(detail["type"], detail["loc"], detail["msg"]) for detail in copy.errors()] == [
+        (item["type"], item["loc"], item["msg"]) for item in error.errors()
+    ]
+
+
+def test_unloaded_exception_class_falls_back_to_base() -> None:
+    data = encode_failure(json.JSONDecodeError("Expecting value", "x", 0), None).replace(
+        b"json.decoder", b"gone.decoder"
+    )
+    copy = decode_failure(data)[0]
+    assert isinstance(copy, ValueError)
+    assert (type(copy).__name__, str(copy)) == (
+        "JSONDecodeError",
+        "Expecting value: line 1 column 1 (char 0)",
+    )
+
+
+class Reason(enum.Enum):
+    EXPIRED = "expired"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [Reason.EXPIRED, HTTPStatus.PAYMENT_REQUIRED, Decimal("1.50"), date(2026, 1, 1), UUID(int=1)],
+    ids=repr,
+)
+def test_rebuilt_exception_keeps_enum_and_stdlib_attributes(value: object) -> None:
+    rebuilt, _ = decode_failure(encode_failure(Declined(value, amount=1), None))
+    assert type(rebuilt) is Declined
+    assert (type(rebuilt.card), rebuilt.card) == (type(value), value)
