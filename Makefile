@@ -149,7 +149,7 @@ hosts: $(DEV) ## Partition and stop the hosts of a cluster (10 minutes; needs ro
 
 drills: $(DEV) ## Scale, drain and roll out deployments on local Ray nodes (20 minutes)
 	@$(RUN) pytest -s tests/drills/drills.py tests/drills/fleet.py $(ARGS)
-	@$(if $(ARGS),,DRILLS=1 $(RUN) pytest tests/ray/test_drivers.py tests/ray/test_serve_secrets.py)
+	@$(if $(ARGS),,DRILLS=1 $(RUN) pytest tests/ray/test_serve_secrets.py)
 
 peers-env: $(DEV) ## Install LangGraph, DBOS, Restate and Temporal (needs npm and micromamba)
 	@$(RUN) benchmarks.environments peers

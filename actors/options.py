@@ -106,7 +106,6 @@ CLASSES = {
     "store": "agentraft_ray.actors.checkpoint_store:CheckpointStoreActor",
     "breaker": "agentraft_ray.actors.breaker.actor:BreakerActor",
     "coordinator": "agentraft_ray.actors.coordinator:CoordinatorActor",
-    "driver": "agentraft_ray.actors.driver:DriverActor",
     "worker": "agentraft_ray.actors.worker:WorkerActor",
     "verifier": "agentraft_ray.actors.verifier:VerifierActor",
 }

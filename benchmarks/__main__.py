@@ -116,11 +116,6 @@ _PERFORMANCE = Suite(
             "Does a batch run in constant memory, and as fast as Ray Data?",
             ("cluster",),
         ),
-        "drivers": Entry(
-            "performance.drivers.command:main",
-            "Does a batch row cost more with several drivers?",
-            ("batch",),
-        ),
         "adaptive": Entry(
             "performance.adaptive.command:main",
             "Does a batch find the right concurrency by itself?",

@@ -13,8 +13,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
 
-from agentraft_ray._engine.connection import DriverPool
-from agentraft_ray._engine.definitions import definition_in, importable_part
+from agentraft_ray._engine.definitions import definition_in
 from agentraft_ray._engine.observers import EventHook
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
@@ -24,11 +23,9 @@ from agentraft_ray.actors import options
 from agentraft_ray.actors.controller.client import call_controller, changed_sources, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.actors.controller.spec import DeploymentSpec
-from agentraft_ray.actors.definitions import PickledDefinition, definition_of, load_compiled
-from agentraft_ray.actors.driver import Joined
+from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.actors.shards import deployment_lease
+from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client._client import Client
@@ -48,7 +45,6 @@ from agentraft_ray.errors import (
     FingerprintMismatch,
     InvalidConfig,
     StoreError,
-    StoreUnavailable,
 )
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.pipeline._step import ray_options_of
@@ -385,26 +381,8 @@ class Cluster(ClusterClient):
         client = Client(self._store, self._cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
         join = partial(_joined_coordinator, self.name, compiled.definition)
         check = None if is_prepared else partial(self._prepare, compiled)
-        connection = ClusterConnection(self, compiled, client, join, check, self._drivers(compiled))
+        connection = ClusterConnection(self, compiled, client, join, check)
         return Coordinator(compiled, client, connection, on_event, rewrap)
-
-    def _drivers(self, compiled: CompiledPipeline) -> DriverPool | None:
-        if not self._deployment.is_named or self._owned is not None:
-            return None
-        lease, definition = deployment_lease(self._spec.cluster), compiled.definition
-
-        async def announce(batch: str, handover: str) -> None:
-            if (
-                await call_controller(self._controller, "drive", batch, handover, definition)
-                != lease
-            ):
-                raise StoreUnavailable(
-                    f"Deployment {self.name!r} was replaced. Reconnect, and run the batch again."
-                )
-
-        sent: PickledDefinition = decode(definition, PickledDefinition)
-        stored = None if sent.value else importable_part(compiled)
-        return DriverPool(self.name, lease, stored, announce)
 
     def map(
         self,
@@ -581,13 +559,6 @@ def _close_all() -> None:
 atexit.register(_close_all)
 # A forked child must not close its parent's clusters.
 os.register_at_fork(after_in_child=_launched.clear)
-
-
-def joined_driver(name: str) -> Joined:
-    """Join a deployment from one of its driver actors."""
-    cluster = Cluster.connect(name=name)
-    logs = RunLogs(cluster._store, cluster.cipher)
-    return Joined(cluster.background, logs, partial(cluster._hosted, on_event=None))
 
 
 def _joined_coordinator(name: str, definition: bytes) -> Coordinator:

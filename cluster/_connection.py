@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._engine.connection import DriverPool, Submitted
+from agentraft_ray._engine.connection import Submitted
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWait
 from agentraft_ray._protocol.records import TaskRecord
@@ -81,9 +81,7 @@ class ClusterConnection:
         client: Client,
         join: Callable[[], Coordinator],
         check: Callable[[], Coroutine[Any, Any, None]] | None,
-        drivers: DriverPool | None,
     ) -> None:
-        self.drivers = drivers
         self._check = check  # None once the code has been checked.
         self._client = client
         # A picklable function that recreates this coordinator in another process.

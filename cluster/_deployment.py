@@ -94,7 +94,6 @@ def spec_of(settings: ClusterSettings) -> DeploymentSpec:
         control("coordinator", coordinators, settings.coordinators or _MAX_COORDINATORS, "shards"),
         elastic("worker", settings.workers, settings.max_workers, settings.worker_cpus),
         elastic("verifier", settings.verifiers, None, settings.verifier_cpus),
-        elastic("driver", None, None, 0),
     ]
     shared = CoordinatorSettings(
         name,

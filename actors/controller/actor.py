@@ -23,7 +23,6 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray._util.source_digests import source_digest
 from agentraft_ray.actors.control import ControlledActor, Statistics
-from agentraft_ray.actors.controller.batches import BatchAssigner
 from agentraft_ray.actors.controller.ray_platform import RayPlatform, actor_names
 from agentraft_ray.actors.controller.reconciler import ActorPool, Member, PoolReconciler
 from agentraft_ray.actors.controller.spec import DeploymentSpec
@@ -32,7 +31,6 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.shards import deployment_lease
 from agentraft_ray.actors.wiring import cluster_store
-from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.telemetry.metrics import RESTARTS, collecting
 
@@ -76,15 +74,12 @@ class ControllerActor(ControlledActor):
         self._verdicts_flowed_at_s = time.monotonic()
         self._restored = asyncio.Event()
         self._lease = deployment_lease(shared.cluster)
-        logs = RunLogs(self._store)
-        self._batches = BatchAssigner(logs, self._lease, self._call)
         ttl_s = shared.limits.lease_ttl_s
         renew = partial(self._store.renew_lease, self._lease, ttl_s)
         self._loops = [
             asyncio.create_task(repeat(work, every_s=every_s, name=name, retry_on=Exception))
             for work, every_s, name in (
                 (self._reconcile, _ROUND_S, "reconcile the pools"),
-                (self._assign, _ROUND_S, "assign the batches"),
                 (self._exchange, _POLL_S * 2, "update the coordinators"),
                 (renew, ttl_s / 4, "renew the deployment's lease"),
             )
@@ -129,11 +124,6 @@ class ControllerActor(ControlledActor):
             await self._save({name: source_digest(name) or sources[name] for name in new})
         return sorted(name for name in sources if sources[name] != self._saved.sources[name])
 
-    async def drive(self, batch: str, handover: str, definition: bytes) -> str:
-        """Accept the stored handover of a batch, and return this deployment's lease."""
-        self._batches.announce(batch, handover, definition)
-        return self._lease
-
     async def finish_runs(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` for the active runs. The caller may still abandon the shutdown."""
         await self._restored.wait()
@@ -142,7 +132,6 @@ class ControllerActor(ControlledActor):
     async def stop_steps(self) -> None:
         """Stop all steps at their next recorded call. Only `shut_down` may follow."""
         self._loops[0].cancel()
-        await self._end_batches()
         await self._call_coordinators("evacuate")
         await self._until_none("running", _EVACUATE_S)
 
@@ -155,7 +144,6 @@ class ControllerActor(ControlledActor):
         for loop in self._loops:
             loop.cancel()
         await asyncio.wait(self._loops)
-        await self._end_batches()
         if any(left != 0 for left in await self._call_coordinators("shut_down", _RELEASE_S)):
             _log.warning("Some runs were not released. Call resume_all to resume them.")
         with contextlib.suppress(AgentRaftError, TimeoutError):
@@ -173,7 +161,7 @@ class ControllerActor(ControlledActor):
         existing = await runtime_threads.run(actor_names, self._name)
         # Coordinators run cheap verifiers themselves, so many jobs never need a verifier actor.
         is_warm = self._spec.pools["worker"].min_size > 0
-        sizes = {"coordinator": self._saved.coordinators, "verifier": int(is_warm), "driver": 0}
+        sizes = {"coordinator": self._saved.coordinators, "verifier": int(is_warm)}
         for role, spec in self._spec.pools.items():
             size = sizes.get(role, 1)
             name = names.pool(self._name, role)
@@ -215,18 +203,6 @@ class ControllerActor(ControlledActor):
             verifiers.spec = replace(verifiers.spec, options={})
             for member in verifiers.staying:
                 await self._reconciler.remove(verifiers, member)
-
-    async def _assign(self) -> None:
-        await self._restored.wait()
-        if self._spec.is_named:
-            await self._batches.assign(self._pools["driver"])
-
-    async def _end_batches(self) -> None:
-        self._loops[1].cancel()
-        if self._spec.is_named:
-            reason = f"Deployment {self._name!r} was shut down. Run the batch again with its input."
-            with contextlib.suppress(AgentRaftError, TimeoutError):
-                await asyncio.wait_for(self._batches.end_all(reason), _CALL_S)
 
     async def _exchange(self) -> None:
         """Learn of new worker groups from the coordinators, and send them the current actors."""

@@ -30,7 +30,6 @@ MAX_POOL_SIZE = 256
 
 # An import path, so that workers load this package only when a step starts a child run.
 _WRAP = "agentraft_ray.cluster._child_runs:wrap_on"
-_JOIN = "agentraft_ray.cluster._cluster:joined_driver"
 _ISOLATED_GRACE_S = 2.0
 _STORE, _KEY, _NOTIFY = "AGENTRAFT_STORE", "AGENTRAFT_ENCRYPTION_KEY", "AGENTRAFT_NOTIFY"
 
@@ -114,8 +113,6 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
                 return encode(BreakerSettings(f"breakers:{deployment}")), documents
             case "coordinator":
                 settings = replace(shared, index=int(rest[0]))
-            case "driver":
-                return deployment, _JOIN
             case "verifier":
                 settings = VerifierSettings(
                     store,

@@ -242,7 +242,6 @@ def _execution_options(command: Command) -> Command:
 @click.argument("rows", metavar="[INPUT]", required=False)
 @click.option("--name", help="The name under which the batch is stored. Optional with --prompt.")
 @input_options
-@click.option("--detach", is_flag=True, help="Exit once a named deployment has the whole input.")
 @_execution_options
 def run(
     pipeline: str | None,
@@ -251,7 +250,6 @@ def run(
     id_column: str | None,
     answer_column: str | None,
     goal: str | None,
-    detach: bool,
     **options: Any,
 ) -> int:
     """Run a batch, or continue it. Rows that have ended run again if their input has changed.
@@ -275,13 +273,11 @@ def run(
         name = name or (rows and prompt.batch_name(rows))
     if not (pipeline or prompt) or not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
-    if detach and options["output"] is not None:
-        raise click.UsageError("Omit --output with --detach, and use `batch export` at the end.")
-    job = _Job(name, detach=detach, **options)
+    job = _Job(name, **options)
     return job.execute(
         pipeline or "",
         lambda opened: opened.plan(allow=job.allow),
-        lambda opened, shared: opened.run(detach=detach, **shared),
+        lambda opened, shared: opened.run(**shared),
         rows=rows,
         id_column=id_column,
         answer_column=answer_column,
@@ -362,7 +358,6 @@ class _Job:
         settings: RunOptions,
         printer: Printer,
         deployment: ClusterSettings,
-        detach: bool = False,
         **limits: Any,
     ) -> None:
         from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
@@ -374,7 +369,7 @@ class _Job:
             printer,
             deployment,
         )
-        self.allow, self._is_dry, self._detaches = allow, dry_run, detach
+        self.allow, self._is_dry = allow, dry_run
         self._on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
@@ -419,13 +414,6 @@ class _Job:
         if self._line is not None:
             self._line.end(progress_text(status), status.done, status.total)
         _print_status(self._printer, status, causes, report, with_advice=not is_interrupted)
-        is_handed_over = coordinator.connection.drivers and status.state == "running"
-        if is_handed_over and (is_interrupted or self._detaches):
-            self._printer.note(
-                f"The batch continues. To follow it: agentraft batch status {status.name} --wait"
-            )
-            self._printer.note(f"To stop it: agentraft batch pause {status.name}")
-            return INTERRUPTED if is_interrupted else OK
         if is_interrupted:
             rest = " Rows in progress continue while the cluster is up." if self._on_cluster else ""
             self._printer.note(f"Interrupted.{rest} {self._how_to_continue(status, source)}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._engine.observers import EventHook
 from agentraft_ray._engine.window import OnWaiting
 from agentraft_ray._protocol.records import TaskRecord
@@ -27,22 +26,6 @@ class Submitted(NamedTuple):
     result: Callable[[], Awaitable[RunResult]]
 
 
-class DriverPool(NamedTuple):
-    """The batch drivers of a named deployment, as one pipeline uses them.
-
-    Attributes:
-        name: The name of the deployment.
-        lease: The lease that the deployment holds while it runs.
-        definition: The pipeline's definition if it may be stored, or else None.
-        announce: Sends the name of a batch and the id of its handover to the controller.
-    """
-
-    name: str
-    lease: str
-    definition: Definition | None
-    announce: Callable[[str, str], Awaitable[None]]
-
-
 class ManagerConnection(Protocol):
     """A coordinator's connection to the manager that executes its pipeline.
 
@@ -54,10 +37,6 @@ class ManagerConnection(Protocol):
     @property
     def map_dataset(self) -> MapDataset | None:
         """The function behind `Batch.map_dataset`, or None without a cluster."""
-
-    @property
-    def drivers(self) -> DriverPool | None:
-        """The drivers that run batches, or None unless a deployment outlives this program."""
 
     async def run(
         self,

@@ -35,11 +35,10 @@ from typing import (
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from agentraft_ray._engine.connection import DriverPool, ManagerConnection
+from agentraft_ray._engine.connection import ManagerConnection
 from agentraft_ray._engine.definitions import importable_part
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
-from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.retries import retry
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.lending import waits_for_run
@@ -52,7 +51,6 @@ from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._handover import InputKind, StoredHandover
 from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
@@ -146,7 +144,6 @@ class _Command(NamedTuple):
     allow: frozenset[Risk]
     filters: RowFilter | None = None
     redo: Redo = Redo()
-    detach: bool = False
 
 
 class AsyncBatch:
@@ -178,13 +175,8 @@ class AsyncBatch:
     ) -> None:
         self.name = BatchTable(client.logs, name).name
         self._client = client
-        self._handover = StoredHandover(client.logs, name)
         self._table: tuple[asyncio.AbstractEventLoop, BatchTable] | None = None
         self._coordinator = coordinator
-        # The coordinator that runs rows. A retry with another pipeline replaces it.
-        self._runner = coordinator
-        self._is_rewrapped = False
-        self._drives = 0
         self._source = source
         self._is_consumed = False
         self._is_applied = False  # Whether a plan for the input has been applied.
@@ -211,6 +203,20 @@ class AsyncBatch:
             call() if self._coordinator is None else self._coordinator.connection.call(call())
         )
 
+    async def _call_for(
+        self, command: _Command, work: Callable[[BatchTable], Coroutine[Any, Any, T]]
+    ) -> T:
+        """Call `work` like `_call`, and then close a coordinator that only the command uses."""
+
+        async def call(table: BatchTable) -> T:
+            try:
+                return await work(table)
+            finally:
+                if command.runner is not None and command.runner is not self._coordinator:
+                    await command.runner.close()
+
+        return await self._call(call)
+
     # --- running ---
 
     async def run(
@@ -220,7 +226,6 @@ class AsyncBatch:
         allow: Allow = (),
         on_plan: Callable[[BatchPlan], None] | None = None,
         progress: Callable[[BatchStatus], None] | None = None,
-        detach: bool = False,
     ) -> BatchStatus:
         """Run the rows until each has ended or is waiting, or until the batch pauses.
 
@@ -228,16 +233,14 @@ class AsyncBatch:
         with the batch first (see `plan`): new rows are added, and changed rows run again unless
         they are held.
 
-        On a named deployment, the rows that have been read keep running if this call is interrupted
-        or the program exits. Use `pause` or `cancel` to stop them.
+        This process starts the rows, also on a cluster. To let a batch outlive your shell, submit
+        the program as a Ray job.
 
         Args:
             output: Where to `export` the results, if the state is "finished" or "waiting".
             allow: The risks to accept; see `BatchPlan.stops`.
             on_plan: Called with an accepted plan, before any row changes.
             progress: Called twice a second and at the end, on the event loop that runs the batch.
-            detach: Whether to return as soon as a named deployment has the whole input and has
-                checked the pipeline.
 
         Returns:
             The status. Check `state`: a paused batch is returned, not raised.
@@ -249,16 +252,10 @@ class AsyncBatch:
                 available.
         """
         runner = self._require_runner()
-        if detach and (output is not None or runner.on_event or not runner.connection.drivers):
-            raise InvalidConfig(
-                "detach requires a named deployment on a Ray cluster that outlives this program, "
-                "and no output or on_event. Set AGENTRAFT_NAME and RAY_ADDRESS, and export the "
-                "batch when it has ended."
-            )
         if output is not None:
             await self.check_export(output)
-        command = _Command(runner, checked_risks(allow), detach=detach)
-        status = await self._call(lambda table: self._execute(table, command, on_plan, progress))
+        command = _Command(runner, checked_risks(allow))
+        status = await self._apply(command, on_plan, progress)
         if status.state == "interrupted" and status.total is None:
             _log.warning("Batch %s: %s", self.name, status.reason)
         elif status.state == "interrupted":
@@ -311,7 +308,7 @@ class AsyncBatch:
                 plan = await planner.plan()
             return replace_field(plan, stops=plan.stops | await _reuse(table, planned.allow))
 
-        return await self._call(make)
+        return await self._call_for(planned, make)
 
     @contextlib.asynccontextmanager
     async def _planner(
@@ -351,21 +348,16 @@ class AsyncBatch:
             among += ["running"] if filters.get("stale") else []
             selection = await self._selection(table, filters, among, current, requires_ids=True)
         # A pipeline that was passed to this command may have another name.
-        is_own = runner is self._runner
+        is_own = runner is not None and runner is self._coordinator
         name = runner.compiled.plan.spec.name if runner and is_own else head.pipeline
-        is_chosen = (
-            runner is None or runner is not self._coordinator or (filters or {}).get("stale")
-        )
-        request = PlanRequest(
-            name, current, command.allow, selection, command.redo, bool(is_chosen)
-        )
+        is_chosen = not is_own or bool(filters and filters.get("stale"))
+        request = PlanRequest(name, current, command.allow, selection, command.redo, is_chosen)
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
             reader = None
             if source is not None:
                 self._is_consumed = isinstance(source, Iterator)
                 reader = await self._reader(source, head)
-                is_empty = not (head.size or (head.salt and await self._handover.open()))
-                if may_stream and is_empty and filters is None:
+                if may_stream and not head.size and filters is None:
                     planner.stream(reader)
                 else:
                     await planner.read(reader)
@@ -380,6 +372,16 @@ class AsyncBatch:
         limits = self._require_runner().compiled.limits
         return await user_threads.run(RowReader, source, self._settings_over(head), limits)
 
+    async def _apply(
+        self,
+        command: _Command,
+        on_plan: Callable[[BatchPlan], None] | None,
+        progress: Callable[[BatchStatus], None] | None,
+    ) -> BatchStatus:
+        return await self._call_for(
+            command, lambda table: self._execute(table, command, on_plan, progress)
+        )
+
     async def _execute(
         self,
         table: BatchTable,
@@ -390,7 +392,6 @@ class AsyncBatch:
         """Plan a command, apply the plan, and run the rows."""
         runner = command.runner
         version = PipelineVersion.of(runner.compiled) if runner else None
-        pool = self._pool_of(runner) if runner else None
 
         def on_head(head: Head) -> None:
             if progress is not None:
@@ -400,33 +401,16 @@ class AsyncBatch:
             self._announce(await planner.plan(), on_plan)
             adds = reader is not None and command.filters is None
             is_whole = adds and "partial_input" not in command.allow
-            given: InputKind = "whole" if is_whole else "part" if reader else "none"
-            if version is not None:
-                await self._handover.make_way(table, pool, version.id, given, planner)
             await planner.apply()
             if runner is None or version is None:
                 return await self._status(table)
-            self._is_rewrapped |= runner is not self._runner
-            self._runner, self._is_applied = runner, True
+            self._is_applied = True
             input_id = _WHOLE if is_whole else planner.input_id if adds else ""
             start = functools.partial(_start, command, self._source, reader, input_id)
             try:
-                async with self._driving(table, version, command.allow, start) as head:
-                    rows = planner.rows(head.salt)
-                    if pool is None:
-                        driver = BatchDriver(runner, table, head, version, on_head)
-                        await driver.run(rows, input_id=input_id)
-                    else:
-                        await self._handover.submit(
-                            runner,
-                            pool,
-                            version.id,
-                            rows if reader else None,
-                            given=given,
-                            input_id=input_id,
-                            on_head=on_head,
-                            detach=command.detach,
-                        )
+                async with self._driving(table, runner, version, command.allow, start) as head:
+                    driver = BatchDriver(runner, table, head, version, on_head)
+                    await driver.run(planner.rows(head.salt), input_id=input_id)
                     await warn_about_drift(self._client.logs, table, runner.compiled)
             except asyncio.CancelledError:
                 with contextlib.suppress(StoreError, BatchNotFound):
@@ -439,16 +423,6 @@ class AsyncBatch:
         if progress is not None:
             progress(status)
         return status
-
-    def _pool_of(self, runner: CoordinatorPort) -> DriverPool | None:
-        """Return the drivers that run the batch, or None if this process does."""
-        if runner.connection.drivers is None:
-            return None
-        reject_in_evaluation("run a batch on a cluster, where its effects would be real")
-        if runner.on_event is None:
-            return runner.connection.drivers
-        _log.warning("Batch %s stops with this program, because it uses on_event.", self.name)
-        return None
 
     def _announce(self, plan: BatchPlan, on_plan: Callable[[BatchPlan], None] | None) -> None:
         reject(self.name, plan.stops)
@@ -508,7 +482,7 @@ class AsyncBatch:
             _note_input(head, source)
             head.is_source_partial = True
 
-        async with self._driving(table, version, allow, on_start) as head:
+        async with self._driving(table, runner, version, allow, on_start) as head:
             # Concurrent calls share one set of slots and one table, which groups their writes.
             limit = head.settings.max_concurrency
             table, slots = self._shared.setdefault(
@@ -601,7 +575,7 @@ class AsyncBatch:
         async def start(table: BatchTable) -> Head:
             risks = checked_risks(allow)
             version = self._checked_version(await _head_of(table, may_be_new=True), risks)
-            async with self._driving(table, version, risks, unpause) as head:
+            async with self._driving(table, runner, version, risks, unpause) as head:
                 return head
 
         head = await self._call(start)
@@ -622,22 +596,20 @@ class AsyncBatch:
     async def _driving(
         self,
         table: BatchTable,
+        runner: CoordinatorPort,
         version: PipelineVersion,
         allow: frozenset[Risk],
         on_start: Callable[[Head], None],
     ) -> AsyncIterator[Head]:
         """Store the settings, and hold a lease while the batch runs."""
-        runner, stored = self._require_runner(), await _head_of(table, may_be_new=True)
+        stored = await _head_of(table, may_be_new=True)
         await runner.connection.check_code()
         if not stored.salt:
             reject(self.name, await _reuse(table, allow))
             await table.create()
         await version.store(table)
-        async with contextlib.AsyncExitStack() as stack:
-            owner = await stack.enter_async_context(
-                Owner(self._client.store, self._client.lease_ttl_s, "batch-")
-            )
-            is_driven = await self._handover.is_driven(stored)
+        async with Owner(self._client.store, self._client.lease_ttl_s, "batch-") as owner:
+            is_driven = await table.is_driven(stored)
 
             def start(head: Head) -> None:
                 self._configure(head, runner)
@@ -651,23 +623,16 @@ class AsyncBatch:
 
             head = await table.change_head(start)
             await publish_budget(self._client.logs, table, reconciles=not is_driven)
-            self._drives += 1
-            stack.push_async_callback(self._end_drive, runner)
-            stack.enter_context(waits_for_run())
-            yield head
-
-    async def _end_drive(self, runner: CoordinatorPort) -> None:
-        self._drives -= 1
-        if self._is_rewrapped and not self._drives:
-            await runner.close()
+            with waits_for_run():
+                yield head
 
     def _require_runner(self) -> CoordinatorPort:
-        if self._runner is None:
+        if self._coordinator is None:
             raise InvalidConfig(
                 "Running a batch requires its pipeline. Use "
                 f"wrap(pipeline).batch(name={self.name!r})."
             )
-        return self._runner
+        return self._coordinator
 
     def _settings_over(self, stored: Head) -> BatchSettings:
         settings = replace(stored.settings, **self._settings)
@@ -732,14 +697,13 @@ class AsyncBatch:
         if refreshes:
             await self._refresh(table)
         head = await table.head()
-        is_driven = await self._handover.is_driven(head)
+        is_driven = await table.is_driven(head)
         if not is_driven and not head.is_finished:
             head = await table.head()  # The driver may have finished since the first read.
         status = _status_of(self.name, head, is_driven=is_driven)
-        if status.state != "interrupted":
-            return status
-        unread = "" if head.is_read else _UNREAD.format(head.size)
-        return replace_field(status, reason=await self._handover.error() or unread)
+        if status.state == "interrupted" and not head.is_read:
+            return replace_field(status, reason=_UNREAD.format(head.size))
+        return status
 
     async def _refresh(
         self, table: BatchTable, statuses: Collection[RowStatus] = _CHANGEABLE
@@ -811,7 +775,7 @@ class AsyncBatch:
         Raises:
             InvalidConfig: `compare` is given, and the batch has no pipeline.
         """
-        runner = self._runner if compare is None else self._require_runner()
+        runner = self._coordinator if compare is None else self._require_runner()
 
         async def entries(table: BatchTable) -> AsyncIterator[Entry]:
             grader = runner and Grader(self._client, table, runner.compiled.functions[-1], compare)
@@ -833,7 +797,7 @@ class AsyncBatch:
     ) -> AsyncGenerator[list[Entry], None]:
         version = ""
         if filters.get("stale") is not None:
-            runner = self._runner
+            runner = self._coordinator
             version = (
                 PipelineVersion.of(runner.compiled).id if runner else (await table.head()).version
             )
@@ -896,7 +860,7 @@ class AsyncBatch:
             )
             raise RunExpired(message, run_id=run_id, outcome="succeeded") from error
         return PastType(
-            None if self._runner is None else self._runner.compiled.output_types[-1]
+            None if self._coordinator is None else self._coordinator.compiled.output_types[-1]
         ).decode(data)
 
     async def _each_chunk(
@@ -928,9 +892,9 @@ class AsyncBatch:
         """
 
         async def read(table: BatchTable) -> pa.Schema:
-            head = await _head_of(table, may_be_new=self._runner is not None)
-            if self._runner is not None:
-                self._configure(head, self._runner)
+            head = await _head_of(table, may_be_new=self._coordinator is not None)
+            if self._coordinator is not None:
+                self._configure(head, self._coordinator)
             return arrow_schema(column_types(head.columns))
 
         return await self._call(read)
@@ -1068,7 +1032,7 @@ class AsyncBatch:
         `changed`. Like `run`, this compares the input first, but it adds no rows.
 
         Args:
-            pipeline: A changed pipeline or its import path, which this object uses from now on. A
+            pipeline: A changed pipeline or its import path, for this call only. A
                 step has changed if its name, goal, `version`, `after`, verifier, output type,
                 static prompt or model has. Passing it allows other rows to keep an earlier version.
             fresh: See `Coordinator.retry`.
@@ -1082,7 +1046,7 @@ class AsyncBatch:
             The status when the rows have ended or wait again, or the batch has paused.
         """
         command = await self._command(Redo(fresh=fresh, by=by), pipeline, allow, filters)
-        return await self._call(lambda table: self._execute(table, command, on_plan, progress))
+        return await self._apply(command, on_plan, progress)
 
     async def fork(
         self,
@@ -1118,7 +1082,7 @@ class AsyncBatch:
         if not step:
             raise InvalidConfig("step must be the name of a step, got ''.")
         command = await self._command(Redo(step=step, by=by), pipeline, allow, filters)
-        return await self._call(lambda table: self._execute(table, command, on_plan, progress))
+        return await self._apply(command, on_plan, progress)
 
     async def _command(
         self, redo: Redo, pipeline: Pipeline | str | None, allow: Allow, filters: RowFilter
@@ -1127,7 +1091,7 @@ class AsyncBatch:
         step, given = redo.step, {name for name, value in filters.items() if value is not None}
         if not step and given <= {"where"}:
             filters["status"] = "failed"
-        runner = self._runner if pipeline is None else await self._rewrapped(pipeline)
+        runner = self._coordinator if pipeline is None else await self._rewrapped(pipeline)
         if step and runner is not None and runner.compiled.plan.index_of(step) is None:
             raise InvalidConfig(
                 f"step must be a step of pipeline {runner.compiled.plan.spec.name!r}, got {step!r}."
@@ -1136,8 +1100,7 @@ class AsyncBatch:
         return _Command(runner, checked_risks(allow), filters, replace(redo, is_named=is_named))
 
     async def _rewrapped(self, pipeline: Pipeline | str) -> CoordinatorPort:
-        self._require_runner()
-        rewrap = None if self._coordinator is None else self._coordinator.rewrap
+        rewrap = self._require_runner().rewrap
         if rewrap is None:
             raise InvalidConfig(
                 "pipeline= requires a coordinator from wrap. Use "
@@ -1166,7 +1129,7 @@ class AsyncBatch:
         async def cancel(table: BatchTable) -> int:
             head = await table.head()
             if all(value is None for value in filters.values()):
-                if not head.is_read or await self._handover.is_driven(head):
+                if not head.is_read or await table.is_driven(head):
                     await table.change_head(
                         lambda head: pause(head, "manual", "The batch was cancelled.")
                     )
@@ -1301,7 +1264,6 @@ class AsyncBatch:
                     f"Batch {self.name!r} is running or has unfinished runs. Cancel it before you "
                     "delete it."
                 )
-            await self._handover.delete()
             await table.delete()
 
         await self._call(delete)

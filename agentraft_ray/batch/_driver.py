@@ -2,7 +2,7 @@
 
 Any number of drivers may run one batch concurrently, and a driver may crash at any time. A row is
 marked as running before its run is created, run ids are derived from row ids, and a result that was
-not copied to its row is still in the run's log.
+not copied to its row is still in the run's log. Drivers that have the same row follow the same run.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._generations import Generations
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._input import InputRow
-from agentraft_ray.batch._leases import BlockLeases, RowTask
 from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._outcomes import (
     FINISHED,
@@ -79,6 +78,13 @@ def rows_per_block(max_concurrency: int) -> int:
     return max(CHUNK_ROWS, _BLOCK_FACTOR * max_concurrency)
 
 
+class _RowTask(NamedTuple):
+    """A row that a driver can run, with its task unless only the log has it."""
+
+    entry: Entry
+    task: TaskRecord | None = None
+
+
 @dataclass(slots=True)
 class _Work:
     """A row that this driver is running.
@@ -108,8 +114,7 @@ class BatchDriver:
     """A driver that makes one pass over a batch in this process.
 
     Args:
-        head: The batch's settings and counters at the start of the pass. The last of its
-            `drivers` is the lease of this driver.
+        head: The batch's settings and counters at the start of the pass.
         on_head: Called twice a second with the current settings and counters.
     """
 
@@ -136,7 +141,6 @@ class BatchDriver:
         self._has_changed = asyncio.Event()
         self._concurrency = AdaptiveConcurrency(head.settings.max_concurrency)
         self._slots = RowSlots(self._concurrency)
-        self._leases = BlockLeases(self._client.store, table, head.drivers[-1])
         self._tasks: set[asyncio.Task[None]] = set()
         # The errors of rows are stored in the table, so this error concerns the whole batch.
         self._error: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
@@ -145,49 +149,49 @@ class BatchDriver:
         self._released: dict[str, int] = {}
         self._decided: asyncio.Queue[int] = asyncio.Queue()
 
-    async def run(self, chunks: _Chunks, *, input_id: str = "", queue: str = "") -> None:
+    async def run(self, chunks: _Chunks, *, input_id: str = "") -> None:
         """Continue the unfinished rows, run the given rows, and wait for other drivers.
 
-        The rows complete the input `input_id`, or come from a `queue` that may be replaced.
+        The rows complete the input `input_id`, unless it is empty.
         """
-        await self._supervised(self._run(chunks, input_id, queue))
+        await self._supervised(self._run(chunks, input_id))
 
     async def process(self, chunks: _Chunks, slots: RowSlots) -> list[tuple[InputRow, int]]:
         """Run exactly the given rows, one per slot, and return them with their batch positions."""
         rows: list[tuple[InputRow, int]] = []
 
         async def run() -> None:
-            block: list[RowTask] = []
+            block: list[_RowTask] = []
             async for pairs in self._register(chunks):
                 rows.extend((row, entry.position) for row, entry in pairs)
                 block += [
-                    RowTask(entry, row.task)
+                    _RowTask(entry, row.task)
                     for row, entry in pairs
                     if entry.status not in FINISHED and _is_input_of(row, entry)
                 ]
                 # A short chunk means that the input has ended or is slow.
                 if len(pairs) < CHUNK_ROWS or len(block) >= rows_per_block(slots.rule.limit):
-                    await self._start(await self._leases.take(block))
+                    await self._start(block)
                     block = []
-            await self._start(await self._leases.take(block))
+            await self._start(block)
             await self._drain()
 
         self._slots, self._concurrency = slots, slots.rule
         await self._supervised(run())
         return rows
 
-    async def _run(self, chunks: _Chunks, input_id: str, queue: str) -> None:
+    async def _run(self, chunks: _Chunks, input_id: str) -> None:
         await self._start_unfinished(is_first=True)
         if self._head.pause is None:
-            async for pairs in self._register(chunks, queue):
+            async for pairs in self._register(chunks):
                 block = [
-                    RowTask(entry, row.task)
+                    _RowTask(entry, row.task)
                     for row, entry in pairs
                     if entry.status in ("pending", "running")
                     and not (entry.log_index or entry.generation or entry.redo)
                     and _is_input_of(row, entry)
                 ]
-                if not await self._start(await self._leases.take(block)):
+                if not await self._start(block):
                     break
             else:
                 if input_id:
@@ -237,7 +241,7 @@ class BatchDriver:
             count = min(CHUNK_ROWS, max(1, self._decided.qsize()))
             entries = await self._table.entries([await self._decided.get() for _ in range(count)])
             if self._head.pause is None:
-                await self._start([RowTask(e) for e in entries if e.status in _ACTIVE], slots)
+                await self._start([_RowTask(e) for e in entries if e.status in _ACTIVE], slots)
             for _ in range(count):
                 self._decided.task_done()
 
@@ -254,19 +258,13 @@ class BatchDriver:
 
     # --- finding rows ---
 
-    async def _register(
-        self, chunks: _Chunks, queue: str = ""
-    ) -> AsyncIterator[list[tuple[InputRow, Entry]]]:
+    async def _register(self, chunks: _Chunks) -> AsyncIterator[list[tuple[InputRow, Entry]]]:
         is_first = True
         async for rows in chunks:
             if is_first:
                 await check_ids(self._table, rows[0])
             is_first = False
-            entries = await self._table.transact(
-                partial(_register, rows, self._leases.driver, queue)
-            )
-            if not entries:
-                return
+            entries = await self._table.transact(partial(_register, rows))
             yield list(zip(rows, entries, strict=True))
 
     async def _start_unfinished(self, *, is_first: bool) -> None:
@@ -281,7 +279,7 @@ class BatchDriver:
                 found = await self._continuable(entries, is_first=is_first)
                 if self._head.pause is not None:
                     return
-                await self._start(await self._leases.take(list(map(RowTask, found))))
+                await self._start(list(map(_RowTask, found)))
 
     async def _continuable(self, entries: Sequence[Entry], *, is_first: bool) -> list[Entry]:
         entries = [
@@ -339,7 +337,7 @@ class BatchDriver:
 
     # --- starting rows ---
 
-    async def _start(self, block: Sequence[RowTask], slots: RowSlots | None = None) -> bool:
+    async def _start(self, block: Sequence[_RowTask], slots: RowSlots | None = None) -> bool:
         """Follow each row as soon as it has a slot. Return False if a pause has left out rows."""
         slots, is_complete = slots or self._slots, True
         block = [row for row in block if row.entry.position not in self._rows]
@@ -371,15 +369,13 @@ class BatchDriver:
         return task
 
     async def _drain(self) -> None:
-        """Wait until all rows have ended or wait, and help with the rows of other drivers."""
+        """Wait until all rows have ended or wait."""
         while True:
-            await self._start(await self._leases.unstarted())
-            await self._start(await self._leases.reclaim())
             if self._tasks:
                 await asyncio.wait(self._tasks)
             await self._poll_released(rows_per_block(self._concurrency.limit))
             await self._decided.join()
-            if not self._tasks and not self._leases.has_left_rows:
+            if not self._tasks:
                 return
 
     async def _admit_queued(self) -> None:
@@ -416,7 +412,7 @@ class BatchDriver:
         self, positions: Sequence[int], transaction: Transaction
     ) -> tuple[Head, dict[int, Entry | None]]:
         answers: dict[int, Entry | None] = {}
-        head, rule, driver = transaction.head, self._concurrency, self._leases.driver
+        head, rule = transaction.head, self._concurrency
         if head.has_effects:
             rule.note_effect()
         head.pace = (rule.limit, rule.bottleneck)
@@ -429,8 +425,7 @@ class BatchDriver:
             if is_stopped or is_replaced or (entry.is_gone and not entry.has_run):
                 answers[position] = None
                 continue
-            is_taken = work is None or entry.driver not in ("", work.entry.driver, driver)
-            if is_taken or entry.status != "pending":
+            if work is None or entry.status != "pending":
                 answers[position] = entry
                 continue
             verdict = admit(head, entry, self._version.id)
@@ -438,9 +433,7 @@ class BatchDriver:
                 is_canary = 0 < head.settings.canary <= (head.canary_started or 0)
                 head.pace = (rule.limit, "canary" if is_canary else "budget")
                 break
-            answers[position] = (
-                None if verdict == "paused" else transaction.put(replace(verdict, driver=driver))
-            )
+            answers[position] = None if verdict == "paused" else transaction.put(verdict)
         return transaction.head, answers
 
     async def _adopt_running(self) -> None:
@@ -468,9 +461,6 @@ class BatchDriver:
                 if (entry := await started) is None:
                     return
                 work.entry = entry
-                if entry.driver not in ("", self._leases.driver):
-                    self._leases.leave(RowTask(entry, work.task))
-                    return
             if work.entry.status in _ACTIVE:
                 work.is_started = True
                 await self._run_row(work)
@@ -694,18 +684,11 @@ class BatchDriver:
             self._head = await self._table.change_head(lambda head: pause(head, "blocked", reason))
 
 
-async def _register(
-    rows: Sequence[InputRow], driver: str, queue: str, transaction: Transaction
-) -> list[Entry]:
-    """Add a block of rows, and lease those that are free in the same write."""
-    if queue in transaction.head.replaced_queues:
-        return []
+async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[Entry]:
+    """Add a block of rows, and return their entries."""
     entries = []
     for row, old in zip(rows, await transaction.find([row.key for row in rows]), strict=True):
         entry = registered(old, row, transaction.head.size)
-        if entry.status == "pending" and not entry.has_run:
-            holder = old.driver if old is not None and old.content == entry.content else ""
-            entry = replace(entry, driver=holder or driver)
         entry = (transaction.add if old is None else transaction.put)(entry)
         if entry.cause == "DuplicateId" and entry.id is not None and transaction.head.erased:
             [first] = await transaction.find([key_of(transaction.head.salt, entry.id)])

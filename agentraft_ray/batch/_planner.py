@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import sys
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -31,7 +30,6 @@ from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
 _MAX_HELD_IDS = 10
-_MAX_REPLACED_QUEUES = 8
 _CONTENT_ID = re.compile(r"[0-9a-f]{24}")  # The form of an id without an id column.
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
@@ -130,31 +128,6 @@ class Planner:
             skipped=self._skipped,
             stops=self._stops(),
         )
-
-    async def replace_queue(self, queue: str) -> None:
-        """Plan the rows that a queue has added meanwhile, and let it add no more.
-
-        Raises:
-            PlanRejected: These rows add a risk. The queue then continues.
-        """
-
-        def fence(head: Head) -> None:
-            if head.size == self._head.size and queue not in head.replaced_queues:
-                head.replaced_queues = (*head.replaced_queues, queue)[-_MAX_REPLACED_QUEUES:]
-
-        while (head := await self._table.change_head(fence)).size != self._head.size:
-            if self._stream is not None:
-                raise InvalidConfig(
-                    f"Another program has just started batch {self._table.name!r}. Run it again."
-                )
-            start, self._head = self._head.size, head
-            async for entries in self._table.scan(start=start):
-                for entry in entries:
-                    if entry.position < head.size:
-                        row = self._spool.place(entry.key, entry.position)
-                        self._risks["added"] -= bool(row and row.task)
-                        await self._classify(entry, is_selected=False)
-            reject(self._table.name, self._stops())
 
     def _allows(self, risk: Risk) -> bool:
         return risk in self._request.allow
@@ -301,8 +274,8 @@ async def corrections(
     logs: RunLogs,
     table: BatchTable,
     chunks: AsyncIterator[list[InputRow]],
-    known: int = sys.maxsize,
-    job: str = "",
+    known: int,
+    job: str,
 ) -> AsyncIterator[list[InputRow]]:
     """Yield the chunks of an input, after applying their changes to the first `known` rows.
 

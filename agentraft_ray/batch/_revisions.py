@@ -38,7 +38,7 @@ def compared(entry: Entry, row: InputRow) -> Entry:
     entry, known, redo = replace(entry, is_gone=False), entry.correction, entry.redo
     if entry.status == "pending" and not entry.has_run and entry.content != row.content:
         # A driver that holds the earlier input can then no longer start the row.
-        entry = replace(entry, content=row.content, driver="")
+        entry = replace(entry, content=row.content)
     if not entry.has_run or entry.content == row.content:
         grades = entry.grades if row.answer == entry.answer else None
         entry = replace(entry, correction=None, answer=row.answer, grades=grades)

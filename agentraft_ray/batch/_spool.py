@@ -33,22 +33,14 @@ class Spool:
         self._cipher = logs.cipher
         self._db = sqlite3.connect("")
         self._db.executescript(
-            "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, key TEXT, data BLOB);"
+            "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, data BLOB);"
             "CREATE TABLE edits (position INTEGER, status TEXT, generation INTEGER, is_selected);"
         )
 
     def add_row(self, row: InputRow, position: int | None) -> None:
         """Append a row. A row without a position is new, and starts."""
         data = self._cipher.encrypt_blob("spool", b"", msgpack.encode(row))
-        self._db.execute(
-            "INSERT INTO input VALUES (?, ?, ?, ?)", (position, position is None, row.key, data)
-        )
-
-    def place(self, key: str, position: int) -> InputRow | None:
-        """Give a new row the position at which a driver has added it, and return the row."""
-        self._db.execute("CREATE INDEX IF NOT EXISTS keys ON input (key)")
-        self._db.execute("UPDATE input SET position = ?, starts = 0 WHERE key = ?", (position, key))
-        return self.row_at(position)
+        self._db.execute("INSERT INTO input VALUES (?, ?, ?)", (position, position is None, data))
 
     def row_at(self, position: int) -> InputRow | None:
         """Return the input for a row of the batch, or None if there is none."""

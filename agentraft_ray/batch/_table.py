@@ -92,6 +92,7 @@ _GATHER_ROUNDS = 4
 _JOURNAL_BYTES = 8_192  # A longer journal is merged into the head.
 _LENGTH_BYTES = 4
 _MAX_CACHED_ROWS = 8_192
+_CACHED = ("pending", "running")  # The statuses of the rows that a writer is likely to change next.
 _RULES = "rules"
 _FORMAT = b"\x03"  # The first byte of a head. It changes whenever counters are added.
 _NO_CHANGE = TableChange({}, {})
@@ -250,7 +251,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         key: A salted digest of the row's identity.
         content: A salted digest of its goal and inputs.
         revision: The number of changes, which is the row's version for conditional writes.
-        driver: The driver that has leased the pending or running row, or "".
         generation: The number of forks. Each generation has its own run.
         started_at: When the row first started, in seconds since the epoch. It is kept only until
             the row's run is known.
@@ -297,7 +297,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     redo: Redo | None = None
     turn: int = 0
     revision: int = 0
-    driver: str = ""
     answer: bytes | None = None
     accepted: str = ""
     extra: Amount = NOTHING
@@ -388,7 +387,6 @@ class Head(Counters):
         columns: The typed output columns; see `_schema`.
         expected: The length of the input that is being read, if it is known.
         unread: The ids of the inputs that were started and not read to their end.
-        replaced_queues: The latest input queues whose rows may no longer be added.
         drivers: The leases of the processes that last ran the batch.
         started: The time at which the batch was last started, and the value of `ended` at that
             time.
@@ -417,7 +415,6 @@ class Head(Counters):
     size: int = 0
     expected: int | None = None
     unread: tuple[str, ...] = ()
-    replaced_queues: tuple[str, ...] = ()
     drivers: tuple[str, ...] = ()
     started: tuple[float, int] = (0.0, 0)
     pause: tuple[PauseKind, str] | None = None
@@ -554,9 +551,8 @@ class Transaction:
         if old.status != "running":
             head.claims += entry.status == "running" or entry.charged != old.charged
         elif entry.status != "running":
-            entry = replace(entry, turn=head.turns.get(entry.position, old.turn), driver="")
-        driver = entry.driver if entry.status in ("pending", "running") else ""
-        return self._store(replace(entry, revision=old.revision + 1, driver=driver))
+            entry = replace(entry, turn=head.turns.get(entry.position, old.turn))
+        return self._store(replace(entry, revision=old.revision + 1))
 
     def erase(self, old: Entry) -> Entry:
         """Remove the data of a row that was loaded, and the texts in the head that may quote it."""
@@ -703,6 +699,13 @@ class BatchTable:
         return dict(
             pair for part in self._increments(salt, journal) for pair in part.statuses.items()
         )
+
+    async def is_driven(self, head: Head) -> bool:
+        """Return True if any process is running the batch."""
+        for owner in reversed(head.drivers):
+            if await self._logs.store.lease_alive(owner):
+                return True
+        return False
 
     async def entries(self, positions: Sequence[int]) -> list[Entry]:
         """Return the rows at the given positions, skipping positions that do not exist."""
@@ -873,7 +876,7 @@ class BatchTable:
     def _cache(self, rows: dict[int, _StoredRow]) -> None:
         if len(self._cached) > _MAX_CACHED_ROWS:
             self._cached.clear()
-        self._cached |= {position: row for position, row in rows.items() if row.entry.driver}
+        self._cached |= {at: row for at, row in rows.items() if row.entry.status in _CACHED}
 
     async def _commit(
         self, view: _View, rows: dict[int, _StoredRow], transaction: Transaction, *, is_fresh: bool

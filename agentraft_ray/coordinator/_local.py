@@ -399,7 +399,6 @@ class LocalConnection:
     """
 
     map_dataset = None
-    drivers = None
 
     def __init__(
         self,

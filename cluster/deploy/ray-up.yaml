@@ -42,7 +42,7 @@ file_mounts:
 
 available_node_types:
   head:
-    resources: {CPU: 0} # runs only control actors and drivers
+    resources: {CPU: 0} # runs only control actors and Ray jobs
     node_config:
       InstanceType: m7i.large
   steps:

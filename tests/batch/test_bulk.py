@@ -31,7 +31,7 @@ async def test_retry_keeps_unchanged_steps_and_effects(version: str) -> None:
         status = await batch.retry(pipeline=shop.pipeline(version))
         assert (status.succeeded, status.failed) == (2, 2)
         shop.failing = set()
-        await batch.retry()
+        await batch.retry(pipeline=shop.pipeline(version))
         rows = await batch.rows(limit=3)
     assert [row.output.text for row in rows] == [
         "Refunded 0",
@@ -50,13 +50,13 @@ async def test_retry_of_waiting_rows_discards_their_output(version: str) -> None
         batch = batch_of(coordinator, tickets(2))
         await batch.run()
         old = [str(row.run_id) for row in await batch.rows()]
-        status = await batch.retry(
-            status="waiting", pipeline=shop.pipeline(version, needs_approval=True)
-        )
+        changed = shop.steps(version, needs_approval=True)
+        status = await batch.retry(status="waiting", pipeline=Pipeline(changed, "shop"))
         assert (status.waiting, shop.count("reply")) == (2, 4)
         assert [(await coordinator.result(run_id)).status for run_id in old] == ["cancelled"] * 2
         assert await batch.approve(ids=[1], by="ann") == 1
-        await batch.run()
+        async with coordinator_of(*changed, store=coordinator.client.store) as new:
+            await batch_of(new, None).run()
         assert [row.output and row.output.text for row in await batch.rows()] == [
             None,
             f"Refunded 1{version}",

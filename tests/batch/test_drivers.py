@@ -1,9 +1,8 @@
-"""Several drivers of one batch: increments, limits on outdated counters, and leases of rows."""
+"""Several drivers of one batch: increments, limits on outdated counters, and shared rows."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -15,11 +14,9 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore, Step, StepContext
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore
 from agentraft_ray.batch._batch import AsyncBatch, list_batches
 from agentraft_ray.batch._counters import Amount
-from agentraft_ray.batch._leases import BlockLeases, RowTask
 from agentraft_ray.batch._limits import admit, note_end, pause
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
 from agentraft_ray.batch._revisions import cancelled
@@ -28,7 +25,6 @@ from agentraft_ray.checkpoint import RunStore, TableChange, TableReply
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
-from tests.batch.shop import batch_of, coordinator_of, tickets, until
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -54,7 +50,7 @@ class RacingStore(InMemoryCheckpointStore):
 
 
 async def writers(store: RunStore, count: int, rows: int, **settings: Any) -> list[BatchTable]:
-    """Return tables of an encrypted batch. Writer n has leased and cached the rows n mod count."""
+    """Return tables of an encrypted batch. Writer n has cached the rows n mod count."""
 
     async def fill(transaction: Transaction) -> None:
         transaction.head.settings, transaction.head.retention_s = BatchSettings(**settings), 100
@@ -67,7 +63,7 @@ async def writers(store: RunStore, count: int, rows: int, **settings: Any) -> li
     await tables[0].transact(fill)
     for number, table in enumerate(tables):
         await table.update_many(
-            [(at, lambda _, row: replace(row, driver="first")) for at in range(number, rows, count)]
+            [(at, lambda _, row: replace(row, cause="cached")) for at in range(number, rows, count)]
         )
     return tables
 
@@ -183,41 +179,6 @@ async def test_batch_expires_although_no_writer_knew_that_it_was_last() -> None:
     now = 101
     with pytest.raises(BatchNotFound):
         await tables[0].head()
-
-
-async def test_block_is_taken_over_with_its_input_when_its_driver_dies(store: RunStore) -> None:
-    [table] = await writers(store, 1, 3)
-    await store.renew_lease("first", 600)
-    leases, task = BlockLeases(store, table, "second"), TaskRecord("Go", b"", "")
-    assert await leases.take([RowTask(row, task) for row in await table.entries(range(3))]) == []
-    await table.update_many([(0, started), (0, SUCCEEDED), (1, started)])
-    await store.release_lease("first")
-    taken = [(row.position, row.driver, given) for row, given in await leases.take([])]
-    assert taken == [(1, "second", task), (2, "second", task)]
-
-
-async def test_idle_driver_takes_the_unstarted_rows_of_a_slow_one() -> None:
-    store, may_end, ran = RacingStore(), asyncio.Event(), list[tuple[str, int]]()
-
-    def step(driver: str) -> Step:
-        async def work(ctx: StepContext) -> str:
-            ran.append((driver, int(ctx.task.id)))
-            if driver == "slow":
-                await may_end.wait()
-            return "done"
-
-        return Step("work", work)
-
-    async with contextlib.AsyncExitStack() as stack:
-        tasks = []
-        for name, rows, starts in (("slow", 4, 1), ("fast", 6, 6)):
-            coordinator = await stack.enter_async_context(coordinator_of(step(name), store=store))
-            batch = batch_of(coordinator, tickets(rows), max_concurrency=1)
-            tasks.append(asyncio.create_task(batch.run()))
-            await until(lambda: len(ran) == starts)  # noqa: B023
-        may_end.set()
-        assert [status.succeeded for status in await asyncio.gather(*tasks)] == [6, 6]
-    assert ran == [("slow", 0), *(("fast", row) for row in (4, 5, 3, 2, 1))]
 
 
 async def test_batch_expires_although_the_last_reply_was_lost() -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import secrets
+import shlex
 import shutil
 import signal
 import subprocess
@@ -18,19 +20,25 @@ from pathlib import Path
 import pytest
 from tenacity import Retrying, retry_if_exception_message, stop_after_delay, wait_fixed
 
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from tests.ports import free_port
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 RAY = ("-m", "ray.scripts.scripts")
+UNTIL_DONE = Retrying(stop=stop_after_delay(180), wait=wait_fixed(1), reraise=True)
+# The job agent can start later than the dashboard.
+UNTIL_SUBMITTED = UNTIL_DONE.copy(
+    retry=retry_if_exception_message(match="(?s).*No available agent to submit job")
+)
 
 
-def run(*command: str | Path, **variables: str) -> str:
-    """Run a command in the checkout, and return its output."""
+def run(*command: str | Path, cwd: Path = ROOT, **variables: str) -> str:
+    """Run a command, by default in the checkout, and return its output."""
     result = subprocess.run(
         command,
-        cwd=ROOT,
+        cwd=cwd,
         env=os.environ | {"PYTHONPATH": ""} | variables,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -115,13 +123,48 @@ def dashboard(python: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def test_ray_job_imports_the_whole_package(python: Path, dashboard: str) -> None:
-    until_started = Retrying(stop=stop_after_delay(180), wait=wait_fixed(1), reraise=True)
-    until_started(run, python, *RAY, "job", "list", "--address", dashboard)
-    # The job agent can start later than the dashboard.
-    has_no_agent = retry_if_exception_message(match="(?s).*No available agent to submit job")
+    UNTIL_DONE(run, python, *RAY, "job", "list", "--address", dashboard)
     submit = ("job", "submit", "--address", dashboard, "--working-dir", ".", "--")
-    output = until_started.copy(retry=has_no_agent)(
-        run, python, *RAY, *submit, python, "tests/release/ray_job.py"
-    )
+    output = UNTIL_SUBMITTED(run, python, *RAY, *submit, python, "tests/release/ray_job.py")
     assert "on a Ray worker:" in output
     assert "on a cluster of this job:" in output
+
+
+def test_batch_of_a_ray_job_outlives_the_submitting_shell(
+    python: Path, dashboard: str, tmp_path: Path
+) -> None:
+    def shell(command: str) -> str:
+        output = run("sh", "-c", command, cwd=project)
+        print(f"$ {command}\n{output}")
+        return output
+
+    (project := tmp_path / "project").mkdir()
+    shutil.copy(HERE / "refunds.py", project)
+    rows = [{"id": number, "goal": "Refund", "folder": str(tmp_path)} for number in range(200)]
+    (project / "in.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    paid, output = tmp_path / "paid", tmp_path / "out.jsonl"
+    ray_job, batch = (
+        shlex.join([str(python), *words])
+        for words in ([*RAY, "job"], ["-m", "agentraft_ray", "batch"])
+    )
+    UNTIL_DONE(run, python, *RAY, "job", "list", "--address", dashboard)
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as directory,
+        EmbeddedServer(directory) as url,
+    ):
+        (project / "agentraft.toml").write_text(f'store = "{url}"')
+        UNTIL_SUBMITTED(
+            shell,
+            f"{ray_job} submit --address {dashboard} --submission-id refunds --working-dir . "
+            f"--no-wait -- {batch} run refunds:pipeline in.jsonl --name refunds --id-column id "
+            f"--output {output}",
+        )
+        # The shell has exited, and no row can pay until the gate opens.
+        assert json.loads(UNTIL_DONE(shell, f"{batch} status refunds --json"))["succeeded"] == 0
+        (tmp_path / "gate").touch()
+        logs = shell(f"{ray_job} logs --address {dashboard} --follow refunds")
+        assert "Job 'refunds' succeeded" in logs
+        status = json.loads(shell(f"{batch} status refunds --wait --json").splitlines()[-1])
+    assert (status["state"], status["succeeded"]) == ("finished", len(rows))
+    assert sorted(map(int, paid.read_text().split())) == [row["id"] for row in rows]
+    assert len(output.read_text().splitlines()) == len(rows)

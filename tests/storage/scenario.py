@@ -28,9 +28,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.agents.agent_run import AgentRun
-from agentraft_ray.batch._handover import Handover, StoredHandover
 from agentraft_ray.batch._input import InputRow
-from agentraft_ray.batch._input_queue import InputQueue
 from agentraft_ray.batch._spool import Spool
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.client import Client, Decision
@@ -187,19 +185,11 @@ async def deployments(world: World) -> str:
     """Write the data of a deployment through its storage classes, without starting Ray."""
     logs = world.client.logs
 
-    async def chunks() -> AsyncIterator[list[InputRow]]:
-        yield [InputRow("MARKER_queue", "key", b"", None)]
-
-    queue = InputQueue(logs, "writer")
-    await queue.create(input_id="whole")
-    await queue.fill(chunks())
-    handover = Handover("id", "MARKER_handover", "lease", "version", None, "writer")
-    assert await StoredHandover(logs, "handed")._value.write(handover)
     await world.store.put_document("breakers:MARKER_document", b"MARKER_breaker")
     with closing(Spool(logs)) as spool:  # Its own file has no name.
         spool.add_row(InputRow("MARKER_spool", "key", b"", None), None)
         (world.directory / "spool").write_bytes(spool._db.serialize())
-    return "queue handover document breaker spool"
+    return "document breaker spool"
 
 
 async def evaluations(world: World) -> str:

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 import redis
 
-from agentraft_ray.batch._table import BatchTable
 from tests.storage.scenario import markers_in, use_everything, world_in
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
@@ -35,12 +34,10 @@ async def test_erased_markers_are_gone(tmp_path: Path) -> None:
         with redis.Redis.from_url(world.store.url) as server:
             server.config_set("rdbcompression", "no")  # Compression could hide a marker.
         names = await use_everything(world)
-        await BatchTable(world.client.logs, "handed").create()
         for run_id in ("run", "vote", "manual"):
             await world.client.erase(run_id)
         for row in ("MARKER_id 0", "MARKER_id 1"):
             await world.client.erase(batch="rows", row=row)
-        await world.client.erase(batch="handed")
         await world.client.erase(evaluation="faults")
     # These belong to pipelines, to a reviewer's expiring claim, and to the scenario's own file.
     others = {"pipeline", "definition", "inbox", "document", "breaker", "claim", "spool"}

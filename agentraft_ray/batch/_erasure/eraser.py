@@ -11,7 +11,6 @@ from msgspec import msgpack
 
 from agentraft_ray._util.identity import check_run_ids
 from agentraft_ray.batch._erasure.scope import ErasureScope, ErasureTarget, RunGraph, evaluation_of
-from agentraft_ray.batch._handover_record import HandoverRecord
 from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Transaction
 from agentraft_ray.checkpoint._holds import lineage_table
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -113,8 +112,8 @@ async def _check_batches(logs: RunLogs, graph: RunGraph, scope: ErasureScope) ->
     """Reject running batches, whose drivers hold rows in memory, and note the input files."""
     for name in {*scope.batches, *(scope.jobs - graph.unreadable), *scope.rows()}:
         with contextlib.suppress(BatchNotFound):
-            head = await BatchTable(logs, name).head()
-            if await HandoverRecord(logs, name).is_driven(head):
+            table = BatchTable(logs, name)
+            if await table.is_driven(head := await table.head()):
                 raise InvalidConfig(
                     f"Batch {name!r} must not be running during an erasure. Stop it with "
                     f"`agentraft batch pause {name}`, and erase again."
@@ -161,10 +160,8 @@ async def _erase_batches(logs: RunLogs, scope: ErasureScope) -> None:
     for name in {*scope.batches, *scope.rows()}:
         await BatchTable(logs, name).retire_name()
     for name in scope.batches | scope.jobs:
-        await HandoverRecord(logs, name).delete()
         await BatchTable(logs, name).delete()
     for name, keys in scope.rows().items():
-        await HandoverRecord(logs, name).delete()
         table = BatchTable(logs, name)
         with contextlib.suppress(BatchNotFound):
             await table.transact(partial(_erase_rows, logs.store, table, [*keys], scope.runs))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import uuid
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Generic, TypeVar
 
 import msgspec
@@ -19,7 +19,7 @@ _STORE_TIMEOUT_S = 60.0
 
 
 class StoredValue(Generic[T]):
-    """One field of a table, and any attachments in other fields, encrypted like the logs."""
+    """One field of a table, encrypted like the logs."""
 
     def __init__(self, logs: RunLogs, table: str, field: str, kind: type[T]) -> None:
         self._store, self._cipher = logs.store, logs.cipher
@@ -28,50 +28,33 @@ class StoredValue(Generic[T]):
 
     async def read(self) -> T | None:
         """Return the value, or None if there is none."""
-        self._version, data = await self._read(self._field)
-        return None if data is None else msgspec.msgpack.decode(data, type=self._kind)
+        self._version, [data] = await self._store.read_table(self._table, [self._field])
+        if data is None:
+            return None
+        plain = self._cipher.decrypt_blob(self._table, self._field.encode(), data)
+        return msgspec.msgpack.decode(plain, type=self._kind)
 
-    async def attachment(self, name: str) -> bytes | None:
-        """Return an attachment, or None if there is none."""
-        return (await self._read(name))[1]
-
-    async def write(
-        self, value: T, ttl_s: int = 0, attachments: Mapping[str, bytes] | None = None
-    ) -> bool:
+    async def write(self, value: T, ttl_s: int = 0) -> bool:
         """Replace the value, or return False if it has changed since the last read or write."""
         expected, self._version = self._version, uuid.uuid4().bytes
-        plain = {**(attachments or {}), self._field: msgspec.msgpack.encode(value)}
-        fields = {
-            name: self._cipher.encrypt_blob(self._table, name.encode(), data)
-            for name, data in plain.items()
-        }
+        plain = msgspec.msgpack.encode(value)
+        fields = {self._field: self._cipher.encrypt_blob(self._table, self._field.encode(), plain)}
         return await self._store.write_table(self._table, expected, self._version, fields, ttl_s)
 
-    async def change(
-        self,
-        change: Callable[[T | None], T | None],
-        attachments: Mapping[str, bytes] | None = None,
-        *,
-        ttl_s: int = 0,
-    ) -> T | None:
+    async def change(self, change: Callable[[T | None], T | None], *, ttl_s: int = 0) -> T | None:
         """Store and return the result of `change`. If it returns None, nothing is written.
 
         Tasks may share the instance, because none runs between a read and its write.
         """
         while (new := change(await self.read())) is not None:
             # A conflict means that another writer has made progress.
-            if await self.write(new, ttl_s, attachments):
+            if await self.write(new, ttl_s):
                 break
         return new
 
     async def delete(self) -> None:
         """Delete the value with its table."""
         await self._store.delete_table(self._table)
-
-    async def _read(self, name: str) -> tuple[bytes, bytes | None]:
-        version, [data] = await self._store.read_table(self._table, [name])
-        decrypt = self._cipher.decrypt_blob
-        return version, None if data is None else decrypt(self._table, name.encode(), data)
 
 
 async def despite_outage(operation: Callable[[], Awaitable[T]]) -> T:
