@@ -11,7 +11,7 @@ import re
 import sqlite3
 import unicodedata
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import ExitStack
 from decimal import Decimal
 from fractions import Fraction
 from functools import partial
@@ -60,15 +60,6 @@ _SCALED_MONEY = re.compile(r"[$€£¥] ?[0-9.,]+ (?:m|mm|b)\b")
 
 _READS = frozenset(
     {sqlite3.SQLITE_SELECT, sqlite3.SQLITE_READ, sqlite3.SQLITE_FUNCTION, sqlite3.SQLITE_RECURSIVE}
-)
-_QUERY_ERRORS = frozenset(
-    {
-        sqlite3.SQLITE_ERROR,
-        sqlite3.SQLITE_AUTH,
-        sqlite3.SQLITE_INTERRUPT,
-        sqlite3.SQLITE_MISMATCH,
-        sqlite3.SQLITE_TOOBIG,
-    }
 )
 _MAX_VALUE_BYTES = 16 * 1024 * 1024
 
@@ -174,21 +165,25 @@ def _rows(
     task: Task,
 ) -> list[tuple[bytes, ...]] | None:
     path = Path(database(task) if callable(database) else database).resolve()
-    try:
-        with closing(sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)) as connection:
-            connection.text_factory = bytes
-            connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _MAX_VALUE_BYTES)
-            connection.set_progress_handler(lambda: 1, max_instructions)
-            connection.set_authorizer(
-                lambda action, *_: sqlite3.SQLITE_OK if action in _READS else sqlite3.SQLITE_DENY
-            )
+    with ExitStack() as stack:
+        try:
+            connection = sqlite3.connect(f"{path.as_uri()}?mode=ro", uri=True)
+            stack.callback(connection.close)
+            # The transaction keeps the read lock, so that any later error is the query's.
+            connection.executescript("BEGIN; SELECT count(*) FROM sqlite_master")
+        except sqlite3.Error as error:
+            raise NonRetryableError(f"keys.sql_rows cannot read {path}: {error}") from None
+        connection.text_factory = bytes
+        connection.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, _MAX_VALUE_BYTES)
+        connection.set_progress_handler(lambda: 1, max_instructions)
+        connection.set_authorizer(
+            lambda action, *_: sqlite3.SQLITE_OK if action in _READS else sqlite3.SQLITE_DENY
+        )
+        try:
             cursor = connection.execute(_require_text(query, "sql_rows"))
             rows = [_digests(row) for _, row in zip(range(max_rows + 1), cursor, strict=False)]
-    except sqlite3.Error as error:
-        # Errors without a code come from Python, for example for several statements.
-        if getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF in _QUERY_ERRORS:
+        except sqlite3.Error:
             return None
-        raise NonRetryableError(f"keys.sql_rows cannot read {path}: {error}") from None
     if cursor.description is None or len(rows) > max_rows:
         return None
     rows = list(zip(*sorted(zip(*rows, strict=True), key=sorted), strict=True))

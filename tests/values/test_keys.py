@@ -125,6 +125,8 @@ def test_order_of_rows_can_be_required(database: Path) -> None:
         "select c from t",
         "select 1; select 2",
         "delete from t",
+        "create table u as select * from t",
+        "create temp view u as select * from t",
         "pragma user_version",
         "attach ':memory:' as m",
         "select * from t",
@@ -140,3 +142,9 @@ def test_invalid_writing_or_large_query_is_unusable(database: Path, query: str) 
 def test_missing_database_is_no_disagreement(tmp_path: Path) -> None:
     with pytest.raises(NonRetryableError, match="cannot read"):
         keys.sql_rows(tmp_path / "missing.db")("select 1", None)
+
+
+def test_file_that_is_no_database_is_no_disagreement(tmp_path: Path) -> None:
+    (tmp_path / "shop.db").write_text("order,amount\n" * 100)
+    with pytest.raises(NonRetryableError, match="cannot read"):
+        keys.sql_rows(tmp_path / "shop.db")("select 1", None)
