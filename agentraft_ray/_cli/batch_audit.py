@@ -69,7 +69,6 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
 )
 @click.option("--step", help="The step to certify (default: the only step with voters).")
 @click.option("--size", type=click.IntRange(1), help="The number of rows (default: 500).")
-@click.option("--group-column", help="Sample at most one row for each value of this column.")
 @click.option(
     "--threshold",
     "thresholds",

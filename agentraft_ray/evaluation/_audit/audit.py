@@ -22,7 +22,6 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.step_digests import changed_parts, step_digests
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._answers import Compare, matches_answer
-from agentraft_ray.batch._input import text_of_id
 from agentraft_ray.batch._table import BatchTable, Entry, Transaction
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
@@ -76,7 +75,6 @@ class _Sample(msgspec.Struct):
     names: dict[str, Policy]
     positions: list[int]
     size: int
-    group_column: str | None
     thresholds: list[float]
     labels: dict[str, Judgment] = {}
     used: set[int] = set()
@@ -129,7 +127,6 @@ class VoteAudit:
         *,
         step: str | None = None,
         size: int | None = None,
-        group_column: str | None = None,
         thresholds: Sequence[float] | None = None,
         compare: Compare | None = None,
         again: bool = False,
@@ -145,11 +142,10 @@ class VoteAudit:
             coordinator: The pipeline, verifier and settings to certify.
             step: The step. Defaults to the only step with `Vote(voters=)`.
             size: The maximum number of rows. Defaults to 500.
-            group_column: A column that related rows share. One row of each group is eligible.
             thresholds: The verifier scores to try as limits. Defaults to nine values from 0.001 to
                 0.4, or to no values if the step is verified only by rules.
             compare: A function of an output and a known answer. Defaults to the vote's key.
-            again: Whether to replace the sample. Groups of earlier labelled samples are excluded.
+            again: Whether to replace the sample. Rows of earlier labelled samples are excluded.
             max_concurrency: The number of rows in progress.
             progress: Called as ``progress(finished, total)`` after each row.
 
@@ -165,11 +161,10 @@ class VoteAudit:
         compiled.plan.check_redaction(head.redacts, f"Batch {self._table.name!r}")
         recorder = VoteRecorder(compiled, step or (sample.step if sample and not again else None))
         if sample is None or again:
-            sample = await self._new(compiled, recorder, sample, size, group_column, thresholds)
+            sample = await self._new(compiled, recorder, sample, size, thresholds)
         given = {
             "step": step,
             "size": size,
-            "group_column": group_column,
             "thresholds": None if thresholds is None else list(thresholds),
         }
         if changed := changed_parts(sample.digests, recorder.step, compiled.verifier) or ", ".join(
@@ -206,7 +201,6 @@ class VoteAudit:
         recorder: VoteRecorder,
         old: _Sample | None,
         size: int | None,
-        column: str | None,
         thresholds: Sequence[float] | None,
     ) -> _Sample:
         if thresholds is None:
@@ -216,7 +210,6 @@ class VoteAudit:
             raise InvalidConfig(f"thresholds must be at least 0 and below 1, got {thresholds}.")
         if (size := _SIZE if size is None else size) < 1:
             raise InvalidConfig(f"size must be at least 1, got {size}.")
-        column = column or (old.group_column if old else None)
         sample = _Sample(
             secrets.token_hex(8),
             recorder.step.name,
@@ -224,9 +217,8 @@ class VoteAudit:
             recorder.vote.margin,
             candidates(recorder.seats, thresholds),
             baselines(recorder.seats),
-            await self._positions(recorder, size, column, old.used if old else set()),
+            await self._positions(recorder, size, old.used if old else set()),
             size,
-            column,
             list(map(float, thresholds)),
         )
 
@@ -240,23 +232,20 @@ class VoteAudit:
 
         return await self._table.transact(store)
 
-    async def _positions(
-        self, recorder: VoteRecorder, size: int, column: str | None, used: set[int]
-    ) -> list[int]:
-        """Return one random row from each of `size` random groups that are unused."""
+    async def _positions(self, recorder: VoteRecorder, size: int, used: set[int]) -> list[int]:
+        """Return a uniform sample of `size` unused rows that reached the step."""
         status = await AsyncBatch(self._client, self._table.name).status()
         if status.pending or status.running or not (await self._table.head()).is_read:
             raise InvalidConfig(
                 f"batch {self._table.name!r} must have run all rows before it is sampled, got the "
                 f"state {status.state!r}. Continue the batch first."
             )
-        groups, found, rng = defaultdict(list), list[int](), random.SystemRandom()
+        fresh, found = list[int](), list[int]()
         async for entries in self._table.scan():
-            for entry in (entry for entry in entries if entry.has_run):
-                groups[await self._group(entry, column)].append(entry.position)
-        fresh = [group for group in groups.values() if used.isdisjoint(group)]
-        for group in rng.sample(fresh, len(fresh)):
-            [entry] = await self._table.entries([rng.choice(group)])
+            fresh += [row.position for row in entries if row.has_run and row.position not in used]
+        random.SystemRandom().shuffle(fresh)
+        for position in fresh:
+            [entry] = await self._table.entries([position])
             found += [entry.position] if await self._inputs(recorder, entry) else []
             if len(found) == size:
                 break
@@ -266,17 +255,6 @@ class VoteAudit:
                 f"{recorder.step.name!r} and were in no labelled sample, got none. Add new rows."
             )
         return sorted(found)
-
-    async def _group(self, entry: Entry, column: str | None) -> str:
-        if column is None:
-            return entry.key
-        task = task_copy((await self._client.logs.first_record(self._table.run_id(entry))).task)
-        if (group := text_of_id(task.inputs.get(column))) is None:
-            raise InvalidConfig(
-                f"Every row must have a value in group_column {column!r}, got none in row "
-                f"{entry.id!r}. Correct the column."
-            )
-        return group
 
     async def _inputs(
         self, recorder: VoteRecorder, entry: Entry

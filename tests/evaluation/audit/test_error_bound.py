@@ -88,7 +88,7 @@ def bound_for(step: Step, stages: Any, threshold: float | None = None) -> ErrorB
 async def audited(
     numbers: Any, *steps: Step, **options: Any
 ) -> AsyncIterator[tuple[Any, VoteAudit]]:
-    rows = [{"n": number, "pair": number // 2, "truth": number} for number in numbers]
+    rows = [{"n": number, "truth": number} for number in numbers]
     options = {"answer_column": "truth", "max_failure_rate": 1, **options}
     async with coordinator_for(*(steps or [STEP])) as coordinator:
         await coordinator.batch(rows, name="rows", id_column="n", goal="Count", **options).aio.run()
@@ -226,9 +226,9 @@ async def test_only_audit_labels_count() -> None:
             assert (report.tries, report.bound is None) == (tries, label == "unsure")
 
 
-async def test_new_sample_has_fresh_groups() -> None:
-    async with audited(range(12)) as (coordinator, audit):
-        await audit.draw(coordinator, size=4, group_column="pair")
+async def test_new_sample_has_fresh_rows() -> None:
+    async with audited(range(6)) as (coordinator, audit):
+        await audit.draw(coordinator, size=4)
         await audit.calibrate(0.5)
         with pytest.raises(InvalidConfig, match="size"):
             await audit.draw(coordinator, size=5)
