@@ -81,9 +81,19 @@ class ThreadOrigin(NamedTuple):
     may_block_loop: bool
 
 
+# A pool such as anyio's runs each job in the context of its caller, which hides this variable.
+_origin: ContextVar[ThreadOrigin | None] = ContextVar("agentraft_thread_origin", default=None)
+
+
 def thread_origin() -> ThreadOrigin | None:
     """Return the origin of this thread, or None unless step code started it."""
-    return getattr(threading.current_thread(), "_agentraft_origin", None)
+    return _origin.get()
+
+
+def _run_with_origin(thread: threading.Thread, run: Callable[[], T], origin: ThreadOrigin) -> T:
+    del vars(thread)["run"]  # The reference cycle would keep the step's context alive.
+    with assigned(_origin, origin):
+        return run()
 
 
 def _run_evaluated(job: Callable[[], T]) -> T:
@@ -102,7 +112,7 @@ def _noting_origin(start: Callable[[threading.Thread], None]) -> Callable[..., N
         else:
             origin = thread_origin()
         if origin is not None and not starts_shared_threads.get():
-            vars(thread)["_agentraft_origin"] = origin
+            vars(thread)["run"] = functools.partial(_run_with_origin, thread, thread.run, origin)
             if in_evaluation.get():
                 vars(thread)["run"] = functools.partial(_run_evaluated, thread.run)
         start(thread)

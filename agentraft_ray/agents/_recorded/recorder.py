@@ -12,7 +12,7 @@ from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.blocking import run_blocking
-from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import TraceSpec
@@ -50,10 +50,13 @@ class StepRecorder:
         self._conversations = Conversations()
         self._matcher = Matcher(self._journal)
         self._takes_hint: bool | None = None
+        self._has_warned = False
 
     async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
         """Return the recorded or live response, or None if an enclosing call covers the request."""
         if not _in_caller(self.is_responsible):
+            if _in_caller(current_meter.get) is None:
+                self._warn_about_thread()
             return None
         self._run.check_hosted_tools(request.body)
         if problem := _problem_with(request):
@@ -96,6 +99,19 @@ class StepRecorder:
                 ctx.step_name,
                 extra={"run_id": ctx.run_id},
             )
+
+    def _warn_about_thread(self) -> None:
+        """Warn once. The thread may be serving other code, so its call must not fail the step."""
+        if self._has_warned:
+            return
+        self._has_warned, ctx = True, self._run.ctx
+        _log.warning(
+            "run %s: step %r does not record a model call in a plain threading.Thread, so a replay "
+            "repeats the call. Use a ThreadPoolExecutor.",
+            ctx.run_id,
+            ctx.step_name,
+            extra={"run_id": ctx.run_id},
+        )
 
     def _reject(self, problem: str) -> None:
         if _in_caller(lambda: self._journal.scope) is self._root:
@@ -206,8 +222,6 @@ class StepRecorder:
 
 def _in_caller(read: Callable[[], T]) -> T:
     submitter = blocked_submitter()
-    if submitter is None and current_meter.get() is None and (origin := thread_origin()):
-        submitter = origin.context.copy()
     return read() if submitter is None else submitter.run(read)
 
 
@@ -223,8 +237,6 @@ def _problem_with(request: ModelRequest) -> str | None:
             "a call that may block the event loop. Use an async client or asyncio.to_thread(), "
             "define the step with `def`"
         )
-    if current_meter.get() is None:
-        return "a call in a plain threading.Thread. Use a ThreadPoolExecutor"
     if request.wire is None and "embed" not in request.operation.lower():
         return f"the operation {request.operation}. Move it to another step"
     for option in ("background", "conversation"):

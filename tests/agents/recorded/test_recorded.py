@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
+import anyio
 import httpx
 import httpx2
 import openai
@@ -199,21 +200,40 @@ async def test_blocking_call_in_async_code_fails(shop: Shop, in_pool: bool) -> N
     assert "asyncio.to_thread()" in str((await shop.run(recorded(step))).error)
 
 
-async def test_call_in_a_plain_thread_fails(shop: Shop) -> None:
-    loop = loops.chat(shop)
-
-    def work() -> None:
-        with contextlib.suppress(Exception):
-            loop(GOAL)
-
+async def test_call_in_a_plain_thread_is_metered_but_not_recorded(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
     def step(_: StepContext) -> str:
-        thread = threading.Thread(target=work)
+        thread = threading.Thread(target=loops.chat(shop), args=[GOAL])
         thread.start()
         thread.join()
         return "Done."
 
-    assert "ThreadPoolExecutor" in str((await shop.run(recorded(step))).error)
-    assert not shop.sent
+    shop.server.script = lambda _: Reply(text="Hi.")
+    result = await shop.run(recorded(step))
+    assert (result.output, result.cost.tokens > 0, shop.trace) == ("Done.", True, [])
+    assert "does not record a model call" in caplog.text
+
+
+async def test_unrelated_call_in_a_thread_that_the_step_started(shop: Shop) -> None:
+    """The step starts a thread of anyio's pool, which FastAPI also uses for sync endpoints."""
+    started, finished = asyncio.Event(), asyncio.Event()
+
+    async def step(_: StepContext) -> str:
+        await anyio.to_thread.run_sync(int)
+        started.set()
+        await finished.wait()
+        return "Done."
+
+    shop.server.script = lambda _: Reply(text="Hi.")
+    running = asyncio.create_task(shop.run(recorded(step)))
+    await started.wait()
+    try:
+        assert await anyio.to_thread.run_sync(loops.chat(shop), GOAL) == "Hi."
+    finally:
+        finished.set()
+        result = await running
+    assert (result.output, result.cost.tokens) == ("Done.", 0)
 
 
 async def test_ctx_call_covers_another_client(shop: Shop) -> None:
