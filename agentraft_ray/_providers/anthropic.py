@@ -15,6 +15,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.registry import api_key_for
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
@@ -24,13 +25,7 @@ async def open_client(config: ProviderConfig) -> AnthropicClient:
     """Create an Anthropic client for the server and key in `config`."""
     import anthropic  # noqa: PLC0415 - optional dependency
 
-    key = config.api_key
-    if (
-        key is None
-        and config.is_third_party
-        and not (os.environ.get("ANTHROPIC_API_KEY") or os.environ.get("ANTHROPIC_AUTH_TOKEN"))
-    ):
-        key = "none"  # self-hosted servers need no key, but the SDK requires one
+    key = api_key_for(config, os.environ)
     return AnthropicClient(anthropic.AsyncAnthropic, anthropic.Timeout, config, key)
 
 

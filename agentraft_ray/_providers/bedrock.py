@@ -5,6 +5,7 @@ boto3 is synchronous, so calls run in a bounded thread pool.
 
 from __future__ import annotations
 
+import os
 from functools import cache, partial
 from typing import Any
 
@@ -17,6 +18,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.registry import is_default_server
 from agentraft_ray._util.thread_pool import ThreadPool
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -68,7 +70,10 @@ def _create_client(config: ProviderConfig) -> Any:
 
     core, limits = get_session(), config.limits
     core.register_component("data_loader", _descriptions())
+    # boto3 would send the environment's bearer token to any server. A signature reveals no secret.
+    signature = None if is_default_server(config, os.environ) else "v4"
     if config.api_key is not None:
+        signature = "bearer"
         core.register_component("token_provider", _ApiKey(config.api_key))
     session = boto3.session.Session(region_name=config.region, botocore_session=core)
     return session.client(
@@ -80,7 +85,7 @@ def _create_client(config: ProviderConfig) -> Any:
             read_timeout=limits.call_timeout_s,
             connect_timeout=limits.connect_timeout_s,
             max_pool_connections=limits.max_connections,
-            signature_version=None if config.api_key is None else "bearer",
+            signature_version=signature,
         ),
     )
 

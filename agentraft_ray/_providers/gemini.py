@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from agentraft_ray._providers.base import (
@@ -13,6 +14,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.registry import api_key_for
 from agentraft_ray._util.outages import duration_s
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -34,7 +36,8 @@ async def open_client(config: ProviderConfig) -> GeminiClient:
         timeout=int((config.limits.call_timeout_s + _SDK_SLACK_S) * 1000),
         retry_options=types.HttpRetryOptions(attempts=1),
     )
-    return GeminiClient(genai.Client(api_key=config.api_key, http_options=http), types)
+    key = api_key_for(config, os.environ)
+    return GeminiClient(genai.Client(api_key=key, http_options=http), types)
 
 
 class GeminiClient:

@@ -19,6 +19,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.registry import api_key_for
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["OpenAIClient", "open_client"]
@@ -30,10 +31,7 @@ async def open_client(config: ProviderConfig) -> OpenAIClient:
     """Create an OpenAI client for the server and key in `config`."""
     import openai  # noqa: PLC0415 - optional dependency
 
-    # Self-hosted servers need no key, but the SDK requires one.
-    key = config.api_key or (
-        os.environ.get("OPENAI_API_KEY") or "none" if config.base_url else None
-    )
+    key = api_key_for(config, os.environ)
     return OpenAIClient(openai.AsyncOpenAI, openai.Timeout, config, key)
 
 

@@ -6,15 +6,16 @@ Add a new provider to `PROVIDERS`.
 from __future__ import annotations
 
 import logging
+import re
 import warnings
 from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.base import OFFICIAL_HOSTS
+from agentraft_ray._providers.base import OFFICIAL_HOSTS, ProviderConfig
 from agentraft_ray._providers.models import DEFAULT_MODELS
 from agentraft_ray._util.extras import install_command, missing_modules
-from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 
 __all__ = [
     "LOCAL",
@@ -23,9 +24,12 @@ __all__ = [
     "PROVIDER_VARIABLE",
     "FoundModel",
     "Provider",
+    "api_key_for",
     "base_url_in",
+    "check_base_url",
     "choose",
     "find",
+    "is_default_server",
     "secrets_of",
 ]
 
@@ -124,6 +128,7 @@ _URL_VARIABLES = {
     "anthropic": ("ANTHROPIC_BASE_URL",),
     "gemini": ("GOOGLE_GEMINI_BASE_URL",),
 }
+_DOMAINS = {**OFFICIAL_HOSTS, "bedrock": "amazonaws.com", "gemini": "googleapis.com"}
 
 
 def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:
@@ -133,6 +138,41 @@ def base_url_in(provider: str, environ: Mapping[str, str]) -> str | None:
     other settings.
     """
     return _url_in(provider, environ) if provider in OFFICIAL_HOSTS else None
+
+
+def check_base_url(url: object) -> None:
+    """Reject an invalid URL, which an SDK might replace with the provider's own address."""
+    if not isinstance(url, str) or not re.match(r"https?://[^/\s]", url, re.IGNORECASE):
+        # The value is not shown, because a URL can contain a password.
+        raise InvalidConfig(
+            "base_url must be a URL that starts with http:// or https://. To use the provider's "
+            "own server, omit it."
+        )
+
+
+def is_default_server(config: ProviderConfig, environ: Mapping[str, str]) -> bool:
+    """Return whether requests go to the server that the credentials in `environ` are for.
+
+    That is the provider's own server, unless `environ` redirects the provider's SDK.
+    """
+    if config.base_url is None:
+        return True
+    if (url := _url_in(config.provider, environ)) is not None:
+        return config.base_url.rstrip("/") == url.rstrip("/")
+    host = urlsplit(config.base_url).hostname
+    return f".{host}".endswith(f".{_DOMAINS[config.provider]}")
+
+
+def api_key_for(config: ProviderConfig, environ: Mapping[str, str]) -> str | None:
+    """Return the key for a provider's SDK, or None if the SDK may find its own credentials."""
+    if config.api_key:
+        return config.api_key
+    has_secret = secrets_of(config.provider, environ) or (
+        config.provider == "anthropic" and environ.get("ANTHROPIC_AUTH_TOKEN")
+    )
+    if is_default_server(config, environ) and (has_secret or not config.is_third_party):
+        return None
+    return "none"  # Self-hosted servers need no key, but the SDKs require one.
 
 
 def _url_in(provider: str, environ: Mapping[str, str]) -> str | None:

@@ -20,6 +20,7 @@ from agentraft_ray._providers import (
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.identity import digest
 from agentraft_ray.agents._llm.output import OutputFormat
+from agentraft_ray.agents._llm.servers import Servers
 from agentraft_ray.agents._llm.template import check_template, render
 from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import correction
@@ -62,9 +63,10 @@ def llm(
         system: The system prompt. It is not a template.
         max_tokens: The limit on the reply's tokens, including reasoning.
         temperature: The sampling temperature, for models that accept one.
-        base_url: The URL of a compatible server, or a dict of URLs by model or provider.
-            Defaults to the SDK's environment variable.
-        api_key: The provider's key, or such a dict. Defaults to the SDK's credentials.
+        base_url: The URL of a compatible server, or a dict of URLs by ``provider:name`` or
+            provider. Defaults to the SDK's environment variable.
+        api_key: The key of one server, or such a dict. Defaults to the SDK's credentials, which
+            are never sent to another server that `base_url` names.
         region: The AWS region, for Bedrock.
         timeout_s: The time limit of one request.
 
@@ -81,7 +83,7 @@ def llm(
         check_template(prompt)
     elif not callable(prompt):
         raise InvalidConfig(f"prompt must be a string or a function, got {type(prompt).__name__}.")
-    form = OutputFormat(output)
+    form, servers = OutputFormat(output), Servers(base_url, api_key)
     limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
     instructions = _paragraphs(system, form.instructions)
 
@@ -93,24 +95,14 @@ def llm(
                 "Pass model= or Vote(voters=). For a compatible server, use 'openai:name' with "
                 "base_url."
             )
-        key, url = (
-            value.get(str(model), value.get(provider)) if isinstance(value, Mapping) else value
-            for value in (api_key, base_url)
-        )
+        key, url = servers.key_of(str(model)), servers.url_of(str(model))
         return ProviderConfig(
             provider, name, key, region, url, temperature, max_tokens, limits, reply=form.request
         )
 
     def check_voters(voters: Sequence[str]) -> None:
-        providers = {
-            config_of(name).provider
-            for name in [*voters, *([model] if model or not voters else [])]
-        }
-        if len(providers) > 1 and (isinstance(api_key, str) or isinstance(base_url, str)):
-            raise InvalidConfig(
-                "api_key and base_url must be dicts by provider for several providers, "
-                f"got one value for {', '.join(sorted(providers))}."
-            )
+        configs = map(config_of, [*voters, *([model] if model or not voters else [])])
+        servers.check([f"{config.provider}:{config.model}" for config in configs])
 
     async def step(ctx: StepContext) -> Any:
         config = config_of(name := ctx.voter or model)
@@ -122,7 +114,7 @@ def llm(
         return form.parse(await ctx.call(ask, instructions, text, name=name, kind="model"))
 
     if model is not None:
-        check_voters(())
+        config_of(model)
     settings = (
         prompt if isinstance(prompt, str) else None,
         instructions,

@@ -25,6 +25,7 @@ from agentraft_ray._providers import (
     ProviderConfig,
     StopReason,
     base_url_in,
+    check_base_url,
     choose,
     complete,
     find,
@@ -98,7 +99,8 @@ class LLMVerifier(ThresholdVerifier):
         provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that
             `detect` finds in the environment.
         model: The model's name. Defaults to the provider's entry in `DEFAULT_MODELS`.
-        api_key: The provider's API key. Defaults to the SDK's credentials.
+        api_key: The server's API key. Defaults to the SDK's credentials, which are never sent to
+            another server that `base_url` names.
         region: The AWS region, for Bedrock.
         temperature: The sampling temperature, or None to use the provider's default.
         max_tokens: The limit on output tokens per call.
@@ -151,6 +153,8 @@ class LLMVerifier(ThresholdVerifier):
                 f"provider must be one of {', '.join(PROVIDERS)}, got {provider!r}. For another "
                 "provider, pass complete_fn=."
             )
+        if base_url is not None:
+            check_base_url(base_url)
         if base_url is not None and model is None:
             raise InvalidConfig(
                 "model is required with base_url. Pass model= with the name of the model served "

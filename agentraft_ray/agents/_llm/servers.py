@@ -1,0 +1,90 @@
+"""The server and key of each model that an `llm` step calls."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+
+from agentraft_ray._providers import PROVIDERS, check_base_url
+from agentraft_ray.agents._voters import split_voter
+from agentraft_ray.errors import InvalidConfig
+
+ByModel = str | Mapping[str, str] | None
+"""One value for all models, or values by ``provider:name`` or provider."""
+
+
+@dataclass(frozen=True)
+class Servers:
+    """The `base_url` and `api_key` arguments of `llm`."""
+
+    base_url: ByModel
+    api_key: ByModel = field(repr=False)
+
+    def __post_init__(self) -> None:
+        for argument, entry in self._entries():
+            if entry not in PROVIDERS and not split_voter(str(entry))[0]:
+                raise InvalidConfig(
+                    f"Each entry of {argument} must be a provider or 'provider:name', got "
+                    f"{entry!r}. For a compatible server, write 'openai:{entry}'."
+                )
+        if isinstance(self.base_url, Mapping):
+            for url in self.base_url.values():
+                check_base_url(url)
+        elif self.base_url is not None:
+            check_base_url(self.base_url)
+
+    def url_of(self, model: str) -> str | None:
+        """Return the URL for a model, or None for the SDK's default."""
+        return _lookup(self.base_url, model)[1]
+
+    def key_of(self, model: str) -> str | None:
+        """Return the key for a model, or None for the SDK's default."""
+        return _lookup(self.api_key, model)[1]
+
+    def check(self, models: Collection[str]) -> None:
+        """Raise InvalidConfig if a prompt or a key could reach an unintended server.
+
+        Args:
+            models: All models that the step calls, as ``provider:name``.
+        """
+        providers = {split_voter(model)[0] for model in models}
+        for argument, entry in self._entries():
+            if entry not in {*models, *providers}:
+                raise InvalidConfig(
+                    f"Each entry of {argument} must name one of the step's models "
+                    f"({', '.join(sorted(set(models)))}) or its provider, got {entry!r}. Correct "
+                    "or remove the entry."
+                )
+        if len(providers) > 1 and isinstance(self.base_url, str):
+            raise InvalidConfig(
+                "base_url must be a dict by provider for several providers, got one URL for "
+                f"{', '.join(sorted(providers))}."
+            )
+        servers = defaultdict[str, dict[object, str]](dict)
+        for model in models:
+            entry, key = _lookup(self.api_key, model)
+            if key:
+                servers[entry][split_voter(model)[0], self.url_of(model)] = model
+        for shared in servers.values():
+            if len(shared) > 1:
+                raise InvalidConfig(
+                    "Each api_key must be for one server, got one key for the servers of "
+                    f"{' and '.join(shared.values())}. Pass a dict of keys by model."
+                )
+
+    def _entries(self) -> list[tuple[str, str]]:
+        return [
+            (argument, entry)
+            for argument, given in (("base_url", self.base_url), ("api_key", self.api_key))
+            if isinstance(given, Mapping)
+            for entry in given
+        ]
+
+
+def _lookup(given: ByModel, model: str) -> tuple[str, str | None]:
+    """Return the entry that applies to a model, or "" for a single value, and its value."""
+    if not isinstance(given, Mapping):
+        return "", given
+    entry = model if model in given else split_voter(model)[0]
+    return entry, given.get(entry)
