@@ -279,6 +279,7 @@ def cancel(run_id: str, by: str, printer: Printer, deployment: ClusterSettings) 
     metavar="MODULE:VERIFIER",
     help="The verifier. Requires --pipeline.",
 )
+@by_option
 @run_options
 @json_option
 @store_options
@@ -287,6 +288,7 @@ def fork(
     step: str,
     new_id: str | None,
     new_keys: bool,
+    by: str,
     pipeline: str,
     verifier: str,
     settings: RunOptions,
@@ -319,7 +321,9 @@ def fork(
                 if pipeline
                 else None
             )
-            return await client.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys)
+            return await client.fork(
+                run_id, step, new_id=new_id, plan=plan, new_keys=new_keys, by=by
+            )
 
     fork_id = asyncio.run(decide())
     if printer.as_json:

@@ -36,9 +36,11 @@ from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint._holds import join_lineage
+from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.lineage import add_fork, add_successor, inherited
 from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, changed_between, is_partial
+from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint.base import (
     ERASED,
     Admission,
@@ -310,6 +312,7 @@ async def fork(
     owner: str,
     *,
     new_keys: bool = False,
+    by: str = "",
     task: TaskRecord | None = None,
     changed: Collection[str] = (),
 ) -> RunState:
@@ -326,6 +329,7 @@ async def fork(
         plan: The fork's plan, or None to keep the original plan.
         owner: The owner that claims the fork.
         new_keys: Whether the fork gets its own idempotency keys instead of the original run's.
+        by: The name to record in the log.
         task: A corrected task. The fork then copies only the effects.
         changed: Steps whose outputs must not be kept, although `plan` shows no difference.
 
@@ -358,6 +362,7 @@ async def fork(
         _former_verifiers(origin, plan),
         "" if new_keys else origin.keys_of or run_id,
         step,
+        plain_text(by, MAX_BY_CHARS),
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
     admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index, changed)

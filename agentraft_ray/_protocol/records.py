@@ -202,6 +202,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
             records.
         keys_of: The run whose idempotency keys a fork uses, or "" for its own.
         forked_at: The first step that a fork does not share with the original run.
+        forked_by: The name of the human who requested a fork, or "".
     """
 
     run: str
@@ -214,6 +215,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     former_verifiers: tuple[str, ...] = ()
     keys_of: str = ""
     forked_at: str = ""
+    forked_by: str = ""
 
 
 class OwnerCode(_Value, frozen=True):

@@ -714,6 +714,7 @@ class Client:
         new_id: str | None = None,
         plan: Plan | None = None,
         new_keys: bool = False,
+        by: str = "",
     ) -> str:
         """Create a copy of a run without the results of one step and its dependents.
 
@@ -726,6 +727,7 @@ class Client:
                 id.
             plan: The plan of the new run's pipeline. Defaults to that of the original run.
             new_keys: Whether the new run gets its own idempotency keys.
+            by: The name to record in the log.
 
         Returns:
             The id of the new run.
@@ -743,7 +745,9 @@ class Client:
         wanted = check_new_run_id(new_id) if new_id else f"{run_id[:115]}-{uuid.uuid4().hex[:12]}"
         async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
             try:
-                await fork(self.logs, run_id, step, wanted, plan, owner.id, new_keys=new_keys)
+                await fork(
+                    self.logs, run_id, step, wanted, plan, owner.id, new_keys=new_keys, by=by
+                )
             except RunIdConflict:
                 if new_id is None or not await self._is_fork_at(wanted, run_id, step):
                     raise

@@ -704,6 +704,7 @@ def _admitted(plan: Plan, record: RunAdmitted) -> dict[str, Any]:
     return {
         "detail": f"{plan.spec.name}, {steps}"
         + (f", forked from {origin[0]} at record {origin[1]}" if origin else "")
+        + (f" by {record.forked_by}" if record.forked_by else "")
     }
 
 

@@ -570,7 +570,13 @@ class Coordinator:
         await self.connection.changed(run_id)
 
     async def fork(
-        self, run_id: str, step: str, *, new_id: str | None = None, new_keys: bool = False
+        self,
+        run_id: str,
+        step: str,
+        *,
+        new_id: str | None = None,
+        new_keys: bool = False,
+        by: str = "",
     ) -> str:
         """Create a copy of a run without the results of one step and its dependents.
 
@@ -585,6 +591,7 @@ class Coordinator:
                 interrupted copy.
             new_keys: Whether the fork gets its own idempotency keys. By default it uses those of
                 the original run, so that a payment is not made twice.
+            by: The name to record in the log.
 
         Returns:
             The id of the new run.
@@ -596,7 +603,7 @@ class Coordinator:
         await self.connection.check_code()
         fork_id = await self.connection.call(
             self.client.fork(
-                run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys
+                run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys, by=by
             )
         )
         await self.connection.changed(fork_id, created=True)

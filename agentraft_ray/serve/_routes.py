@@ -552,11 +552,12 @@ async def fork_run(
     principal: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Forked:
-    """Create a run that reuses the results before a step, and continues from that step."""
+    """Create a run that reuses the results before a step, and continues from that step.
+
+    The new run shares the original's effects and idempotency keys, so no effect is repeated.
+    """
     new_id = payload.run_id or key_id(principal, idempotency_key, "fork", run_id) or None
-    fork_id = await services.client.fork(
-        run_id, payload.step, new_id=new_id, new_keys=payload.new_keys
-    )
+    fork_id = await services.client.fork(run_id, payload.step, new_id=new_id, by=principal.name)
     response.headers["location"] = _path(fork_id)
     return Forked(run_id=fork_id, is_driven=await services.host.resume(fork_id))
 

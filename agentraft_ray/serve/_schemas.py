@@ -204,10 +204,6 @@ class Forking(_Body):
     run_id: RunId | None = Field(
         None, description="The id of the new run. With an id, the request is safe to repeat."
     )
-    new_keys: bool = Field(
-        False,
-        description="Whether to use new idempotency keys, so that external effects happen again.",
-    )
 
 
 class Retrying(_Body):

@@ -260,6 +260,10 @@ async def test_runs_are_cancelled_denied_and_forked() -> None:
         assert again.status_code == 201
         run = await server.until("slow-2", lambda run: run["committed"] == 1)
         assert run["forked_from"] == "slow"
+        repeating = {"step": "wait", "new_keys": True}
+        refused(await client.post("/v1/runs/slow/fork", json=repeating), 422, "invalid")
+        name = (await client.get("/v1/me")).json()["name"]
+        assert f" by {name}" in (await client.get("/v1/runs/slow-2/timeline")).text
         gate("slow-2").set()
         await server.status("slow-2", "succeeded")
         await server.submit("memo", run_id="memo")

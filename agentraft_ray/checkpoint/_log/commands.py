@@ -46,6 +46,7 @@ from agentraft_ray.taxonomy import FREE
 
 __all__ = [
     "MAX_ANSWER_CHARS",
+    "MAX_BY_CHARS",
     "add_parent",
     "added_parents",
     "cancel_children",
@@ -333,7 +334,7 @@ async def _take_commands(
     return True
 
 
-_MAX_BY_CHARS = 200
+MAX_BY_CHARS = 200
 
 
 async def reopen(
@@ -372,7 +373,7 @@ async def reopen(
             None
             if budget is None
             else _merged_budget(state.plan.policies.budget, budget_spec(budget)),
-            plain_text(by, _MAX_BY_CHARS),
+            plain_text(by, MAX_BY_CHARS),
             fresh,
         )
         stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
