@@ -41,8 +41,7 @@ _END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")
 class BudgetSpec(msgspec.Struct, frozen=True):
     """The limits of one run, where None means unlimited.
 
-    `reserve` holds the tokens, US dollars and seconds that are reserved for each dispatch. The
-    encoding must not change, because the first version of the plan fingerprint covers its bytes.
+    `reserve` holds the tokens, US dollars and seconds that are reserved for each dispatch.
     """
 
     attempts: int | None = None
@@ -76,7 +75,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         vote_margin: The lead that wins a vote, or 0 for unanimous stages or no vote.
         voters: The voters of each stage. `max_retries` is then the number of further stages.
         output_keys: A digest of the keys of the output's TypedDicts, because a stored dict does not
-            show that a key was renamed. The fingerprint omits it, so that older logs still match.
+            show that a key was renamed. The fingerprint omits it.
     """
 
     name: str

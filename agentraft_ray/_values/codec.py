@@ -47,7 +47,6 @@ __all__ = [
     "decode_raw",
     "encode_output",
     "is_kept",
-    "legacy_encoding",
     "output_as_json",
 ]
 
@@ -425,17 +424,6 @@ def decode_raw(data: bytes) -> Any:
             f"An output in the log is corrupted ({error}). Restore the log, or fork the run from "
             "an earlier step."
         ) from None
-
-
-def legacy_encoding(data: bytes) -> bytes | None:
-    """Re-encode a value in the first release's format, or return None if it cannot be.
-
-    That format stored dates as strings and tuples as lists.
-    """
-    try:
-        return _write(decode_output(data))
-    except (TypeError, ValueError, OverflowError):
-        return None
 
 
 _write = msgspec.msgpack.Encoder().encode

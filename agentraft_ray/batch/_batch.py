@@ -1412,8 +1412,6 @@ async def list_batches(client: Client) -> list[BatchStatus]:
             found.append(await AsyncBatch(client, name).status(refresh=False))
         except BatchNotFound:  # The batch has expired, or is being created or deleted.
             continue
-        except InvalidConfig as error:
-            _log.warning("%s", error)
     return found
 
 

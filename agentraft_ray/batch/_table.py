@@ -94,7 +94,6 @@ _LENGTH_BYTES = 4
 _MAX_CACHED_ROWS = 8_192
 _CACHED = ("pending", "running")  # The statuses of the rows that a writer is likely to change next.
 _RULES = "rules"
-_FORMAT = b"\x03"  # The first byte of a head. It changes whenever counters are added.
 _NO_CHANGE = TableChange({}, {})
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _REGISTRY = "batches"
@@ -662,14 +661,8 @@ class BatchTable:
             )
         if self._view is not None and self._view.precedes(version, journal or b""):
             view = replace(self._view, head=self._view.head.copy())
-        elif (plain := self._fields.decrypt(b"", "head", head)).startswith(_FORMAT):
-            view = _View(version, _decode_head(plain.removeprefix(_FORMAT)))
         else:
-            raise InvalidConfig(
-                f"Batch {self.name!r} has the format of another release of AgentRaft. Finish, "
-                "export or delete it with that release. Under a new name, every row would run "
-                "again, including its effects."
-            )
+            view = _View(version, _decode_head(self._fields.decrypt(b"", "head", head)))
         for position, data in zip(positions, rows, strict=True):
             if data is None and 0 <= position < view.head.size:
                 raise missing_field(self.name, f"r{position}")
@@ -806,7 +799,7 @@ class BatchTable:
             retention_s=math.ceil(retention.id_s),
         )
         values = {
-            "head": self._fields.encrypt(head.salt, "head", _FORMAT + _encode(head)),
+            "head": self._fields.encrypt(head.salt, "head", _encode(head)),
             _RULES: head.rules,
         }
         values[RETENTION_FIELD] = retention.encode()
@@ -824,10 +817,8 @@ class BatchTable:
     async def has_expired(self) -> bool:
         """Return True if the name belongs to a batch that has expired and was not deleted."""
         store = self._logs.store
-        _, _, unreserved = await _registry(self._logs)
         tombstone, _ = await store.read_table(_TOMBSTONE_PREFIX + self.name, [])
-        was_used = bool(tombstone) or self.name in unreserved
-        return was_used and not (await store.read_table(self._stored_as, []))[0]
+        return bool(tombstone) and not (await store.read_table(self._stored_as, []))[0]
 
     async def check_retired(self) -> bool:
         """Return True if the name is retired, or raise `InvalidConfig` if its batch is gone too."""
@@ -942,7 +933,7 @@ class BatchTable:
         pages = dict.fromkeys(map(_page_of, statuses), b"")
         if pages:
             pages = _patched(pages | (await self._status_pages(statuses))[1], statuses)
-        plain, version = pages | {"head": _FORMAT + _encode(head)}, secrets.token_bytes(12)
+        plain, version = pages | {"head": _encode(head)}, secrets.token_bytes(12)
         values = {
             field: self._fields.encrypt(head.salt, field, data) for field, data in plain.items()
         }
@@ -1045,11 +1036,10 @@ async def batch_names(logs: RunLogs) -> list[str]:
     return (await _registry(logs))[1]
 
 
-async def _registry(logs: RunLogs) -> tuple[bytes, list[str], set[str]]:
-    """Return the registry's version, its names, and those of release 0.2 without a tombstone."""
-    version, fields = await logs.store.read_table(_REGISTRY, ["names", "known"])
-    names, known = ((field or b"").decode().split() for field in fields)
-    return version, names, set(names) - set(known)
+async def _registry(logs: RunLogs) -> tuple[bytes, list[str]]:
+    """Return the registry's version and names."""
+    version, [names] = await logs.store.read_table(_REGISTRY, ["names"])
+    return version, (names or b"").decode().split()
 
 
 async def _reserve(logs: RunLogs, name: str) -> None:
@@ -1059,9 +1049,7 @@ async def _reserve(logs: RunLogs, name: str) -> None:
 async def _register(logs: RunLogs, new: str | None) -> None:
     """Add a name to the list of batches, and remove the names of deleted and expired batches."""
     while True:
-        version, names, unreserved = await _registry(logs)
-        for name in unreserved:
-            await _reserve(logs, name)
+        version, names = await _registry(logs)
         kept = [
             name
             for name in names
@@ -1073,9 +1061,6 @@ async def _register(logs: RunLogs, new: str | None) -> None:
         # Write the list even if it is unchanged, so that a concurrent removal of the new name
         # conflicts.
         if await logs.store.write_table(
-            _REGISTRY,
-            version,
-            secrets.token_bytes(12),
-            dict.fromkeys(("names", "known"), " ".join(kept).encode()),
+            _REGISTRY, version, secrets.token_bytes(12), {"names": " ".join(kept).encode()}
         ):
             return

@@ -9,7 +9,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
-from agentraft_ray._util.identity import CHILD_RUN_ID, digest, is_batch_run
+from agentraft_ray._util.identity import digest, is_batch_run
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._retention import OWN_ROW, Lifetime
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableChange
@@ -165,18 +165,12 @@ def _is_live(life: Lifetime) -> bool:
     return life.has_log and life.age_s < life.retention.log_s
 
 
-def _holders(run_id: str, life: Lifetime) -> tuple[str, ...]:
-    """Return a run's holders. A child of release 0.2 recorded none, but its id names one."""
-    child = CHILD_RUN_ID.fullmatch(run_id)
-    return life.retention.holders or ((child[1],) if child else ())
-
-
 async def _needed(
     store: RunStore, runs: Mapping[str, Lifetime], pruned: Collection[str] = ()
 ) -> set[str]:
     """Return the runs that a batch needs, or a live run that is not among `pruned`."""
     needed = await _with_row(store, runs)
-    holders = {run_id: _holders(run_id, runs[run_id]) for run_id in runs.keys() - needed}
+    holders = {run_id: runs[run_id].retention.holders for run_id in runs.keys() - needed}
     roots = set[str]().union(*holders.values()) - {OWN_ROW}
     live = await _with_row(store, roots)
     for root, members in (await _members(store, roots - live)).items():

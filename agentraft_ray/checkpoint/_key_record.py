@@ -6,8 +6,6 @@ can read it may write to the store.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -16,7 +14,6 @@ from agentraft_ray.checkpoint.encryption import KEY_VARIABLE, Cipher, NoCipher, 
 from agentraft_ray.errors import KeyMismatch, LogCorrupted
 
 KEY_TABLE, KEY_FIELD = "encryption", "keys"
-OLD_FORKS_FIELD = "old-forks"  # Set if the store had runs before it had this record.
 
 
 class KeyRecord(NamedTuple):
@@ -39,21 +36,6 @@ def accept_cipher(stored: bytes | None, cipher: Cipher) -> KeyRecord:
         checks.append(own)
         stored = cipher.encrypt_blob(KEY_TABLE, b"", msgspec.msgpack.encode(checks))
     return KeyRecord(stored, checks[0])
-
-
-def check_earlier_runs(first_records: Mapping[str, bytes], cipher: Cipher) -> None:
-    """Raise `KeyMismatch` unless a cipher suits the runs of a store that has no record.
-
-    Release 0.2 could mix plain and encrypted runs. Such a store counts as encrypted.
-    """
-    encrypted = {run_id: data for run_id, data in first_records.items() if is_encrypted(data)}
-    deciding = encrypted or first_records
-    for run_id, data in deciding.items():
-        with suppress(LogCorrupted):
-            cipher.decrypt(run_id, 0, data)
-            return
-    if deciding:
-        raise _mismatch(next(iter(deciding.values())), cipher)
 
 
 def _mismatch(stored: bytes, cipher: Cipher) -> KeyMismatch:

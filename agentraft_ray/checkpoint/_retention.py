@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["OWN_ROW", "UNRECORDED", "Lifetime", "Retention"]
+__all__ = ["LONGEST", "OWN_ROW", "Lifetime", "Retention"]
 
 OWN_ROW = "@"
 """The holder of a batch row's first run, whose id already names the row."""
@@ -35,22 +35,17 @@ class Retention(NamedTuple):
     def decode(cls, data: bytes | None) -> Retention:
         """Decode a retention. Without data, return the longest one."""
         if not data:
-            return UNRECORDED
+            return LONGEST
         log_ms, id_ms, *holders = data.decode().split()
         return cls(int(log_ms) / 1000, int(id_ms) / 1000, tuple(holders))
-
-    @property
-    def is_unrecorded(self) -> bool:
-        """Whether the log has the maximum retention, which applies if none was recorded."""
-        return self.log_s == MAX_RETENTION_S
 
     def held_by(self, holder: str) -> Retention:
         """Return the retention of a derived run that `holder` needs."""
         return self._replace(holders=tuple(sorted({*self.holders} - {OWN_ROW} | {holder})))
 
 
-UNRECORDED = Retention(MAX_RETENTION_S, MAX_RETENTION_S)
-"""The retention of a run that release 0.2 has left unfinished."""
+LONGEST = Retention(MAX_RETENTION_S, MAX_RETENTION_S)
+"""The retention of an erased run, whose tombstone records none."""
 
 
 class Lifetime(NamedTuple):

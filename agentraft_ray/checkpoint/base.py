@@ -15,14 +15,12 @@ is atomic.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import time
 from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
     Awaitable,
-    Callable,
     Collection,
     Container,
     Iterable,
@@ -40,17 +38,13 @@ from agentraft_ray._util.identity import NO_OWNER, OwnerToken
 from agentraft_ray.checkpoint._key_record import (
     KEY_FIELD,
     KEY_TABLE,
-    OLD_FORKS_FIELD,
     KeyRecord,
     accept_cipher,
-    check_earlier_runs,
 )
-from agentraft_ray.checkpoint._retention import UNRECORDED, Lifetime, Retention
+from agentraft_ray.checkpoint._retention import LONGEST, Lifetime, Retention
 from agentraft_ray.checkpoint._tables import VERSION, TableChange, TableReply
 from agentraft_ray.checkpoint.encryption import Cipher, configured_cipher
 from agentraft_ray.errors import (
-    ArchiveFileMissing,
-    ForeignKey,
     InvalidConfig,
     KeyMismatch,
     OwnershipLost,
@@ -465,9 +459,6 @@ class CheckpointStore(ABC):
         }
 
 
-_SAMPLED_RUNS = 20  # The newest runs show whether a store without a key record is encrypted.
-
-
 class RunStore(ABC):
     """The interface of a durable store in which only a run's owner can append to its log.
 
@@ -479,9 +470,8 @@ class RunStore(ABC):
     """
 
     durability: str
-    retention: Retention = UNRECORDED
+    retention: Retention = LONGEST
     """The retention of the runs and batches that are submitted through this object."""
-    has_old_forks = False  # Whether the effect ledger may still lack forks of release 0.2.
     _cipher: Cipher | None = None
     _own_keys: KeyRecord | None = None  # The record of the ciphers that this object was given.
     _checked: tuple[Cipher, bytes] | None = None
@@ -523,27 +513,15 @@ class RunStore(ABC):
         """
         cipher = self.use_cipher()
         while self._checked is None or self._checked[0] is not cipher:
-            version, [stored, old] = await self.read_table(KEY_TABLE, [KEY_FIELD, OLD_FORKS_FIELD])
-            if stored is None:
-                check_earlier_runs(earlier := await self._newest_first_records(), cipher)
-                old = b"1" * bool(earlier)
+            version, [stored] = await self.read_table(KEY_TABLE, [KEY_FIELD])
             data, secret = accept_cipher(stored, cipher)
             if data != stored and not records:
                 return secret
             if data == stored or await self.write_table(
-                KEY_TABLE, version, os.urandom(12), {KEY_FIELD: data, OLD_FORKS_FIELD: old or b""}
+                KEY_TABLE, version, os.urandom(12), {KEY_FIELD: data}
             ):
-                self._checked, self.has_old_forks = (cipher, secret), bool(old)
+                self._checked = cipher, secret
         return self._checked[1]
-
-    async def _newest_first_records(self) -> dict[str, bytes]:
-        found = {}
-        for part in ("unfinished", "finished"):
-            for place in await self.list_runs(part, _SAMPLED_RUNS):
-                with contextlib.suppress(ArchiveFileMissing, ForeignKey):
-                    for data in await self.read(place.run_id, 0, 1):
-                        found[place.run_id] = data
-        return found
 
     @abstractmethod
     async def open(self) -> None:
@@ -892,14 +870,6 @@ class RunStore(ABC):
     @abstractmethod
     async def count_finished(self) -> dict[RunPart, int]:
         """Count the "finished", "failed" and "cancelled" runs without reading their logs."""
-
-    async def index_old_waits(self, read: Callable[[str], Awaitable[Sequence[str] | None]]) -> None:
-        """Add the runs that release 0.2 left unfinished to the index of waits, once.
-
-        Args:
-            read: Returns the entries of a run, or None if its log cannot be read.
-        """
-        return  # Only the Redis store can hold such runs.
 
     async def count_unlisted(self) -> int:
         """Count the finished runs that lists omit because their archive files are missing."""

@@ -33,6 +33,7 @@ from typing import NamedTuple
 from urllib.parse import quote
 
 from agentraft_ray._util.private_files import FILE_UMASK, private_folder
+from agentraft_ray.checkpoint._format import FORMAT, other_format
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 
@@ -351,6 +352,7 @@ def _number(file: BufferedReader, mark: bytes) -> int | None:
 
 
 _MAX_SOCKET_PATH_BYTES = 107  # On Linux, sun_path holds 108 bytes including the final NUL.
+_MARK = "format-"  # The start of the name of an empty file, which ends with the format.
 _MAX_STARTS = 3  # Attempts to start a server that dies during startup.
 _POLL_S = 0.01
 _WATCH_POLL_S = 0.1
@@ -431,6 +433,7 @@ class EmbeddedServer:
 
         Raises:
             InvalidConfig: There is no server executable, or the directory cannot be used.
+            StoreError: Another release wrote the directory.
             StoreUnavailable: The server did not start. The message ends with the server's log.
         """
         with self._mutex:
@@ -542,9 +545,7 @@ class EmbeddedServer:
     def _prepare_directory(self) -> None:
         try:
             private_folder(self.directory)
-            # Earlier releases left these files readable.
-            for left in self.directory.glob("appendonly*"):
-                left.chmod(0o700 if left.is_dir() else 0o600)
+            self._check_format()
             ignore = self.directory / ".gitignore"
             if not ignore.exists():
                 ignore.write_text("*\n")
@@ -553,6 +554,19 @@ class EmbeddedServer:
                 f"The data directory {self.directory} cannot be used ({error.strerror}). Set "
                 "AGENTRAFT_HOME to another directory."
             ) from None
+
+    def _check_format(self) -> None:
+        """Mark a new directory, or reject another release's before a server rewrites its files."""
+        # The mark precedes the data, so a directory that is being created is not taken for old.
+        has_data = any(self.directory.glob("appendonly*"))
+        marks = {file.name.removeprefix(_MARK) for file in self.directory.glob(f"{_MARK}[0-9]*")}
+        if not marks and not has_data:
+            (self.directory / f"{_MARK}{FORMAT}").touch(0o600)
+        elif marks != {FORMAT}:
+            found = max(marks - {FORMAT}, default=None)
+            raise other_format(
+                f"The store in {self.directory}", found, "directory (AGENTRAFT_HOME)"
+            )
 
     def _start(self) -> None:
         """Start a server that holds ``server.lock``. The caller must hold ``door.lock``."""

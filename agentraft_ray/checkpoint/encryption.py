@@ -5,8 +5,7 @@ that someone with write access to the server cannot move, swap or forge a value.
 
 The stored format is a marker byte, the key id (1 byte), the nonce (12 bytes), for records the
 previous head hash (32 bytes), the ciphertext and the tag. The marker is 0xC0 for records, which no
-plain record starts with, and otherwise 0xC1, which no msgpack value starts with. The first release
-also used 0xC1 for records, and bound them only to their run and position.
+plain record starts with, and otherwise 0xC1, which no msgpack value starts with.
 """
 
 from __future__ import annotations
@@ -284,8 +283,9 @@ class EncryptingCipher:
     def _decrypt(self, run_id: str, index: int | None, location: bytes, data: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag  # noqa: PLC0415
 
-        start = _HEADER_BYTES + (len(GENESIS) if index is not None and data[:1] == _MARKS[1] else 0)
-        if len(data) < start + _TAG_BYTES or (data[0] != _MARK and start == _HEADER_BYTES):
+        mark = _MARK if index is None else _RECORD_MARK
+        start = _HEADER_BYTES + (0 if index is None else len(GENESIS))
+        if len(data) < start + _TAG_BYTES or data[0] != mark:
             raise _corrupted(
                 run_id,
                 index,

@@ -53,9 +53,7 @@ class BatchFields:
         )
         head = _Head(b"")
         if stored is not None:
-            # A head of release 0.2 has no format byte, and its fields are not bound to the salt.
-            with suppress(msgspec.DecodeError):
-                head = msgspec.msgpack.decode(self.decrypt(b"", "head", stored)[1:], type=_Head)
+            head = msgspec.msgpack.decode(self.decrypt(b"", "head", stored), type=_Head)
         found = {
             field: data if field == JOURNAL else self.decrypt(head.salt, field, data)
             for field, data in zip(fields, values, strict=True)

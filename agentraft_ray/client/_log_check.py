@@ -40,7 +40,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 
 __all__ = ["AuditReport", "audit", "audit_file", "export"]
 
-_FORMAT = "agentraft-log.1"
+_FORMAT = "agentraft-log.2"
 _MAX_PROBLEMS = 100
 
 Blob = Callable[[Payload], Awaitable[bytes | None]]
@@ -158,7 +158,7 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
         is_supported = head["format"] == _FORMAT
         run_id, expected = (
             str(head["run_id"]),
-            (int(head["records"]), str(head["head"]), head.get("outcome")),
+            (int(head["records"]), str(head["head"]), str(head["outcome"])),
         )
         stored = [
             base64.b64decode(line["record"], validate=True) for line in rest if "record" in line
@@ -287,12 +287,9 @@ def _outcome_of(meta: RunMeta) -> str:
 
 
 def _compare_with_metadata(
-    report: AuditReport, records: int, head: str, outcome: str | None
+    report: AuditReport, records: int, head: str, outcome: str
 ) -> AuditReport:
-    """Add a problem to the report if the log disagrees with its stored or exported metadata.
-
-    Older exports have no `outcome`.
-    """
+    """Add a problem to the report if the log disagrees with its stored or exported metadata."""
     if report.problems:
         return report
     if (report.records, report.head) != (records, head):
@@ -301,7 +298,7 @@ def _compare_with_metadata(
             f"the hash chain of {report.records} records ends in {report.head[:16]}..., but the "
             f"metadata has {ending}"
         )
-    elif outcome is not None and report.outcome != outcome:
+    elif report.outcome != outcome:
         problem = (
             f"the outcome is {report.outcome or 'unfinished'} in the log, but "
             f"{outcome or 'unfinished'} in the metadata"

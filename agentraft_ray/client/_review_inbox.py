@@ -15,7 +15,6 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
 from agentraft_ray.checkpoint._log.wait_index import (
     cursor_of,
-    index_entries,
     list_names,
     location_of,
 )
@@ -83,7 +82,6 @@ class ReviewInbox:
 
     def __init__(self, logs: RunLogs) -> None:
         self._logs = logs
-        self._has_old_waits = False
 
     async def page(
         self, wanted: ReviewFilter = _ALL, *, limit: int = 25, after: str | None = None
@@ -101,9 +99,6 @@ class ReviewInbox:
             raise InvalidConfig(f"causes must be among {CAUSES}, got {wanted.causes!r:.100}.")
         store, cipher = self._logs.store, self._logs.cipher
         await store.check_key(records=False)  # With another key, every list would look empty.
-        if not self._has_old_waits:
-            await store.index_old_waits(self._index_entries)
-            self._has_old_waits = True
         lists = {
             name: cause
             for cause in wanted.causes or CAUSES
@@ -145,16 +140,6 @@ class ReviewInbox:
                 "The review inbox omits run %s: %s", run_id, error, extra={"run_id": run_id}
             )
             return None
-
-    async def _index_entries(self, run_id: str) -> tuple[str, ...] | None:
-        try:
-            run = await self._read(run_id)
-        except (RunNotFound, RunExpired):
-            return ()
-        if run is None:
-            return None
-        entries = [wait.entry(run.state) for wait in run.undecided()]
-        return index_entries(self._logs.cipher, run_id, entries)
 
     async def _at(self, cursor: str) -> list[ReviewEntry] | None:
         """Return the undecided waits of an index entry, or None if they cannot be read yet."""

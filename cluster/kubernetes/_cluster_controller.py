@@ -31,7 +31,7 @@ async def reconcile_cluster(reconciler: Reconciler, resource: Manifest) -> None:
     cluster = AgentRaftCluster.parse(resource)
     desired = render_cluster(cluster)
     await _require_kuberay(reconciler)
-    if not _has_secrets(resource) or await _predates_tls(reconciler, resource):
+    if not _has_secrets(resource):
         await _create_secrets(reconciler, cluster)
     live = [await reconciler.ensure(item, resource) for item in desired]
     if cluster.spec.api is None:
@@ -72,14 +72,6 @@ def _has_secrets(resource: Manifest) -> bool:
     ready = condition_of(resource, "Ready")
     is_current: bool = ready.get("observedGeneration") == resource["metadata"]["generation"]
     return is_current and ready["reason"] in _APPLIED_REASONS
-
-
-async def _predates_tls(reconciler: Reconciler, resource: Manifest) -> bool:
-    """Return whether an earlier release created the cluster, without a certificate authority."""
-    return any(
-        "initContainers" not in ray["spec"]["headGroupSpec"]["template"]["spec"]
-        for ray in await reconciler.owned("RayCluster", resource)
-    )
 
 
 async def _create_secrets(reconciler: Reconciler, cluster: AgentRaftCluster) -> None:

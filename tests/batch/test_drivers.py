@@ -10,12 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
 from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore
-from agentraft_ray.batch._batch import AsyncBatch, list_batches
 from agentraft_ray.batch._counters import Amount
 from agentraft_ray.batch._limits import admit, note_end, pause
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
@@ -24,7 +22,7 @@ from agentraft_ray.batch._table import BatchSettings, BatchTable, Entry, Head, T
 from agentraft_ray.checkpoint import RunStore, TableChange, TableReply
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
-from agentraft_ray.errors import BatchNotFound, InvalidConfig
+from agentraft_ray.errors import BatchNotFound
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -193,16 +191,3 @@ async def test_batch_expires_although_the_last_reply_was_lost() -> None:
     now = 101
     with pytest.raises(BatchNotFound):
         await tables[0].head()
-
-
-async def test_releases_with_and_without_a_journal_reject_each_other() -> None:
-    client = Client(InMemoryCheckpointStore())
-    await BatchTable(client.logs, "old").create()
-    version, [head] = await client.store.read_table("batch.old", ["head"])
-    with pytest.raises(msgspec.ValidationError):  # Earlier releases decode a map.
-        msgspec.msgpack.decode(head, type=dict)
-    head = msgspec.msgpack.encode({"salt": b"salt", "created_at": 0.0, "input_changed": 1})
-    await client.store.write_table("batch.old", version, b"old", {"head": head})
-    with pytest.raises(InvalidConfig, match="another release"):
-        await AsyncBatch(client, "old").status()
-    assert await list_batches(client) == []

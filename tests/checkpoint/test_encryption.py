@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import base64
-import json
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,10 +16,9 @@ from agentraft_ray import (
     Task,
     wrap,
 )
-from agentraft_ray._util.identity import NO_OWNER, OwnerToken, chain, digest_of_parts
-from agentraft_ray._values.codec import encode_output
+from agentraft_ray._util.identity import chain
 from agentraft_ray.checkpoint._log.commands import cancel_command
-from agentraft_ray.checkpoint.base import AppendEntry, Command
+from agentraft_ray.checkpoint.base import Command
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import LogCorrupted
@@ -32,7 +28,6 @@ pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 KEY = bytes(range(32))
 QUICK = Limits(lease_ttl_s=2.0)
-GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "encrypted.log"
 
 
 def memo(text: str = "a memo") -> Pipeline:
@@ -139,42 +134,6 @@ async def test_plain_data_is_not_accepted_when_a_key_is_set() -> None:
     assert await store.documents() == {}
     with pytest.raises(LogCorrupted, match="is not encrypted"):
         await store.history("by-hand")
-
-
-async def test_encrypted_run_from_first_release_can_resume() -> None:
-    """Check the old format, which bound records only to their run and position."""
-    text = GOLDEN.read_text()
-    assert (await audit_file(text, EncryptingCipher(KEY))).is_sound
-    first, *records = [
-        base64.b64decode(json.loads(line)["record"]) for line in text.splitlines()[1:]
-    ]
-    store = InMemoryCheckpointStore(limits=QUICK)
-    task = Task("Tell of the merger", {"pages": 2}, id="memo-1")
-    admission, head = (
-        digest_of_parts(task.goal.encode(), encode_output(task.inputs)),
-        chain(bytes(32), first),
-    )
-    assert (await store.admit("memo-1", admission, first, head)).created
-    ending = head
-    for stored in records:
-        ending = chain(ending, stored)
-    entry = AppendEntry(
-        "memo-1",
-        OwnerToken(1, "old"),
-        ending,
-        1,
-        head,
-        tuple(records),
-        ending,
-        claim=NO_OWNER,
-        status="parked",
-    )
-    await store.append(entry)
-    runner = coordinator(store)
-    await runner.approve("memo-1", "publish")
-    result = await runner.run(task)
-    assert (result.success, result.output) == (True, "published")
-    assert (await Client(store, EncryptingCipher(KEY)).audit("memo-1")).is_sound
 
 
 async def test_lineage_of_a_fork_is_encrypted() -> None:

@@ -424,7 +424,7 @@ async def test_effect_of_an_erased_child_is_not_repeated(how: str, failing: str)
     assert paid == [1]
 
 
-@pytest.mark.parametrize("row_ids", [[], ["f" * 24 + "-0"]], ids=["starting", "release 0.2"])
+@pytest.mark.parametrize("row_ids", [[], ["f" * 24 + "-0"]], ids=["starting", "input file"])
 async def test_evaluation_without_links_is_named(row_ids: list[str]) -> None:
     store, jobs = InMemoryCheckpointStore(), Pipeline([greet], "evaluation of plain")
     async with on(store) as coordinator, on(store, jobs) as evaluator:
@@ -487,19 +487,6 @@ async def test_s3_archive_is_rewritten(embedded: Any, s3: str, is_racing: bool) 
     assert GONE not in markers(embedded)
     await writer.close()
     await eraser.close()
-
-
-async def test_evaluation_in_an_earlier_format_is_named_and_erased() -> None:
-    store, jobs = InMemoryCheckpointStore(), Pipeline([greet], "evaluation of plain")
-    async with on(store) as coordinator, on(store, jobs) as evaluator:
-        with patch("agentraft_ray.batch._table._FORMAT", b""):
-            await evaluator.batch([GONE], name="eval-nightly-0123abcd").aio.run()
-        for run_id in list(store.table.runs):
-            await store.delete_run(run_id)
-        await run_both(coordinator)
-        assert "--evaluation nightly" in str((await coordinator.client.erase("a")).remaining)
-        await coordinator.client.erase(evaluation="nightly")
-        assert markers(store) == {KEPT}
 
 
 @pytest.mark.slow

@@ -93,7 +93,7 @@ def test_golden_logs_restore_and_cover_all_record_types() -> None:
     if os.environ.get(REWRITE):
         for name, make in SCRIPTED.items():
             file = GOLDEN / "logs" / f"{name}.txt"
-            # Golden logs represent earlier releases, so an existing one is never rewritten.
+            # Logs stay readable until the store's format changes, so they are never rewritten.
             if not file.exists():
                 file.write_text("\n".join(stored.hex() for stored in make().log) + "\n")
     logs = golden_logs()

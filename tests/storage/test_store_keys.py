@@ -11,7 +11,6 @@ import redis
 from agentraft_ray import Checkpoint, Pipeline, Step, Task, wrap
 from agentraft_ray._cli.checkup import _speed
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
-from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.encryption import cipher_for
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
@@ -49,7 +48,6 @@ async def error_of_run(store: RedisCheckpointStore, run_id: str) -> str:
         return (await coordinator.run(Task("Greet", id=run_id))).error or ""
 
 
-@pytest.mark.parametrize("has_record", [True, False])
 @pytest.mark.parametrize(
     ("first", "second", "message"),
     [
@@ -59,12 +57,10 @@ async def error_of_run(store: RedisCheckpointStore, run_id: str) -> str:
     ],
 )
 async def test_other_writer_is_rejected(
-    url: str, with_key: Open, first: str | None, second: str | None, message: str, has_record: bool
+    url: str, with_key: Open, first: str | None, second: str | None, message: str
 ) -> None:
     store, other = with_key(first), with_key(second)
     assert not await error_of_run(store, "first")
-    if not has_record:  # Release 0.2 wrote none.
-        await store.delete_table(KEY_TABLE)
     await store.close()
     with redis.Redis.from_url(url) as server:
         before = {key: server.dump(key) for key in server.scan_iter()}

@@ -7,7 +7,6 @@ import collections
 import contextlib
 import dataclasses
 import datetime as dt
-import decimal
 import enum
 import math
 import os
@@ -24,7 +23,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agentraft_ray._values.codec import MAX_NESTING, decode_output, encode_output, legacy_encoding
+from agentraft_ray._values.codec import MAX_NESTING, decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, NoCipher
 from agentraft_ray.errors import InvalidConfig, LogCorrupted, OutputMismatch, OutputNotEncodable
@@ -231,32 +230,6 @@ def test_nan_round_trips() -> None:
 def test_dict_order_is_kept_and_set_order_is_ignored() -> None:
     assert list(decode_output(encode_output({"z": 1, "a": 2, 3: 4}))) == ["z", "a", 3]
     assert encode_output({"b", "a", "c"}) == encode_output({"c", "b", "a"})
-
-
-def test_format_of_earlier_releases_is_still_decoded() -> None:
-    old = msgspec.msgpack.encode
-    moment = dt.datetime(2026, 1, 2, 3, 4, 5, tzinfo=dt.timezone(dt.timedelta(hours=2)))
-    assert decode_output(old(moment)) == moment
-    assert decode_output(old([dt.date(2026, 1, 2), decimal.Decimal("1.50"), (1, 2)])) == [
-        "2026-01-02",
-        "1.50",
-        [1, 2],
-    ]
-    value = {
-        "at": moment,
-        "day": dt.date(2026, 1, 2),
-        "pair": (1, 2),
-        "sum": decimal.Decimal("1.50"),
-        "row": Row("a", 1),
-    }
-    assert legacy_encoding(encode_output(value)) == old(value)
-    assert decode_output(old(Table([Row("a", 1)], "n")), declaring(Table)) == Table(
-        [Row("a", 1)], "n"
-    )
-    assert decode_output(old(Packed(3)), declaring(Packed)) == Packed(3)
-    assert decode_output(
-        old({"title": "t", "link": None, "rows": []}), declaring(Report)
-    ) == Report(Title="t")
 
 
 def test_known_subclasses_of_builtins_keep_their_type() -> None:

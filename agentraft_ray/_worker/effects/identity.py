@@ -84,9 +84,8 @@ class EffectIds:
     def find(self, key: EffectKey, path: bytes) -> bytes:
         """Return the id for the call at `path`."""
         steps = (self._step, *self._former_steps)
-        # Logs without ordinals identify a repeatable call by its path.
-        for step in steps:
-            if (found := key.id_in(step, path if key.is_repeatable else b"")) in self._known:
+        for step in () if key.is_repeatable else steps:
+            if (found := key.id_in(step)) in self._known:
                 return found
         if key.former_name:
             found = self.find(replace(key, name=key.former_name, former_name=""), path)

@@ -250,7 +250,6 @@ class Execution:
         self._succeeded: set[str] = set()
         self._blames_results = False
         self._has_warned = False
-        self._replayed_s = 0.0  # the original duration of the replayed calls
         self._lapsed_s = 0.0  # The total of the waits for cancellations that did not come.
         # The records that `trace` has read, by log position.
         self._traced: dict[int, CallRecorded] = {}
@@ -369,7 +368,6 @@ class Execution:
                     await self._deliver_despite(
                         cancellation, _as_reused(record, is_pinned=is_pinned)
                     )
-        self._replayed_s += record.seconds
         self.deliveries += 1
         if record.stage == "cancelled":
             self._failures.append(_Failure(path, None))
@@ -396,9 +394,8 @@ class Execution:
                 # Parallel calls share their wait, which would otherwise double with each retry.
                 wait_s = max(0.0, record.seconds - waited_s)
             else:
-                # The timeout may have started at any point of the recorded execution. Older logs
-                # have only the durations of the calls.
-                wait_s = record.elapsed_s or self._replayed_s + record.seconds
+                # The timeout may have started at any point of the recorded execution.
+                wait_s = record.elapsed_s or 0.0
             wait_s += self.limits.replay_idle_s
             # The recorded duration may include an outage, which did not count toward the timeout.
             with (

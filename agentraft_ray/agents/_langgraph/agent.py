@@ -35,7 +35,6 @@ from agentraft_ray.agents._langgraph.graphs import (
     unsupported_feature,
 )
 from agentraft_ray.agents._langgraph.hooks import install_hooks
-from agentraft_ray.agents._langgraph.interrupts import NegativeAnswer
 from agentraft_ray.agents._langgraph.run import Frame, GraphRun, setting
 from agentraft_ray.agents._langgraph.values import with_stable_ids
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
@@ -297,7 +296,7 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
         for kind in found
         if not is_typed_dict(kind) and kind is not graph.builder.output_schema
     ]
-    return Union[(Any, BaseMessage, TextAccessor, HumanAnswer, NegativeAnswer, *classes)]
+    return Union[(Any, BaseMessage, TextAccessor, HumanAnswer, *classes)]
 
 
 def _has_context_class(graph: _Graph) -> bool:

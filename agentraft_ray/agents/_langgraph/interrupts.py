@@ -28,20 +28,11 @@ from agentraft_ray.agents._langgraph import private
 from agentraft_ray.agents._langgraph.run import Frame, GraphRun, has_event_loop, resolved, setting
 from agentraft_ray.agents.agent_run import as_json
 
-__all__ = ["NegativeAnswer", "ask", "invalid_answers_escaping", "with_interrupts"]
+__all__ = ["ask", "invalid_answers_escaping", "with_interrupts"]
 
 T = TypeVar("T")
 
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
-
-
-class NegativeAnswer(str):
-    """A refusal in a log of an earlier release, which refers to this class by name."""
-
-    __slots__ = ()
-
-    def __bool__(self) -> bool:
-        return False
 
 
 class _Request(NamedTuple):

@@ -21,7 +21,7 @@ from agentraft_ray.checkpoint._log.lineage import forks_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint.base import CheckpointStore
-from agentraft_ray.errors import BatchNotFound, InvalidConfig, LogCorrupted
+from agentraft_ray.errors import BatchNotFound, LogCorrupted
 
 _JOBS_NAME = re.compile(r"eval-.+-[0-9a-f]{8}")
 
@@ -198,7 +198,7 @@ class RunGraph:
     def unlinked_evaluations(self, scope: ErasureScope) -> list[str]:
         """Return the evaluations outside a scope that may still have copies of its data.
 
-        They have read an input file, come from release 0.2, or have stored no job yet.
+        They have read an input file, or have stored no job yet.
         """
         known = set(map(job_prefix, self.task_ids))
         names = {name for name, jobs in self._jobs.items() if not jobs or jobs - known}
@@ -226,7 +226,7 @@ async def _stored_jobs(logs: RunLogs, unreadable: set[str]) -> AsyncIterator[tup
                     yield name, {(entry.id or "").partition("-")[0] for entry in entries}
         except BatchNotFound:
             continue
-        except (LogCorrupted, InvalidConfig):
+        except LogCorrupted:
             unreadable.add(name)
             yield name, set()
 

@@ -30,6 +30,7 @@ from agentraft_ray.checkpoint._archive.parquet import (
     schema,
     without,
 )
+from agentraft_ray.checkpoint._format import FORMAT, other_format
 
 __all__ = [
     "ArchiveFiles",
@@ -41,7 +42,10 @@ __all__ = [
     "open_dataset",
 ]
 
-_NAME = re.compile(r"\d{8}T\d{6}Z-(\d+)-[0-9a-f]{8}")
+_STEM = r"\d{8}T\d{6}Z-(\d+)-[0-9a-f]{8}"
+# A store neither reads nor deletes the files of another format.
+_NAME = re.compile(rf"{_STEM}-v{FORMAT}")
+_ANY_FILE = re.compile(rf"{_STEM}(?:-v(?P<format>\d+))?\.parquet\Z")
 # Matches the temporary files that a killed process has left behind.
 _STAGED = re.compile(r"\.[0-9a-f]{16}\.tmp")
 _STAGED_MAX_AGE_S = 3600
@@ -76,7 +80,7 @@ class FileIndex(msgspec.Struct, frozen=True, array_like=True, gc=False):
 def new_name(finished_us: int, expires_s: int) -> str:
     """Return a unique file name from the first run's finish time and the file's expiry time."""
     finished = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(finished_us // 1_000_000))
-    return f"{finished}-{expires_s}-{secrets.token_hex(4)}"
+    return f"{finished}-{expires_s}-{secrets.token_hex(4)}-v{FORMAT}"
 
 
 def expiry_of(name: str) -> int:
@@ -229,6 +233,7 @@ def open_dataset(
     Raises:
         MissingExtra: The extra `archive` is not installed.
         OSError: The location cannot be read.
+        StoreError: Another release wrote some of the files.
     """
     with importing_extra("open_dataset", "archive"):
         from pyarrow import dataset  # noqa: PLC0415
@@ -240,4 +245,7 @@ def open_dataset(
         for file in files.location.files(files.folder)
         if file.name.endswith(".parquet")
     ]
+    for name in filter(None, map(_ANY_FILE.search, paths)):
+        if name["format"] != FORMAT:
+            raise other_format(f"The archive {files.location.url}", name["format"], "location")
     return dataset.dataset(paths, schema(), "parquet", filesystem)

@@ -24,21 +24,14 @@ from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
     ORPHANED,
     CallRecorded,
-    RunAdmitted,
     TaskRecord,
-    decode_record,
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
-from agentraft_ray.checkpoint._holds import join_lineage, lineage_table, watch_lineage
-from agentraft_ray.checkpoint._key_record import KEY_TABLE, OLD_FORKS_FIELD
+from agentraft_ray.checkpoint._holds import lineage_table, watch_lineage
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue, despite_outage
 from agentraft_ray.checkpoint._log.traces import CallReader
-from agentraft_ray.checkpoint._tables import TableChange
-from agentraft_ray.checkpoint.encryption import NoCipher, is_encrypted
 from agentraft_ray.errors import (
-    LogCorrupted,
-    NonRetryableError,
     RunExpired,
     RunNotFound,
     StoreError,
@@ -107,7 +100,6 @@ class _Table:
 
 async def add_fork(logs: RunLogs, origin: RunState, fork_id: str) -> None:
     """Make a fork of `origin` the only run of its lineage that may start effects."""
-    await _adopt_old_forks(logs)
     table = _Table.of(logs, origin)
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
@@ -170,7 +162,6 @@ async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> Le
 
 
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
-    await _adopt_old_forks(logs)
     table, run_id = _Table.of(logs, state), state.run_id
     replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
     root_task = await _root_task(logs, state.task.parent) if reads_logs else None
@@ -201,38 +192,6 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             root_task,
         )
     raise table.contention()
-
-
-async def _adopt_old_forks(logs: RunLogs) -> None:
-    """Add the forks of release 0.2, which had no tables, to their lineages, once for each store."""
-    store = logs.store
-    if not store.has_old_forks:
-        return
-    async with logs.upgrade_lock:
-        if not (await store.read_table(KEY_TABLE, [OLD_FORKS_FIELD]))[1][0]:
-            store.has_old_forks = False
-            return
-        forks = []
-        async for run_id, stored in store.first_records(()):
-            if is_encrypted(stored) == isinstance(logs.cipher, NoCipher):
-                continue  # A store could mix plain and encrypted runs, but a lineage could not.
-            try:
-                first = decode_record(logs.cipher.decrypt(run_id, 0, stored))
-            except LogCorrupted as error:
-                raise NonRetryableError(
-                    f"No effect can start, because run {run_id!r} of release 0.2 is unreadable and "
-                    "may be a fork that has performed it. Pass all of the store's encryption keys. "
-                    "If the effects of that run no longer matter, prune or erase it."
-                ) from error
-            if isinstance(first, RunAdmitted) and first.keys_of and first.forked_from:
-                forks.append((first.at, first.keys_of, first.forked_from[0], run_id))
-        for _, root, origin, run_id in sorted(forks):
-            await join_lineage(store, root, run_id)
-            if origin != root:  # The origin is missing from `forks` if it has expired.
-                await add_successor(logs, root, root, origin, is_read=False)
-            await add_successor(logs, root, origin, run_id, is_read=False)
-        await store.change_table(KEY_TABLE, TableChange({}, {OLD_FORKS_FIELD: b""}))
-        store.has_old_forks = False
 
 
 async def _root_task(logs: RunLogs, parent: str) -> TaskRecord | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import copy
 import time
@@ -27,7 +26,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
-from agentraft_ray._values.codec import decode_output, encode_output, legacy_encoding
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
 from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
@@ -81,13 +80,7 @@ MAX_REMEMBERED_RUNS = 10_000
 
 def is_same(task: TaskRecord, other: TaskRecord) -> bool:
     """Return True if two tasks have the same goal and inputs, regardless of their ids."""
-    if task.goal != other.goal:
-        return False
-    return (
-        task.inputs == other.inputs
-        or task.inputs == legacy_encoding(other.inputs)
-        or legacy_encoding(task.inputs) == other.inputs
-    )
+    return (task.goal, task.inputs) == (other.goal, other.inputs)
 
 
 def run_id_of(task: Task, run_id: str | None) -> str:
@@ -207,7 +200,6 @@ class RunLogs:
     def __init__(self, store: RunStore, cipher: Cipher | None = None) -> None:
         self.store = store
         self.cipher = store.use_cipher(cipher)
-        self.upgrade_lock = asyncio.Lock()
         self.retentions = InheritedRetention(store)
 
     async def admit_many(

@@ -172,7 +172,7 @@ class SlotBatch:
             keys += chain.from_iterable(map(write.keys.__getitem__, positions))
             items += map(write.items.__getitem__, positions)
         if has_index:
-            keys += names.index
+            keys += (names.format, *names.index)
         self.anchor = keys[0]
         self.mark = names.barrier(parts[0].write.run_ids[parts[0].positions[0]])
         self.parts = parts
@@ -454,9 +454,8 @@ class GroupCommit:
 
     async def _index(self, moves: Sequence[str], wait_ms: int = 0) -> None:
         grace = INDEX_GRACE_S * 1_000_000
-        command = pack(
-            "EVALSHA", sha1(INDEX), len(self._keys.index), *self._keys.index, grace, *moves
-        )
+        keys = (self._keys.format, *self._keys.index)
+        command = pack("EVALSHA", sha1(INDEX), len(keys), *keys, grace, *moves)
         reply = await self._connections.exchange(
             self._keys.open, command, wait_ms, self._keys.barrier("runs")
         )

@@ -14,6 +14,7 @@ from importlib.resources import files
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken
+from agentraft_ray.checkpoint._format import FORMAT
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import (
     Admission,
@@ -105,8 +106,9 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
 POINTER = lua("pointer")
 DUE_SWEEPS = lua("due_sweeps")
 FIELDS = lua("fields")
-INDEX = lua("index_functions", "index")
-TRANSITION = lua("index_functions", "transition")
+_FORMAT = f"local FORMAT = '{FORMAT}'\n"
+INDEX = _FORMAT + lua("index_functions", "index")
+TRANSITION = _FORMAT + lua("index_functions", "transition")
 
 REVOKED = b"revoked"
 """The value of a revoked lease. A live lease has the value "1"."""
@@ -139,6 +141,7 @@ class Keys:
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
+        self.format = f"{prefix}:{{runs}}:format"
         self.sweeps = f"{prefix}:{{runs}}:sweeps"
         self.open = f"{prefix}:{{runs}}:open"
         self.finished = f"{prefix}:{{runs}}:finished"
@@ -199,6 +202,7 @@ class Keys:
         """Return True if the key has the form of a key that AgentRaft uses under this prefix."""
         if key in {
             *self.index,
+            self.format,
             self.waits,
             self.sweeps,
             self.catalog,

@@ -21,6 +21,7 @@ from agentraft_ray.checkpoint.redis._connections import (
     pack,
 )
 from agentraft_ray.checkpoint.redis._durability import Barrier, Durability, verify_durability
+from agentraft_ray.checkpoint.redis._format_mark import FormatMark
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally, GroupCommit
 from agentraft_ray.checkpoint.redis._scripts import (
     INDEX,
@@ -88,6 +89,7 @@ class ServerCalls:
         self.shown_url = parse_url(address.url).url
         self._address = address
         self._keys = keys
+        self._format = FormatMark(keys, self.shown_url)
         self._limits = limits
         self._wait_ms = int(min(2.0, address.timeout_s / 2) * 1000)
         self.tally = CommitTally()
@@ -153,10 +155,12 @@ class ServerCalls:
         return connect(self._address.url, **kwargs)
 
     async def verify(self, client: Any, node: Any = None, replicas: int = 0) -> Barrier:
-        """Check the server's durability, and return the command that waits for a durable write."""
-        return await verify_durability(
+        """Check a server before a write, and return the command that waits for its durability."""
+        barrier = await verify_durability(
             client, self._address.durability, can_wait=True, node=node, replicas=replicas
         )
+        await self._format.check(client, writes=True)
+        return barrier
 
     async def revive(self) -> None:
         """Start or join the embedded server, if the store has one."""
@@ -187,10 +191,15 @@ class ServerCalls:
         """
         state = await self.loop_state()
         retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+
+        async def checked(client: Any) -> T:
+            await self._format.check(client, writes=False)
+            return await call(client)
+
         async with state.leases if lease else state.reads:
             while True:
                 try:
-                    return await _await_cancellable(call, state.connections.client)
+                    return await _await_cancellable(checked, state.connections.client)
                 except (RedisError, OSError) as error:
                     await state.connections.repair(
                         await retries.wait_out(error, key), (TRANSITION, INDEX)

@@ -105,7 +105,6 @@ __all__ = ["RedisCheckpointStore"]
 
 T = TypeVar("T")
 _QUEUE_TTL_MS = 600_000
-_OLD_WAITS_TABLE = "old-waits-indexed"
 # Restoring is retried, because an archiver may archive the run again before it is reopened.
 _MAX_RESTORES = 5
 _CHUNK = 500  # Runs checked per round trip of a sweep.
@@ -372,7 +371,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             StoreUnavailable: The server cannot be reached.
             DurabilityUnverified: The server does not provide the configured durability.
             ForeignKey: A key under the prefix holds a value of an unexpected type.
-            StoreError: The user lacks a required permission.
+            StoreError: The user lacks a required permission, or another release wrote the store.
         """
         await self._calls.revive()
         for key, ours in (
@@ -572,33 +571,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             entries: Entries that were passed as `AppendEntry.listed`.
         """
         await self._change_waits((), entries)
-
-    async def index_old_waits(self, read: Callable[[str], Awaitable[Sequence[str] | None]]) -> None:
-        """Add the runs that release 0.2 left unfinished to the index of waits, once.
-
-        Args:
-            read: Returns the entries of a run, or None if its log cannot be read.
-        """
-        key, is_complete = self.keys.open, True
-        oldest = await self._calls.read(lambda client: client.zrange(key, 0, _MIN_CHUNK), key)
-        if not await self._unrecorded([name.decode() for name in oldest]):
-            return
-        if (await self.read_table(_OLD_WAITS_TABLE, []))[0]:
-            return
-        for names in _chunks(await self._calls.read(lambda client: client.zrange(key, 0, -1), key)):
-            found = [await read(run_id) for run_id in await self._unrecorded(names)]
-            await self._change_waits([wait for waits in found for wait in waits or ()], ())
-            is_complete &= None not in found
-        if is_complete:
-            await self.write_table(_OLD_WAITS_TABLE, b"", b"done", {})
-
-    async def _unrecorded(self, run_ids: Sequence[str]) -> list[str]:
-        found = await self._index.fields(run_ids, ("status", "retention"))
-        return [
-            run_id
-            for run_id, values in zip(run_ids, found, strict=True)
-            if values and values[0] and Retention.decode(values[1]).is_unrecorded
-        ]
 
     async def _change_waits(self, added: Sequence[str], removed: Sequence[str]) -> None:
         if not added and not removed:
@@ -1140,13 +1112,9 @@ class RedisCheckpointStore(LoggedCheckpointStore):
                 continue
             if reply[0] == b"error":
                 raise refused(run_id, reply, self._calls.shown_url)
-            has_log, age_ms, recorded, *left_ms = reply
-            retention = Retention.decode(recorded)
-            if left_ms and has_log:  # Release 0.2 recorded only the expiry.
-                log_s = max(left_ms[0] / 1000, self.retention.log_s)
-                retention = Retention(log_s, max(log_s, self.retention.id_s))
+            has_log, age_ms, recorded = reply
             age_s = None if age_ms < 0 else age_ms / 1000
-            found[run_id] = Lifetime(retention, age_s, bool(has_log))
+            found[run_id] = Lifetime(Retention.decode(recorded), age_s, bool(has_log))
         return found
 
     async def schedule_sweeps(self, delays_s: Mapping[str, float | None]) -> None:

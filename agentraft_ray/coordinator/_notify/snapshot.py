@@ -25,7 +25,6 @@ from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import (
     BatchNotFound,
-    InvalidConfig,
     LogCorrupted,
     RunExpired,
     RunNotFound,
@@ -138,7 +137,7 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
                 found.runs[key] = seen
         await asyncio.sleep(0)
     for name in reversed(await batch_names(client.logs)):
-        with suppress(BatchNotFound, InvalidConfig, LogCorrupted):
+        with suppress(BatchNotFound, LogCorrupted):
             if batch := await _seen_batch(client, name, has_runs=name in active):
                 found.batches[name] = batch
     return found

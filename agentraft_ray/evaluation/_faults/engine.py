@@ -78,7 +78,6 @@ Confirm = Callable[[Sequence[str]], bool]
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
 _MIN_JOBS_RETENTION_S = 3600  # The batch of jobs must not expire between its rounds.
-_JOB_FORMAT = 3  # Increase this when stored jobs can no longer be resumed.
 _TRIALS_PER_JOB = 8
 # The job size if the trials only run rule-based verifiers, which are fast and free.
 _FREE_TRIALS_PER_JOB = 2_000
@@ -626,7 +625,6 @@ def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
     steps = [step.fn for step in compiled.pipeline.block]
     functions = [experiment.path, *map(_label, (experiment.scorer, experiment.answer, *steps))]
     numbers = [
-        _JOB_FORMAT,
         experiment.mode,
         experiment.seed,
         experiment.repeats,

@@ -166,6 +166,7 @@ async def test_archived_run_leaves_only_a_small_tombstone_in_store(
     with server.client() as client:
         assert {key.decode() for key in client.scan_iter()} == {
             "agentraft:{encryption}:table",
+            store.keys.format,
             tombstone,
             store.keys.catalog,
             store.keys.documents,

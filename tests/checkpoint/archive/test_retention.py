@@ -7,15 +7,12 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
 from agentraft_ray import (
-    Coordinator,
     Limits,
     Pipeline,
     RedisCheckpointStore,
-    RunResult,
     Step,
     StepContext,
     Task,
@@ -25,8 +22,7 @@ from agentraft_ray.archive import open_dataset
 from agentraft_ray.batch import list_batches
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._archive.files import expiry_of
-from agentraft_ray.checkpoint._holds import lineage_table, sweep
-from agentraft_ray.checkpoint._key_record import KEY_TABLE
+from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.errors import PlanRejected
 from agentraft_ray.evaluation import evaluate
 from tests.checkpoint.servers import TestServer
@@ -140,14 +136,10 @@ async def test_child_and_ledger_live_as_long_as_a_fork_of_the_parent() -> None:
     assert not [name for name in store._tables if name.startswith("lineage")]
 
 
-@pytest.mark.parametrize("release", ["0.2", "current"])
-async def test_name_of_an_expired_batch_needs_permission(release: str) -> None:
+async def test_name_of_an_expired_batch_needs_permission() -> None:
     store = InMemoryCheckpointStore()
     async with wrap(PIPELINE, store=store) as coordinator:
-        if release == "0.2":
-            await store.write_table("batches", b"", b"1", {"names": b"texts"})
-        else:
-            await coordinator.batch(ROWS, name="texts").aio.run()
+        await coordinator.batch(ROWS, name="texts").aio.run()
         await pass_a_month(store)
         batch = coordinator.batch(ROWS, name="texts").aio
         assert list((await batch.plan()).stops) == ["expired_name"]
@@ -229,126 +221,6 @@ async def test_sweep_does_not_block_the_archive_of_a_full_server(
         finally:
             client.config_set("maxmemory", 0)
     assert not await store.due_sweeps(1)
-
-
-def as_release_02(server: TestServer, store: RedisCheckpointStore, *run_ids: str) -> None:
-    """Remove the data that release 0.2 did not write."""
-    with server.client() as client:
-        for run_id in run_ids:
-            keys = store.keys.run(run_id)
-            client.hdel(keys.meta, "retention")
-            client.delete(store.keys.waits, store.keys.table(lineage_table(run_id)))
-            if stone := client.get(keys.tombstone):
-                fields = msgspec.msgpack.decode(stone, type=list[msgspec.Raw])
-                client.set(keys.tombstone, msgspec.msgpack.encode(fields[:5]), keepttl=True)
-
-
-@pytest.mark.parametrize("has_paid", [False, True])
-@pytest.mark.parametrize("order", ["origin fork", "fork origin", "new origin"])
-async def test_fork_of_release_02_shares_effects_with_its_origin(
-    server: TestServer, open_store: Open, order: str, has_paid: bool
-) -> None:
-    paid: list[int] = []
-
-    async def pay(ctx: StepContext) -> str:
-        await ctx.ask("Pay?")
-        await ctx.once("pay", paid.append, 1)
-        return "paid"
-
-    async def finish(run_id: str) -> None:
-        if (await coordinator.resume(run_id)).status == "waiting":
-            await coordinator.answer(run_id, "yes")
-        assert (await coordinator.resume(run_id)).success or run_id == "origin"
-
-    pipeline = Pipeline([Step("pay", pay)])
-    async with wrap(pipeline, store=(store := open_store(600))) as coordinator:
-        await coordinator.run(Task("Pay", id="origin"))
-        runs = {"origin": "origin", "fork": await coordinator.fork("origin", "pay")}
-        await (finish if has_paid else coordinator.resume)(runs["fork"])
-        as_release_02(server, store, *runs.values())
-        await store.delete_table(KEY_TABLE)
-    async with wrap(pipeline, store=open_store(600)) as coordinator:
-        for name in order.split():
-            await finish(runs.get(name) or await coordinator.fork("origin", "pay"))
-    assert paid == [1]
-
-
-@pytest.mark.parametrize("remedy", ["key", "prune", "erase"])
-async def test_unreadable_fork_of_release_02_stops_effects(
-    server: TestServer, open_store: Open, remedy: str
-) -> None:
-    paid: list[int] = []
-
-    async def pay(ctx: StepContext) -> str:
-        await ctx.ask("Pay?")
-        await ctx.once("pay", paid.append, 1)
-        return "paid"
-
-    def with_key(key: str) -> Coordinator:
-        return wrap(Pipeline([Step("pay", pay)]), store=open_store(600), encryption_key=key)
-
-    async def finish(run_id: str) -> RunResult:
-        await coordinator.resume(run_id)
-        await coordinator.answer(run_id, "yes")
-        return await coordinator.resume(run_id)
-
-    async with with_key(OLD) as coordinator:
-        for run_id in ("origin", "other"):
-            await coordinator.run(Task("Pay", id=run_id))
-    async with with_key(f"{NEW},{OLD}") as coordinator:
-        await finish(fork := await coordinator.fork("origin", "pay"))
-        as_release_02(server, open_store(600), "origin", fork)
-        await coordinator.client.store.delete_table(KEY_TABLE)
-    async with with_key(OLD) as coordinator:
-        result = await finish("origin")
-        assert paid == [1]
-        assert fork in result.error
-        if remedy == "prune":
-            await coordinator.client.prune()
-        elif remedy == "erase":
-            await coordinator.client.erase(fork)
-    async with with_key(f"{NEW},{OLD}" if remedy == "key" else OLD) as coordinator:
-        assert (await finish("other")).success
-
-
-async def test_child_of_release_02_is_pruned_only_with_its_parent(
-    server: TestServer, open_store: Open
-) -> None:
-    async with wrap(Pipeline([delegate]), store=(store := open_store(600))) as coordinator:
-        await coordinator.run(Task("Write", id="parent"))
-        [child] = await store.finished_runs()
-        as_release_02(server, store, "parent", child)
-        assert not (await coordinator.client.prune()).run_ids
-        await coordinator.answer("parent", "yes")
-        await coordinator.resume("parent")
-        assert set((await coordinator.client.prune()).run_ids) == {"parent", child}
-
-
-async def test_inbox_lists_waits_of_release_02(server: TestServer, open_store: Open) -> None:
-    pipeline = Pipeline([Step("write", write, needs_approval=True)])
-    async with wrap(pipeline, store=(store := open_store(600))) as coordinator:
-        await coordinator.run(Task("Write", id="old"))
-        as_release_02(server, store, "old")
-        await coordinator.run(Task("Write", id="new"))
-        inbox = coordinator.client.reviews
-        assert [entry.wait.run_id async for entry in inbox.entries()] == ["old", "new"]
-        await coordinator.approve("old", "write")
-        assert (await inbox.page()).counts["approval"] == 1
-
-
-@pytest.mark.parametrize("is_archived", [True, False])
-@pytest.mark.parametrize("days", [1, 3650])
-async def test_fork_of_a_finished_run_of_release_02_expires(
-    server: TestServer, open_store: Open, days: int, is_archived: bool
-) -> None:
-    async with wrap(PIPELINE, store=(store := open_store(days * DAY_S))) as coordinator:
-        await coordinator.run(Task("Write", id="old"))
-        as_release_02(server, store, "old")
-        if is_archived:
-            await store.archive_finished()
-        store.retention = SETTINGS[7]
-        fork = await coordinator.fork("old", "write")
-        assert round((await store.lifetimes([fork]))[fork].retention.log_s / DAY_S) == max(days, 7)
 
 
 def test_named_archive_does_not_shorten_the_retention(tmp_path: Path) -> None:

@@ -437,6 +437,7 @@ async def test_reopened_run_stops_expiring_until_it_ends_again(
 
 async def test_old_dangling_index_entry_is_swept(server: TestServer) -> None:
     store = RedisCheckpointStore(server.url, prefix="dangling")
+    await store.open()
     with server.client() as client:
         seconds, micros = client.time()
         client.zadd(

@@ -18,7 +18,6 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
-from agentraft_ray._worker.effects.identity import EffectIds
 from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
@@ -86,15 +85,6 @@ async def test_effect_of_a_removed_step_matches_in_one_step() -> None:
         acting("a", service, "on"), [acting("b", service, "on"), acting("c", service, "on")]
     )
     assert service.calls == ["on", "on"]
-
-
-async def test_id_without_an_ordinal_still_matches(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with coordinator_for(acting("a", Service(), "on", "on", repeatable=True)) as coordinator:
-        with monkeypatch.context() as patch:
-            patch.setattr(EffectIds, "find", lambda _, key, path: key.id_in("a", path))
-            await coordinator.run(TASK)
-        result = await coordinator.resume(await coordinator.fork(TASK.id, "a"))
-    assert result.output == ["on 1", "on 2"]
 
 
 @pytest.mark.parametrize("name", ["a", "renamed"])

@@ -1,4 +1,5 @@
--- KEYS: the index. ARGV: the grace period in microseconds, then pairs of (move, run id).
+-- KEYS: the format mark, and the index.
+-- ARGV: the grace period in microseconds, then pairs of (move, run id).
 --
 -- An entry younger than the grace period may belong to a run that is being created, so it is not
 -- swept. For the same reason, a repeated submission renews an older entry. The moves include:
@@ -23,6 +24,7 @@ for i = 2, #ARGV, 2 do
   if #entries == 200 or how ~= 'finish' then list_entries() end
   local score, since = next_score(), redis.call('ZSCORE', OPEN, run)
   if how == 'open' then
+    redis.call('SET', KEYS[1], FORMAT, 'NX')  -- The server may have lost its data.
     if not since or now - since > GRACE then redis.call('ZADD', OPEN, score, run) end
   elseif how == 'keep' then
     if redis.call('ZSCORE', FINISHED, run) then redis.call('ZREM', OPEN, run) end

@@ -29,16 +29,16 @@
 --   is the schedule of sweeps.
 -- - HOLD: the new retention of an unfinished run. It has the keys of META.
 -- - LIFETIME: no fields, and the keys of META. Returns {has log, age in ms or -1, retention}, or 0.
---   For a run that release 0.2 has finished, it adds the milliseconds until the log expires.
 --
--- KEYS: the keys of each item in order, followed by the index keys. An item has all six `RunKeys`,
--- except that META and a non-wide APPEND have the first three, and PUT has the documents key.
+-- KEYS: the keys of each item in order, followed by the format mark and the index keys. An item has
+-- all six `RunKeys`, except that META and a non-wide APPEND have the first three, and PUT has the
+-- documents key.
 --
 -- Replies: a number means success (1 for APPEND, and for an ADMIT that created the run). An array
 -- that starts with a string means rejection. META, and ADMIT for an existing run, return {created,
 -- token, index, head, status, admission, outcome, expired, size}, plus the pointer of an archived
 -- run. A tombstone is {admission, outcome, head, token, append id}, plus the pointer and expiry of
--- an archived run, plus {retention, finish time} unless release 0.2 wrote it. Without the index, an
+-- an archived run, plus {retention, finish time} unless the run was erased. Without the index, an
 -- APPEND that finishes a run returns 2 plus the milliseconds until its log expires.
 --
 -- This file is appended to index_functions.lua.
@@ -176,7 +176,7 @@ end
 local function finish(at, outcome, head, token, append_id, has_more)
   local m = call('HMGET', KEYS[at], 'admission', 'retention')
   local log_ms, id_ms = string.match(m[2] or '', '^(%d+) (%d+)$')
-  -- The run has holders, or no recorded retention.
+  -- The run has holders.
   if not log_ms then log_ms, id_ms = LONGEST_MS, LONGEST_MS end
   local life = {m[2] or '', tonumber(ms_from_now(0))}
   local stone = cmsgpack.pack({m[1], outcome, head, token, append_id, life})
@@ -301,6 +301,7 @@ local function admit()
   if HAS_INDEX then
     local problem = foreign(OPEN, 'zset')
     if problem then return problem end
+    call('SET', KEYS[#KEYS - 5], FORMAT, 'NX')  -- The server may have lost its data.
     call('ZADD', OPEN, next_score(), run_id(at))
   end
   local size = format('%d', put_blobs(KEYS[at + 3], blobs) + push_all(KEYS[at + 1], records))
@@ -458,10 +459,7 @@ local function lifetime()
   if m.err then return failed(m.err, KEYS[at]) end
   if not stone then return m[1] and {1, -1, m[2] or ''} or 0 end
   local has_log = (m[1] or stone.pointer) and 1 or 0
-  if not stone.life then
-    local left_ms = stone.pointer and stone.ends - ms_from_now(0) or call('PTTL', KEYS[at])
-    return {has_log, -1, '', left_ms}
-  end
+  if not stone.life then return {has_log, -1, ''} end
   return {has_log, math.max(0, ms_from_now(0) - stone.life[2]), stone.life[1]}
 end
 

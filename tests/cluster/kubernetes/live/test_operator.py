@@ -157,17 +157,6 @@ def test_spec_changes_are_applied(namespace: Namespace) -> None:
     assert not namespace.get("RayService", "demo-api")
 
 
-def test_cluster_from_before_tls_gets_an_authority(
-    namespace: Namespace, operators: Operators
-) -> None:
-    start_cluster(namespace)
-    operators.wait_for_passes()
-    namespace.kubectl("delete", "secret", "demo-ray-tls")
-    patch = '[{"op": "remove", "path": "/spec/headGroupSpec/template/spec/initContainers"}]'
-    namespace.kubectl("patch", "raycluster", "demo", "--type=json", f"--patch={patch}")
-    until(lambda: "demo-ray-tls" in secrets_of(namespace), "the certificate authority")
-
-
 def test_secrets_and_volume_outlive_the_cluster(namespace: Namespace, operators: Operators) -> None:
     def claims() -> list[str]:
         return [item["metadata"]["name"] for item in namespace.items("PersistentVolumeClaim")]
