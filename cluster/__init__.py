@@ -15,17 +15,17 @@ from typing import TYPE_CHECKING, Any
 from agentraft_ray._util.extras import require_extra
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.cluster._cluster import Cluster
     from agentraft_ray.cluster._fleet import Fleet, FleetStatus
     from agentraft_ray.cluster._progress import Progress
     from agentraft_ray.cluster._results import Results
-    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["Cluster", "ClusterSettings", "Fleet", "FleetStatus", "Progress", "Results"]
 
 _FILES = {
     "Cluster": "_cluster",
-    "ClusterSettings": "_settings",
+    "ClusterSettings": "._settings",
     "Fleet": "_fleet",
     "FleetStatus": "_fleet",
     "Progress": "_progress",
@@ -39,4 +39,4 @@ def __getattr__(name: str) -> Any:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name not in {"ClusterSettings", "Progress"}:
         require_extra(name, "cluster")
-    return getattr(import_module(f"{__name__}.{_FILES[name]}"), name)
+    return getattr(import_module(f".{_FILES[name]}", __name__), name)

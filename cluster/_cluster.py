@@ -15,6 +15,7 @@ from typing import Any, Self, Unpack
 
 from agentraft_ray._engine.definitions import definition_in
 from agentraft_ray._engine.observers import EventHook
+from agentraft_ray._settings import ClusterOptions, ClusterSettings, settings_of, store_of
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.source_digests import source_digests
@@ -36,9 +37,8 @@ from agentraft_ray.cluster._connection import ClusterConnection
 from agentraft_ray.cluster._fleet import Fleet, require_models
 from agentraft_ray.cluster._progress import Progress
 from agentraft_ray.cluster._results import Results
-from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
-from agentraft_ray.cluster._stores import store_of
 from agentraft_ray.coordinator._coordinator import BlockingRunHandle, Coordinator, Rewrap
+from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._wrap import PolicyOptions, wrap
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -115,7 +115,7 @@ class Cluster(ClusterClient):
             # Report a wrong import path to the caller, not in an actor's log.
             import_object(config.telemetry)
         store_of(config)  # Reject a wrong URL or key before the slow start of Ray.
-        config.notifications.checked()
+        notifications_of(config).checked()
         owns_ray = ray_session.start_or_join(config, address)
         cluster: Self | None = None
         try:

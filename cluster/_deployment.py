@@ -14,7 +14,9 @@ from typing import Any
 from msgspec.structs import replace
 from ray.exceptions import ActorAlreadyExistsError
 
+from agentraft_ray._settings import ClusterSettings, limits_of
 from agentraft_ray.actors import options
+from agentraft_ray.actors.checkpoint_store import StoreSpec
 from agentraft_ray.actors.control import TelemetrySettings
 from agentraft_ray.actors.controller.client import call_blocking
 from agentraft_ray.actors.controller.pools import PoolSpec
@@ -28,8 +30,7 @@ from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.cluster import _ray_session as ray_session
-from agentraft_ray.cluster._settings import ClusterSettings
-from agentraft_ray.cluster._stores import limits_of, store_spec_of
+from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 __all__ = ["describe", "nearest", "own_name", "running", "spec_of", "start", "stop", "until_gone"]
@@ -71,6 +72,18 @@ def describe(name: str) -> DeploymentSpec:
     return decode(call_blocking(name, "describe"), DeploymentSpec)
 
 
+def _store_spec_of(settings: ClusterSettings) -> StoreSpec:
+    options: dict[str, Any] = {
+        "prefix": settings.prefix,
+        "durability": settings.durability,
+        "limits": limits_of(settings),
+        "archive": settings.archive,
+    }
+    if settings.store == "embedded":
+        return StoreSpec.embedded(settings.directory, **options)
+    return StoreSpec.server(settings.store, **options)
+
+
 def spec_of(settings: ClusterSettings) -> DeploymentSpec:
     """Describe a new deployment of the current Ray job."""
     name, limits, key = settings.name or own_name(), limits_of(settings), settings.encryption_key
@@ -100,7 +113,7 @@ def spec_of(settings: ClusterSettings) -> DeploymentSpec:
         secrets.token_hex(4),
         0,
         coordinators,
-        store_spec_of(settings, limits),
+        _store_spec_of(settings),
         {},
         [],
         settings.max_runs,
@@ -109,7 +122,7 @@ def spec_of(settings: ClusterSettings) -> DeploymentSpec:
         settings.as_text(),
         tuple(pool.role for pool in pools if pool.max_size > max(1, pool.min_size)),
         (settings.unresponsive_timeout_s, settings.startup_timeout_s),
-        settings.notifications,
+        notifications_of(settings),
     )
     return DeploymentSpec(
         shared,

@@ -17,11 +17,11 @@ from ray._private.authentication.authentication_utils import is_token_auth_enabl
 from ray._private.worker import global_worker
 from ray.exceptions import RayError
 
+from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.identity import digest
 from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import Peer
 from agentraft_ray.cluster._ray_security import ensure_private_token, warn_if_unprotected
-from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-import sys
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import click
@@ -25,13 +23,14 @@ from agentraft_ray._cli.options import (
     store_options,
 )
 from agentraft_ray._cli.output import Printer
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.instances import json_value
 
 if TYPE_CHECKING:
     from agentraft_ray._protocol.plan import Plan
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.checkpoint.base import RunStore
     from agentraft_ray.client import CandidateView, Client
-    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["answer", "approve", "cancel", "deny", "fork", "pick", "release"]
 
@@ -343,8 +342,7 @@ async def _current_plan(
     from agentraft_ray._cli.run import resolve_invocation  # noqa: PLC0415 - slow import
     from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
 
-    # A console script does not have the working directory on its path.
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     work = resolve_invocation(pipeline, verifier, settings, deployment, None)
     found = load_reference(work.pipeline, work.verifier, work.settings)
     await keep(store, found)

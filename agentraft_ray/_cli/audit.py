@@ -13,9 +13,9 @@ from agentraft_ray._cli.output import FAILED, OK, Printer, count
 from agentraft_ray._util.private_files import open_private
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.checkpoint import ArchiveReport, PruneReport
     from agentraft_ray.client import AuditReport, Client, RunSummary
-    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["archive", "audit", "prune"]
 
@@ -174,8 +174,8 @@ async def _audit_runs(
 ) -> tuple[list[AuditReport], int]:
     """Return the reports, and the number of runs that `--all` could not list."""
     if file is not None:
+        from agentraft_ray._settings import cipher_of  # noqa: PLC0415
         from agentraft_ray.client import audit_file  # noqa: PLC0415
-        from agentraft_ray.cluster._stores import cipher_of  # noqa: PLC0415
 
         return [await audit_file(file.read_text(), cipher_of(deployment))], 0  # noqa: ASYNC240 - no other task is running
     async with client_of(deployment) as client:

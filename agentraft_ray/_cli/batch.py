@@ -7,11 +7,9 @@ import functools
 import logging
 import os
 import signal
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
 
 import click
@@ -47,6 +45,7 @@ from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.batch import (
     ROW_STATUSES,
@@ -63,9 +62,9 @@ from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray._worker.compiled_pipeline import RunSettings
     from agentraft_ray.client import Client
-    from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.coordinator._coordinator import Coordinator
 
 __all__ = ["batch"]
@@ -382,8 +381,7 @@ class _Job:
         **source: Any,
     ) -> int:
         """Call `start` with the batch, print the result, and return the exit code."""
-        # A console script does not have the working directory on its path.
-        sys.path.insert(0, str(Path.cwd()))
+        add_project_to_path()
         if self._is_dry:
             return self._print_plan(pipeline, plan, source)
         with (
@@ -488,8 +486,9 @@ class _Job:
 
     @contextmanager
     def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
+        from agentraft_ray._settings import cipher_of, store_of  # noqa: PLC0415
         from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
-        from agentraft_ray.cluster._stores import cipher_of, store_of  # noqa: PLC0415
+        from agentraft_ray.coordinator._notify.destinations import notifications_of  # noqa: PLC0415
         from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415 - slow import
 
         deployment = self._deployment
@@ -505,7 +504,7 @@ class _Job:
             cipher_of(deployment),
             owns_store=True,
             lease_ttl_s=deployment.lease_ttl_s,
-            notify=None if self._is_dry else deployment.notifications.checked(),
+            notify=None if self._is_dry else notifications_of(deployment).checked(),
         )
         if found.path and not self._is_dry:
             coordinator.connection.block_on(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import textwrap
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
@@ -15,13 +14,13 @@ import click
 from agentraft_ray._cli.batch_definition import last_definition
 from agentraft_ray._cli.options import client_of, json_option, store_options
 from agentraft_ray._cli.output import OK, Printer, count, only_results_on_stdout
-from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import Client
-    from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.evaluation import AuditItem, VoteAudit
     from agentraft_ray.evaluation._audit.sampling import Judgment
     from agentraft_ray.verifier.calibration import LabelledCase
@@ -162,8 +161,7 @@ async def _run_voters(
     from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
     from agentraft_ray.evaluation import VoteAudit  # noqa: PLC0415 - slow import
 
-    # A console script does not have the working directory on its path.
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     last = await last_definition(client, name)
     if last is None or not (pipeline := pipeline or last.pipeline):
         raise InvalidConfig(

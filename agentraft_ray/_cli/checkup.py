@@ -19,7 +19,9 @@ from typing import Any, Literal
 import redis
 
 from agentraft_ray import __version__
+from agentraft_ray._cli.options import impatient
 from agentraft_ray._providers import PROVIDERS
+from agentraft_ray._settings import ClusterSettings, store_of
 from agentraft_ray._util.extras import EXTRAS, describe_missing, install_command, missing_modules
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.checkpoint.directories import data_directory
@@ -27,8 +29,7 @@ from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.redis._client import connect
 from agentraft_ray.checkpoint.redis._url import redact
-from agentraft_ray.cluster._settings import ClusterSettings
-from agentraft_ray.cluster._stores import READ_WAIT_S, store_of
+from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.errors import AgentRaftError, DurabilityUnverified, InvalidConfig, KeyMismatch
 
 __all__ = ["Check", "checkup"]
@@ -100,7 +101,7 @@ def _disk(settings: ClusterSettings) -> Iterator[Check]:
 
 
 async def _store(settings: ClusterSettings) -> list[Check]:
-    store = store_of(settings, wait_s=READ_WAIT_S)
+    store = store_of(impatient(settings))
     try:
         started = time.perf_counter()
         await store.open()
@@ -352,7 +353,7 @@ def _ray() -> Check:
 
 def _notifications(settings: ClusterSettings) -> Iterator[Check]:
     try:
-        if settings.notifications.checked():
+        if notifications_of(settings).checked():
             yield Check(what="notify", state="ok", found="the URLs are valid; nothing was sent")
     except AgentRaftError as error:
         yield Check(what="notify", state="missing", found="unusable settings", fix=str(error))

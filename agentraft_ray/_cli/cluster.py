@@ -20,12 +20,13 @@ import msgspec
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
 from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.private_files import open_private, private_folder
 from agentraft_ray._util.signals import wait_for_stop_signal
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 if TYPE_CHECKING:
-    from agentraft_ray.cluster._settings import ClusterSettings
+    from agentraft_ray._settings import ClusterSettings
 
 __all__ = ["cluster", "use_local_ray"]
 
@@ -102,10 +103,9 @@ def up(
     if detach:
         _detach(printer, deployment, chosen)
         return
-    here = str(Path.cwd())
-    # Let the workers of a locally started Ray import from the working directory.
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (here, os.environ.get("PYTHONPATH"))))
-    sys.path.insert(0, here)
+    # Let the workers of a locally started Ray import from the project.
+    paths = (*add_project_to_path(), os.environ.get("PYTHONPATH"))
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
     from agentraft_ray.cluster import _ray_session as ray_session  # noqa: PLC0415
 

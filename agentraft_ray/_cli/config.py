@@ -13,7 +13,7 @@ from agentraft_ray._cli.options import json_option
 from agentraft_ray._cli.output import Printer
 
 if TYPE_CHECKING:
-    from agentraft_ray.cluster._settings import Setting
+    from agentraft_ray._settings import Setting
 
 __all__ = ["completion", "config", "init"]
 
@@ -85,13 +85,12 @@ def show(sources: bool, file: str | None, printer: Printer) -> None:
       agentraft config show --sources
       agentraft config show --json | jq .serve.port
     """  # noqa: D301
-    from agentraft_ray.cluster._settings import explain  # noqa: PLC0415
-    from agentraft_ray.cluster._stores import explain_local_settings  # noqa: PLC0415
+    from agentraft_ray._settings import ClusterSettings, explain  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
     if file is not None:
         os.environ["AGENTRAFT_CONFIG"] = file
-    found = {"store and cluster": explain_local_settings(), "serve": explain(ServeSettings)}
+    found = {"store and cluster": explain(ClusterSettings), "serve": explain(ServeSettings)}
     if printer.as_json:
         names = {"store and cluster": "cluster", "serve": "serve"}
         document = {

@@ -17,8 +17,8 @@ from agentraft_ray._cli.output import FAILED, OK, Printer
 from agentraft_ray._util.terminal import table_text
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.checkpoint.base import RunStore
-    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["bench", "doctor"]
 
@@ -124,9 +124,9 @@ def bench(
 async def _measure(
     deployment: ClusterSettings, runs: int, steps: int, concurrencies: tuple[int, ...]
 ) -> dict[str, Any]:
+    from agentraft_ray._settings import store_of  # noqa: PLC0415
     from agentraft_ray.checkpoint._key_record import KEY_TABLE  # noqa: PLC0415
     from agentraft_ray.checkpoint.redis._url import redact  # noqa: PLC0415
-    from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
 
     store = store_of(deployment.model_copy(update={"prefix": f"{deployment.prefix}-bench"}))
     try:

@@ -11,8 +11,8 @@ from agentraft_ray._cli.options import client_of, json_option, store_options
 from agentraft_ray._cli.output import Printer, count
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import EraseReport
-    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["erase"]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import shlex
-import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -38,13 +37,13 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._cli.run import resolve_invocation
 from agentraft_ray._util.display import price_text
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
     from agentraft_ray.batch import BatchStatus
-    from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.coordinator._coordinator import Coordinator
     from agentraft_ray.evaluation import EvaluationReport, Fault
     from agentraft_ray.evaluation._faults.jobs import Experiment
@@ -246,7 +245,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
         raise click.UsageError("No tasks were given. Pass --tasks INPUT, --run ID or --recent N.")
     _check_reports(options["reports"])
     check_outputs(options["reports"], [Path(options["tasks"])] if options["tasks"] else [])
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     earlier = (
         None if options["compare"] is None else EvaluationReport.load(options["compare"]).evaluation
     )
@@ -413,7 +412,7 @@ def _configured_wrap(
     from agentraft_ray.coordinator._wrap import wrap  # noqa: PLC0415
 
     if not on_cluster:
-        from agentraft_ray.cluster._stores import store_of  # noqa: PLC0415
+        from agentraft_ray._settings import store_of  # noqa: PLC0415
 
         yield partial(wrap, store=store_of(deployment))
         return

@@ -18,8 +18,8 @@ from agentraft_ray.cluster.kubernetes._job import BatchJob, ray_jobs, unfinished
 from agentraft_ray.cluster.kubernetes._job_protocol import ScheduledBatch, batch_name
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import Client
-    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = ["cancel_job", "run_job", "run_until_signal"]
 

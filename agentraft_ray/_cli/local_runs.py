@@ -11,6 +11,7 @@ from types import TracebackType
 from typing import NamedTuple, Self
 
 from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
+from agentraft_ray._settings import ClusterSettings, cipher_of, store_of
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.cluster._pipeline_references import (
@@ -19,9 +20,8 @@ from agentraft_ray.cluster._pipeline_references import (
     load_reference,
     reference_of_run,
 )
-from agentraft_ray.cluster._settings import ClusterSettings
-from agentraft_ray.cluster._stores import cipher_of, store_of
 from agentraft_ray.coordinator._coordinator import Coordinator, follow_item
+from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event
@@ -60,7 +60,7 @@ class LocalDriver:
         self._cipher = cipher_of(deployment)
         self._lease_ttl_s = deployment.lease_ttl_s
         self._settings = settings
-        self._notify = deployment.notifications.checked()
+        self._notify = notifications_of(deployment).checked()
         self._hook = hook
         self._coordinators: dict[bytes, Coordinator] = {}
         self._named: Coordinator | None = None
@@ -179,7 +179,7 @@ class LocalDriver:
 
 def _configured_pipelines() -> Iterator[PipelineReference]:
     """Yield the pipelines under [serve.pipelines] that can be imported in this process."""
-    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
+    from agentraft_ray._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
     for name, pipeline_settings in load_settings(ServeSettings).pipelines.items():

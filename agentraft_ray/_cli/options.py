@@ -17,9 +17,9 @@ from agentraft_ray._cli.output import Printer
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray._worker.compiled_pipeline import RunSettings
     from agentraft_ray.client import Client
-    from agentraft_ray.cluster._settings import ClusterSettings
 
 __all__ = [
     "Command",
@@ -29,6 +29,7 @@ __all__ = [
     "by_option",
     "check_outputs",
     "client_of",
+    "impatient",
     "input_options",
     "json_option",
     "overrule_option",
@@ -40,6 +41,7 @@ __all__ = [
 Command = Callable[..., Any]
 
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
+_READ_WAIT_S = 3.0
 _STORE_OPTIONS = ("store", "directory", "prefix", "durability")
 
 
@@ -68,13 +70,13 @@ def store_options(command: Command) -> Command:
     )
     @functools.wraps(command)
     def with_deployment(*args: Any, config: str | None, **kwargs: Any) -> Any:
-        from agentraft_ray.cluster._stores import local_settings  # noqa: PLC0415 - slow import
+        from agentraft_ray._settings import settings_of  # noqa: PLC0415 - slow import
 
         if config is not None:
             os.environ["AGENTRAFT_CONFIG"] = config
         given = {name: value for name in _STORE_OPTIONS if (value := kwargs.pop(name)) is not None}
         _reject_password(given.get("store", ""))
-        return command(*args, deployment=local_settings(**given), **kwargs)
+        return command(*args, deployment=settings_of(**given), **kwargs)
 
     return with_deployment
 
@@ -266,6 +268,11 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
     return with_settings
 
 
+def impatient(deployment: ClusterSettings) -> ClusterSettings:
+    """Return the settings for a command that gives up quickly on an unresponsive store."""
+    return deployment.model_copy(update={"store_wait_s": _READ_WAIT_S})
+
+
 @asynccontextmanager
 async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> AsyncIterator[Client]:
     """Yield an open client for the configured store.
@@ -278,15 +285,15 @@ async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> As
         StoreUnavailable: The store does not respond.
         DurabilityUnverified: The store does not provide the required durability.
     """
+    from agentraft_ray._settings import cipher_of, store_of  # noqa: PLC0415
     from agentraft_ray.checkpoint import InMemoryCheckpointStore  # noqa: PLC0415
     from agentraft_ray.checkpoint.directories import data_directory  # noqa: PLC0415
     from agentraft_ray.client import Client  # noqa: PLC0415
-    from agentraft_ray.cluster._stores import READ_WAIT_S, cipher_of, store_of  # noqa: PLC0415
 
     has_runs = deployment.store != "embedded" or data_directory(deployment.directory).is_dir()
     # A read-only command must not create the data directory.
     store = (
-        store_of(deployment, wait_s=None if follows else READ_WAIT_S)
+        store_of(deployment if follows else impatient(deployment))
         if has_runs
         else InMemoryCheckpointStore()
     )

@@ -21,12 +21,12 @@ from agentraft_ray._cli.review_csv import (
 )
 from agentraft_ray._cli.transcript import highlighted
 from agentraft_ray._protocol.records import WaitCause, abbreviated
+from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.batch._table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
 from agentraft_ray.client._review_inbox import CAUSES, CLAIM_S, MAX_PAGE_ENTRIES
-from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
 
 __all__ = ["review"]

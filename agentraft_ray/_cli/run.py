@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import sys
 from collections.abc import Callable, Sequence
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -36,6 +34,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.show import event_line
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -44,9 +43,9 @@ from agentraft_ray.result import RunResult
 
 if TYPE_CHECKING:
     from agentraft_ray._cli.local_runs import RetryOptions
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray._worker.compiled_pipeline import RunSettings
     from agentraft_ray.cluster import Cluster
-    from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.events import Event
 
 __all__ = ["cluster_of", "resolve_invocation", "resume", "retry", "run"]
@@ -115,8 +114,7 @@ def run(
         raise click.UsageError(
             "--goal is required. For a file of tasks, use `agentraft batch run`."
         )
-    # A console script does not have the working directory on its path.
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     work = resolve_invocation(
         pipeline, verifier, settings, deployment, None if quiet or printer.as_json else _print_event
@@ -174,7 +172,7 @@ def resume(
             "--verifier and run settings require --pipeline. Without it, a run keeps the settings "
             "that it started with."
         )
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     hook = None if quiet or printer.as_json else _print_event
     work = resolve_invocation(pipeline, verifier, settings, deployment, hook)
@@ -243,7 +241,7 @@ def retry(
             "--verifier requires --pipeline. Without it, a run keeps the verifier that it started "
             "with."
         )
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     work = resolve_invocation(
         pipeline,
@@ -293,8 +291,8 @@ def resolve_invocation(
     Raises:
         InvalidConfig: `pipeline` is neither an import path nor a configured name.
     """
+    from agentraft_ray._settings import load_settings  # noqa: PLC0415
     from agentraft_ray._worker.compiled_pipeline import RunSettings  # noqa: PLC0415
-    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
 
     known = load_settings(ServeSettings).pipelines if pipeline else {}

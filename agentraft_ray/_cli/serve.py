@@ -13,9 +13,10 @@ import click
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import Printer
 from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.import_paths import add_project_to_path
 
 if TYPE_CHECKING:
-    from agentraft_ray.cluster._settings import ClusterSettings
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.serve._server import ListenAddress
 
 __all__ = ["monitor", "serve"]
@@ -104,10 +105,10 @@ def serve(
     if new_token is not None:
         _print_token(printer, new_token, scopes)
         return
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     extras = ["ray-serve"] if ray_serve else ["cluster", "serve"] if cluster else ["serve"]
     require_extra("The HTTP server", *extras)
-    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
+    from agentraft_ray._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
     given: dict[str, Any] = {
@@ -172,7 +173,7 @@ def monitor(port: int, opens: bool, printer: Printer, deployment: ClusterSetting
       agentraft monitor --store redis://localhost:6379/0 --port 8701 --no-open
     """  # noqa: D301
     require_extra("The monitor", "serve")
-    from agentraft_ray.cluster._settings import load_settings  # noqa: PLC0415
+    from agentraft_ray._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve._server import run  # noqa: PLC0415
     from agentraft_ray.serve._services import local_services  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415

@@ -28,6 +28,7 @@ from agentraft_ray._protocol.records import abbreviated, describe_waits
 from agentraft_ray._util.display import price_text
 
 if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import (
         Client,
         EntryView,
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
         VerdictView,
         WaitView,
     )
-    from agentraft_ray.cluster._settings import ClusterSettings
     from agentraft_ray.events import Event
 
 __all__ = ["event_line", "ls", "show", "tail"]

@@ -20,7 +20,7 @@ from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases, save_cases
 
 if TYPE_CHECKING:
-    from agentraft_ray.cluster._settings import ClusterSettings
+    from agentraft_ray._settings import ClusterSettings
 
 _PATH = click.Path(path_type=Path)
 _DEFAULTS = Settings()

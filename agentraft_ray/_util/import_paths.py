@@ -5,14 +5,25 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Iterable, Mapping
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from types import ModuleType
 from typing import Any
 
+from agentraft_ray._util.settings_files import project_directory
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["import_object", "module_name", "path_of"]
+__all__ = ["add_project_to_path", "import_object", "module_name", "path_of"]
+
+
+def add_project_to_path() -> list[str]:
+    """Make the working directory and the project importable, and return both.
+
+    A console script has neither on its path.
+    """
+    directories = list(dict.fromkeys(map(str, (Path.cwd(), project_directory()))))
+    sys.path[:0] = directories
+    return directories
 
 
 def import_object(path: str) -> Any:

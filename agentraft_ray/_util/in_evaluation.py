@@ -55,7 +55,7 @@ _marked_actors: set[object] = set()
 
 def reject_in_evaluation(action: str) -> None:
     """Raise NonRetryableError if the calling code may be working for an evaluation."""
-    if _may_be_evaluated():
+    if may_be_evaluated():
         note_unseen_effect()
         raise NonRetryableError(
             f"{REJECTED} {action}. Pass the step's own context to effects, and start other "
@@ -64,7 +64,8 @@ def reject_in_evaluation(action: str) -> None:
         )
 
 
-def _may_be_evaluated() -> bool:
+def may_be_evaluated() -> bool:
+    """Return True if the calling code may be working for an evaluation."""
     is_evaluated = in_evaluation.get()
     return bool(_evaluators()) if is_evaluated is None else is_evaluated
 
@@ -185,7 +186,7 @@ def _hook_ray() -> None:
 
     def hook_tasks(module: Any) -> None:
         task = module.RemoteFunction
-        task._remote = _with_variable(task._remote, _may_be_evaluated)
+        task._remote = _with_variable(task._remote, may_be_evaluated)
 
     def hook_actors(module: Any) -> None:
         actor, handle = module.ActorClass, module.ActorHandle
@@ -198,7 +199,7 @@ def _hook_ray() -> None:
 def _marking_actor(call: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(call)
     def wrapper(actor: Any, method: str, *args: Any, **options: Any) -> Any:
-        if _holders and not method.startswith("__ray_") and _may_be_evaluated():
+        if _holders and not method.startswith("__ray_") and may_be_evaluated():
             _mark_actor(actor)
         return call(actor, method, *args, **options)
 

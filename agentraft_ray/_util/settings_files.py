@@ -1,61 +1,161 @@
-"""The TOML files that hold deployment settings."""
+"""The one reader of deployment settings, from arguments, the environment and TOML files."""
 
 from __future__ import annotations
 
+import functools
 import os
+import sys
 import tomllib
+from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray.errors import InvalidConfig
 
 CONFIG_FILE = "agentraft.toml"
+_PROJECT_FILE = "pyproject.toml"
 _TABLES = ("serve",)  # Tables of the file that belong to other settings classes.
+_PATHS = ("directory", "archive", "tokens_file", "calibrations")
 
 
-def settings_in_files(table: str, *, containing: str = "") -> list[tuple[str, dict[str, Any]]]:
-    """Return the name and values of each configuration file, highest precedence first.
+class Configured(NamedTuple):
+    """The unvalidated value of a setting, and the name of its source."""
 
-    A file without the text `containing` is not parsed, and has no values.
+    value: Any
+    source: str
+
+
+def read_settings(
+    names: Collection[str], table: str = "", arguments: Mapping[str, Any] | None = None
+) -> dict[str, Configured]:
+    """Return each setting that has a value, from the source with the highest precedence.
+
+    The order is: arguments, `AGENTRAFT_*` variables, `agentraft.toml` or the file that
+    `AGENTRAFT_CONFIG` names, `[tool.agentraft]` in `pyproject.toml`, and `REDIS_URL`. An empty
+    variable counts as unset. A relative path in a file starts at the file's directory.
+
+    Args:
+        names: The settings to look up in the environment. All entries of the files are returned.
+        table: The TOML table that holds the settings, or "" for the top level.
+        arguments: The values that the caller has passed explicitly.
 
     Raises:
-        InvalidConfig: A file is not valid TOML, or AGENTRAFT_CONFIG names a missing file.
+        InvalidConfig: A file is invalid, or `AGENTRAFT_CONFIG` names a missing file.
     """
-    named = os.environ.get("AGENTRAFT_CONFIG")
-    if named and not Path(named).is_file():
-        raise InvalidConfig(
-            f"AGENTRAFT_CONFIG must be the path of an existing file, got {named!r}."
-        )
-    ours = _read(Path(named or CONFIG_FILE), containing)
-    project = _read(Path("pyproject.toml"), containing).get("tool", {}).get("agentraft", {})
-    return [(named or CONFIG_FILE, _table(ours, table)), ("pyproject.toml", _table(project, table))]
-
-
-def setting_text(name: str) -> str | None:
-    """Return one setting from the environment or else the files, without importing pydantic."""
-    if text := os.environ.get(f"AGENTRAFT_{name.upper()}"):
-        return text
-    files = settings_in_files("", containing=name)
-    return next((str(values[name]) for _, values in files if name in values), None)
-
-
-def _table(values: dict[str, Any], table: str) -> dict[str, Any]:
-    found = (
-        values.get(table, {})
-        if table
-        else {name: value for name, value in values.items() if name not in _TABLES}
-    )
-    if not isinstance(found, dict):
-        raise InvalidConfig(
-            f"{table} in {CONFIG_FILE} must be a table. Write [{table}], followed by one setting "
-            "per line."
-        )
+    found = {name: Configured(value, "argument") for name, value in (arguments or {}).items()}
+    variables = {name: variable_of(name, table) for name in names}
+    sources = [
+        {
+            name: Configured(text, f"environment {variable}")
+            for name, variable in variables.items()
+            if (text := os.environ.get(variable))
+        },
+        *(_settings_in(file, table) for file in _settings_files()),
+    ]
+    for source in sources:
+        if "store" in found and found["store"].value != "embedded":
+            source.pop("directory", None)  # It belongs to the store that was overridden.
+        found = source | found
+    url = os.environ.get("REDIS_URL")
+    if url and "store" in names and "store" not in found and not found.get("directory", [None])[0]:
+        found["store"] = Configured(url, "environment REDIS_URL")
     return found
 
 
-def _read(file: Path, containing: str) -> dict[str, Any]:
+def variable_of(name: str, table: str = "") -> str:
+    """Return the name of a setting's environment variable."""
+    return "_".join(filter(None, ("agentraft", table, name))).upper()
+
+
+def project_directory() -> Path:
+    """Return the directory of the settings file, or the working directory if there is none."""
+    files = _settings_files()
+    return files[0].parent if files else Path.cwd()
+
+
+def _settings_files() -> list[Path]:
+    """Return the settings files of the project, highest precedence first.
+
+    The project is the nearest directory that has such a file, at or above the working directory.
+    Without one, the search starts at the running script, which a scheduler may start anywhere.
+    """
+    if named := os.environ.get("AGENTRAFT_CONFIG"):
+        if not (file := Path(named).absolute()).is_file():
+            raise InvalidConfig(
+                f"AGENTRAFT_CONFIG must be the path of an existing file, got {named!r}."
+            )
+        return [file, *(other for other in _files_in(file.parent) if other.name != CONFIG_FILE)]
+    for start in _search_starts():
+        for directory in (start, *start.parents):
+            if files := _files_in(directory):
+                _check_owners(files, start)
+                return files
+    return []
+
+
+def _search_starts() -> list[Path]:
+    main = sys.modules.get("__main__")
+    script = getattr(main, "__file__", None) or ""
+    is_script = script.endswith(".py") and getattr(main, "__spec__", None) is None
+    starts = [Path(script).absolute().parent] if is_script else []
     try:
-        data = file.read_bytes() if file.is_file() else b""
-        return tomllib.loads(data.decode()) if containing.encode() in data else {}
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise InvalidConfig(f"The settings file {file} is not valid TOML: {error}") from None
+        return [Path.cwd(), *starts]
+    except FileNotFoundError:  # The working directory has been deleted.
+        return starts
+
+
+def _files_in(directory: Path) -> list[Path]:
+    own, shared = directory / CONFIG_FILE, directory / _PROJECT_FILE
+    files = [own] if os.path.isfile(own) else []  # noqa: PTH113 - a forbidden directory has none
+    if os.access(shared, os.R_OK) and _read(shared) is not None:
+        files.append(shared)
+    return files
+
+
+def _check_owners(files: list[Path], start: Path) -> None:
+    """Reject a file that another user has left in a shared parent directory, such as /tmp."""
+    for file in files:
+        if file.parent != start and file.stat().st_uid not in {0, os.getuid(), start.stat().st_uid}:
+            raise InvalidConfig(
+                f"The settings file of a parent directory must belong to you, got {file}. To use "
+                f"it, set AGENTRAFT_CONFIG. Otherwise create an empty {CONFIG_FILE} in {start}."
+            )
+
+
+def _settings_in(file: Path, table: str) -> dict[str, Configured]:
+    values = _read(file) or {}
+    if table:
+        values = values.get(table, {})
+    if not isinstance(values, dict):
+        raise InvalidConfig(
+            f"{table or 'tool.agentraft'} in {file} must be a table, with one setting per line."
+        )
+    return {
+        name: Configured(_anchored(value, file.parent) if name in _PATHS else value, str(file))
+        for name, value in values.items()
+        if table or name not in _TABLES
+    }
+
+
+def _anchored(path: object, directory: Path) -> object:
+    if isinstance(path, list):
+        return [_anchored(item, directory) for item in path]
+    if isinstance(path, str) and path not in {"", "off"} and "://" not in path:
+        return str(directory / Path(path).expanduser())
+    return path
+
+
+def _read(file: Path) -> dict[str, Any] | None:
+    """Return the settings in a file, or None for a `pyproject.toml` without our table."""
+    try:
+        data = file.read_bytes()
+        if file.name != _PROJECT_FILE:
+            return _parsed(data)
+        return _parsed(data).get("tool", {}).get("agentraft") if b"agentraft" in data else None
+    except (OSError, tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise InvalidConfig(f"The settings file {file} must be readable TOML: {error}") from None
+
+
+@functools.lru_cache(maxsize=8)
+def _parsed(data: bytes) -> dict[str, Any]:
+    return tomllib.loads(data.decode())

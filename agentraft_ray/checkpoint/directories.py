@@ -9,6 +9,8 @@ import logging
 import os
 from pathlib import Path
 
+from agentraft_ray._util.settings_files import project_directory, read_settings
+
 __all__ = ["data_directory", "default_directory"]
 
 _log = logging.getLogger("agentraft_ray")
@@ -20,13 +22,13 @@ _warned: set[Path] = set()
 
 
 def default_directory() -> Path:
-    """Return `AGENTRAFT_HOME` if it is set, otherwise `.agentraft` in the working directory.
+    """Return the setting `directory`, else `AGENTRAFT_HOME`, else `.agentraft` in the project.
 
-    If the working directory is Ray's temporary copy of a job's code, `~/.agentraft` is used
-    instead.
+    If the project is Ray's temporary copy of a job's code, `~/.agentraft` is used instead.
     """
-    home = os.environ.get("AGENTRAFT_HOME")
-    return Path(home) if home else _outside_ray_cache(Path(_NAME))
+    configured = read_settings(["directory"]).get("directory")
+    named = os.environ.get("AGENTRAFT_HOME") if configured is None else str(configured.value)
+    return _outside_ray_cache(Path(named) if named else project_directory() / _NAME)
 
 
 def data_directory(wanted: Path | str | None = None) -> Path:

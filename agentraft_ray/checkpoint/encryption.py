@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.identity import GENESIS
-from agentraft_ray._util.settings_files import setting_text
+from agentraft_ray._util.settings_files import read_settings
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
 
 if TYPE_CHECKING:
@@ -316,7 +316,8 @@ class EncryptingCipher:
 
 def configured_cipher() -> Cipher:
     """Return the cipher for the key in the environment, or else in the settings files."""
-    return cipher_for(setting_text("encryption_key"))
+    key = read_settings(["encryption_key"]).get("encryption_key")
+    return cipher_for(None if key is None else str(key.value))
 
 
 def cipher_for(key: bytes | str | None) -> Cipher:

@@ -11,6 +11,8 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import replace
+from pathlib import Path
+from typing import Self
 
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._engine.observers import logged_events
@@ -101,22 +103,32 @@ class Client:
     Any method may raise `StoreUnavailable`.
 
     Args:
-        store: The store. The caller must open and close it.
-        cipher: The store's cipher. Defaults to that of the store object, and else to the key in
-            `AGENTRAFT_ENCRYPTION_KEY`.
+        store: A store object, which the caller must close. Or "embedded", a `Path` for its data,
+            or the URL of a server. Defaults to the configured store, as on the command line.
+        cipher: The store's cipher. Defaults to that of the store object, and else to the
+            configured key.
         lease_ttl_s: The duration of the lease under which this process claims runs, in seconds.
+
+    Raises:
+        InvalidConfig: A setting is invalid.
     """
 
     def __init__(
         self,
-        store: RunStore,
+        store: RunStore | str | Path | None = None,
         cipher: Cipher | None = None,
         *,
-        lease_ttl_s: float = Limits.lease_ttl_s,
+        lease_ttl_s: float | None = None,
     ) -> None:
-        self.store = store
+        self._owns_store = store is None or isinstance(store, str | Path)
+        if store is None or isinstance(store, str | Path):
+            from agentraft_ray._settings import settings_of, store_arguments, store_of  # noqa: PLC0415 - slow import
+
+            settings = settings_of(**store_arguments(store))
+            store, lease_ttl_s = store_of(settings, cipher), lease_ttl_s or settings.lease_ttl_s
+        self.store: RunStore = store
         self.logs = RunLogs(store, cipher)
-        self.lease_ttl_s = lease_ttl_s
+        self.lease_ttl_s = lease_ttl_s or Limits.lease_ttl_s
         self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)
         self.scores = StoreScores(self.logs)
@@ -125,10 +137,18 @@ class Client:
         self._folds = FoldCache(self.logs, _MAX_CACHED_FOLDS)
 
     async def close(self) -> None:
-        """Stop the client's background tasks. The store stays open."""
+        """Stop the background tasks, and close the store unless it was given as an object."""
         await self.watch.close()
         await self.change_feed.close()
         await self.scores.close()
+        if self._owns_store:
+            await self.store.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
 
     # Reading runs.
 

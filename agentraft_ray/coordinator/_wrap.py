@@ -1,6 +1,6 @@
 """The `wrap` function, which builds a coordinator from a pipeline and its settings.
 
-This module reads the environment variables and assembles the store, verifier and runtime.
+This module assembles the store, verifier and runtime.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Protocol, TypedDict
+from typing import TYPE_CHECKING, Any, Protocol, TypedDict
 
 from agentraft_ray._engine.definitions import DefinitionRecorder
 from agentraft_ray._engine.executor import LocalPipeline
@@ -20,7 +20,7 @@ from agentraft_ray._providers.connections import guard_process
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._providers.process_permits import checked_rate_limits
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray._util.settings_files import setting_text
+from agentraft_ray._util.in_evaluation import may_be_evaluated
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import (
     ROLLBACK_DEPTH,
@@ -39,7 +39,7 @@ from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.coordinator._coordinator import Coordinator, Rewrap
 from agentraft_ray.coordinator._local import LocalConnection
-from agentraft_ray.coordinator._notify.destinations import NotifySettings, settings_for
+from agentraft_ray.coordinator._notify.destinations import NotifySettings, notifications_of
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 from agentraft_ray.events import Event
 from agentraft_ray.limits import (
@@ -60,6 +60,9 @@ from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.tiered import TieredVerifier
+
+if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
 
 __all__ = [
     "ClusterPort",
@@ -157,15 +160,16 @@ def wrap(
 
     `store`, `durability`, `archive`, `encryption_key`, `notify` and `cluster` select the
     deployment. The other settings are the pipeline's policy, which has the same effect in one
-    process and on a cluster.
+    process and on a cluster. Deployment settings that are not passed come from the `AGENTRAFT_*`
+    variables, the project's `agentraft.toml` or `pyproject.toml`, and `REDIS_URL`, in that order.
 
     Args:
         pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
         verifier: The verifier for every output, or its import path. The default applies rules, and
             then the model that the environment configures, if any.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
-            a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to `REDIS_URL`
-            if it is set, and otherwise to "memory".
+            a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
+            configured store, and to "memory" if none is configured or inside an evaluation.
         max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
             overrides it.
         failure_threshold: The number of consecutive rejections, from at least three runs, that
@@ -288,17 +292,15 @@ def wrap(
         plain,
     )
     _warn_about_missing(compiled.own_verifiers)
-    limits = (
-        _limits_with_store(limits, store)
-        if isinstance(store, RunStore)
-        else _with_retention(limits)
-    )
-    notifications = settings_for(notify)
-    run_store, mirror = _open_store(store, durability, limits, archive)
+    if isinstance(store, RunStore):
+        limits = _limits_with_store(limits, store)
+    given_cipher = None if encryption_key is None else EncryptingCipher(encryption_key)
+    deployment = _deployment(store, limits, durability=durability, archive=archive, notify=notify)
+    notifications = notifications_of(deployment).checked()
+    run_store, mirror = _open_store(store, deployment, given_cipher, durability, archive)
     owns_store = not isinstance(store, RunStore)
-    cipher = run_store.use_cipher(
-        None if encryption_key is None else EncryptingCipher(encryption_key)
-    )
+    lease_ttl_s = deployment.lease_ttl_s if owns_store else limits.lease_ttl_s
+    cipher = run_store.use_cipher(given_cipher)
     if mirror is not None and not isinstance(cipher, NoCipher):
         raise InvalidConfig(
             f"The custom checkpoint store {type(store).__name__} would receive plain outputs. Use "
@@ -321,7 +323,7 @@ def wrap(
             hook,
             mirror=mirror,
             owns_store=owns_store,
-            lease_ttl_s=limits.lease_ttl_s,
+            lease_ttl_s=lease_ttl_s,
             recorder=recorder,
             rewrap=rewrap,
             notify=notifications,
@@ -534,32 +536,37 @@ def _check_placement(pipeline: Pipeline) -> None:
         )
 
 
-def _with_retention(limits: Limits) -> Limits:
-    """Apply the configured retention to the fields that `limits` leaves unset."""
-    names = {"retention_s", "archive_retention_s", "idempotency_ttl_s"}
-    for name in names - changed_limits(limits).keys():
-        text = setting_text(name)
-        if text is not None and (name, text) != ("archive_retention_s", "0"):  # 0 means unset.
-            if not text.isdecimal() or int(text) < 1:
-                raise InvalidConfig(
-                    f"{name} must be a positive integer (seconds), got {text!r}. Correct "
-                    f"AGENTRAFT_{name.upper()} or the settings file."
-                )
-            limits = replace(limits, **{name: int(text)})
-    return limits
+def _deployment(
+    store: CheckpointStore | str | Path | None, limits: Limits, **given: object
+) -> ClusterSettings:
+    """Return the configured settings, overridden by the arguments of `wrap`."""
+    from agentraft_ray._settings import settings_of, store_arguments  # noqa: PLC0415 - slow import
+
+    given |= {
+        name: value for name, value in changed_limits(limits).items() if name in DEPLOYMENT_LIMITS
+    }
+    arguments = {name: value for name, value in given.items() if value is not None}
+    if not isinstance(store, RunStore | CheckpointStore):
+        arguments |= store_arguments(store)
+    return settings_of(**arguments)
 
 
 def _open_store(
     store: CheckpointStore | str | Path | None,
+    deployment: ClusterSettings,
+    cipher: Cipher | None,
     durability: str | None,
-    limits: Limits,
     archive: str | Path | None,
 ) -> tuple[RunStore, Mirror | None]:
+    from agentraft_ray._settings import limits_of, settings_of, store_of  # noqa: PLC0415 - slow import
+
     if store is None:
-        store = os.environ.get("REDIS_URL") or "memory"
-    if archive not in {None, "off"} and (
-        not isinstance(store, str | Path) or str(store) == "memory"
-    ):
+        # The runs that an evaluated step starts have seen injected faults.
+        is_durable = settings_of().names_a_store and not may_be_evaluated()
+        store = deployment.store if is_durable else "memory"
+    if isinstance(store, str | Path) and store != "memory":
+        return store_of(deployment, cipher), None
+    if archive not in {None, "off"}:
         raise InvalidConfig(
             "archive requires store='embedded', a directory or a URL. If you create the store "
             "yourself, pass archive= to the store's constructor instead."
@@ -571,36 +578,14 @@ def _open_store(
                 f"{durability!r}. Pass it to the store's constructor."
             )
         return store, None
-    if isinstance(store, CheckpointStore):
-        if durability not in {None, "memory"}:
-            raise InvalidConfig(
-                "durability must be 'memory' with the custom checkpoint store "
-                f"{type(store).__name__}, got {durability!r}. A custom store only mirrors an "
-                "in-memory log. For a durable log, pass store='embedded' or a server's URL."
-            )
-        return InMemoryCheckpointStore(limits=limits), Mirror(store)
-    if str(store) == "memory":
-        if durability not in {None, "memory"}:
-            raise InvalidConfig(
-                f"durability={durability!r} requires a durable store. Pass store='embedded' or a "
-                "server's URL."
-            )
-        return InMemoryCheckpointStore(limits=limits), None
-    from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
-    from agentraft_ray.checkpoint.redis._url import redact  # noqa: PLC0415 - slow import
-
-    options: dict[str, Any] = {
-        "durability": durability or "fsync",
-        "limits": limits,
-        "archive": archive or setting_text("archive"),
-    }
-    if str(store) == "embedded":
-        return RedisCheckpointStore.embedded(**options), None
-    if "://" in str(store):
-        return RedisCheckpointStore(str(store), **options), None
-    if isinstance(store, Path):
-        return RedisCheckpointStore.embedded(store, **options), None
-    raise InvalidConfig(
-        "store must be a store object, 'memory', 'embedded', a directory (Path) or a redis:// "
-        f"URL, got {redact(str(store))!r}."
-    )
+    mirror = Mirror(store) if isinstance(store, CheckpointStore) else None
+    if durability not in {None, "memory"}:
+        raise InvalidConfig(
+            f"durability={durability!r} requires a durable store. Pass store='embedded' or a "
+            "server's URL."
+            if mirror is None
+            else "durability must be 'memory' with the custom checkpoint store "
+            f"{type(store).__name__}, got {durability!r}. A custom store only mirrors an "
+            "in-memory log. For a durable log, pass store='embedded' or a server's URL."
+        )
+    return InMemoryCheckpointStore(limits=limits_of(deployment)), mirror

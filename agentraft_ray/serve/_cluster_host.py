@@ -9,13 +9,13 @@ from contextlib import asynccontextmanager
 
 from agentraft_ray._engine.definitions import definition_in, document_name
 from agentraft_ray._protocol.plan import PlanSpec
+from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.breaker.actor import statuses_in
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._cluster import Cluster
-from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.pipeline import Task

@@ -17,9 +17,9 @@ with importing_extra("Ray Serve", "ray-serve"):
 
     from agentraft_ray.cluster._cluster import Cluster
 
+from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.signals import wait_for_stop_signal
 from agentraft_ray.actors import options
-from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.serve._cluster_host import cluster_services
 from agentraft_ray.serve._server import ListenAddress
 from agentraft_ray.serve.app import create_app

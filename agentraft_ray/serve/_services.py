@@ -16,6 +16,7 @@ from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._engine.managed_run import RunRequest
 from agentraft_ray._engine.manager import AtCapacity, RunManager
 from agentraft_ray._protocol.plan import Plan, PlanSpec
+from agentraft_ray._settings import ClusterSettings, cipher_of, store_of
 from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.outages import SCOPE
 from agentraft_ray._util.periodic import repeat
@@ -25,8 +26,7 @@ from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference
-from agentraft_ray.cluster._settings import ClusterSettings
-from agentraft_ray.cluster._stores import cipher_of, store_of
+from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.coordinator._wrap import pipeline_factory
 from agentraft_ray.errors import (
@@ -86,7 +86,7 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
     The pipelines are imported immediately. If there are none, the server executes no runs. Raises
     InvalidConfig, InvalidPipeline or VerifierUnavailable.
     """
-    notify = store.notifications.checked()
+    notify = notifications_of(store).checked()
     references = {
         name: load_reference(entry.path, entry.verifier, entry.run_settings())
         for name, entry in settings.pipelines.items()

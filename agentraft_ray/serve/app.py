@@ -21,8 +21,7 @@ with importing_extra("The HTTP server", "serve"):
     from starlette.routing import Route
 
 from agentraft_ray import __version__
-from agentraft_ray.cluster._settings import load_settings
-from agentraft_ray.cluster._stores import local_settings
+from agentraft_ray._settings import load_settings, settings_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
@@ -59,7 +58,7 @@ def from_settings() -> FastAPI:
     """
     settings = load_settings(ServeSettings)
     reject_settings(settings, "another ASGI server", "port", "client_timeout_s")
-    return create_app(settings, local_services(settings, local_settings()))
+    return create_app(settings, local_services(settings, settings_of()))
 
 
 def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:

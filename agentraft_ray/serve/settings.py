@@ -7,11 +7,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
-from pydantic_settings import SettingsConfigDict
 
+from agentraft_ray._settings import LayeredSettings
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.cluster._pipeline_references import with_settings
-from agentraft_ray.cluster._settings import LayeredSettings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided, Price, RateLimit
 from agentraft_ray.serve._auth import Tokens, new_token, read_tokens
@@ -68,7 +67,6 @@ class ServeSettings(LayeredSettings):
     ``[tool.agentraft.serve]`` in ``pyproject.toml``.
     """
 
-    model_config = SettingsConfigDict(env_prefix="AGENTRAFT_SERVE_", extra="forbid", frozen=True)
     table: ClassVar[str] = "serve"
     what: ClassVar[str] = "server settings"
 

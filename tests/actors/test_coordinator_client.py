@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from agentraft_ray import Step, Task
+from agentraft_ray._settings import settings_of
 from agentraft_ray.actors.rpc.messages import (
     COORDINATOR_FULL,
     Loaded,
@@ -28,7 +29,6 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import CoordinatorClient, Subscription
 from agentraft_ray.cluster._deployment import spec_of
-from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import StoreUnavailable
 from tests.actors.hosted import WAIT_S, compiled

@@ -46,6 +46,7 @@ from agentraft_ray import (
 from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._providers.base import ProviderConfig, SdkClient
 from agentraft_ray._providers.models import Thinking, traits_of
+from agentraft_ray._settings import ClusterOptions, ClusterSettings, settings_of
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors.checkpoint_store import open_store
 from agentraft_ray.actors.controller.spec import DeploymentSpec
@@ -55,7 +56,6 @@ from agentraft_ray.actors.worker import WorkerSettings
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._deployment import spec_of
-from agentraft_ray.cluster._settings import ClusterOptions, ClusterSettings, settings_of
 from agentraft_ray.coordinator._wrap import PolicyOptions
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
@@ -882,8 +882,9 @@ def test_directory_variable_cannot_be_combined_with_store_url(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_DIRECTORY", "logs")
+    monkeypatch.setenv("AGENTRAFT_STORE", "redis://store:1")
     with pytest.raises(InvalidConfig, match=r"directory.*must be omitted"):
-        settings_of(store="redis://store:1")
+        settings_of()
 
 
 def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(

@@ -22,11 +22,11 @@ from agentraft_ray import (
     Task,
     wrap,
 )
+from agentraft_ray._settings import load_settings
 from agentraft_ray._worker.compiled_pipeline import RunSettings, plan_of_pipeline
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.cluster._settings import load_settings
 from agentraft_ray.limits import Limits
 from agentraft_ray.serve._server import serving
 from agentraft_ray.serve._services import ReadOnlyHost, Services

@@ -464,7 +464,7 @@ def test_default_directory_honors_agentraft_home(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("AGENTRAFT_HOME", raising=False)
-    assert default_directory() == Path(".agentraft")
+    assert default_directory() == tmp_path / ".agentraft"
     assert EmbeddedServer().directory == tmp_path / ".agentraft"
     monkeypatch.setenv("AGENTRAFT_HOME", str(tmp_path / "other"))
     assert EmbeddedServer().directory == tmp_path / "other"

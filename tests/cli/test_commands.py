@@ -696,11 +696,13 @@ def test_settings_are_shown_with_their_sources(
         "environment AGENTRAFT_COORDINATORS",
     )
     assert found["cluster"]["encryption_key"]["value"] == "********"
-    assert found["serve"]["pipelines"]["source"] == "agentraft.toml"
+    assert found["serve"]["pipelines"]["source"].endswith("agentraft.toml")
     assert found["serve"]["pipelines"]["value"]["memo"]["path"] == "pipeline:pipeline"
-    monkeypatch.setenv("REDIS_URL", "redis://ann:hidden@elsewhere:1/0")
+    monkeypatch.setenv("AGENTRAFT_STORE", "redis://ann:hidden@elsewhere:1/0")
     outcome = agentraft("config", "show", "--sources")
-    assert re.search(r"store +redis://ann:\*\*\*@elsewhere:1/0 +environment REDIS_URL", outcome.out)
+    assert re.search(
+        r"store +redis://ann:\*\*\*@elsewhere:1/0 +environment AGENTRAFT_ST", outcome.out
+    )
 
 
 @pytest.mark.slow

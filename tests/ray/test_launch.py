@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Task, wrap
+from agentraft_ray._settings import settings_of
 from agentraft_ray.actors import options
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from tests.ray.pipelines import COUNT_3, COUNT_3_ASKING, QUICKSTART
 from tests.ray.programs import PROGRAM_S
@@ -188,7 +188,7 @@ def test_settings_sources_follow_precedence_order(
     [
         ({"workers": 0}, "workers: .*got 0"),
         ({"coordinators": "many"}, "coordinators: .*got 'many'"),
-        ({"colour": "red"}, "colour: .*got 'red'"),
+        ({"colour": "red"}, "colour: Extra"),
         ({"durability": "maybe", "name": "odd"}, "maybe"),
         ({"store": "ftp://nowhere", "directory": None, "name": "odd"}, "ftp://nowhere"),
         ({"encryption_key": "short", "name": "odd"}, "32 bytes"),

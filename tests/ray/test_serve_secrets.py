@@ -10,8 +10,8 @@ import pytest
 import ray
 from ray import serve
 
+from agentraft_ray._settings import settings_of
 from agentraft_ray.cluster import _ray_session
-from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.serve import _ray_serve, configured
 from agentraft_ray.serve._auth import new_token
 from agentraft_ray.serve.settings import ServeSettings

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Task
+from agentraft_ray._settings import settings_of
 from agentraft_ray.cluster import _deployment
-from agentraft_ray.cluster._settings import settings_of
 from agentraft_ray.serve._cluster_host import cluster_services
 from agentraft_ray.serve.settings import ServeSettings
 from tests.ray.pipelines import executions

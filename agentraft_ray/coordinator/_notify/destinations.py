@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
-import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray.errors import InvalidConfig
+
+if TYPE_CHECKING:
+    from agentraft_ray._settings import ClusterSettings
 
 INTERVAL_S = 300
 _TIMEOUT_S = 30.0
@@ -44,20 +47,10 @@ class NotifySettings:
         return self
 
 
-def settings_for(urls: str | Sequence[str] | None) -> NotifySettings | None:
-    """Return the checked settings for `wrap(notify=urls)` and the environment."""
-    urls = os.environ.get("AGENTRAFT_NOTIFY", "") if urls is None else urls
-    if not isinstance(urls, Sequence) or not all(isinstance(url, str) for url in urls):
-        raise InvalidConfig("notify must be an Apprise URL or a list of URLs, as strings.")
-    interval = os.environ.get("AGENTRAFT_NOTIFY_INTERVAL_S") or str(INTERVAL_S)
-    if not interval.isdecimal() or int(interval) < 1:
-        raise InvalidConfig(
-            f"AGENTRAFT_NOTIFY_INTERVAL_S must be a positive integer, got {interval!r}."
-        )
-    text = urls if isinstance(urls, str) else " ".join(urls)
-    return NotifySettings(
-        text, os.environ.get("AGENTRAFT_MONITOR_URL", ""), int(interval)
-    ).checked()
+def notifications_of(settings: ClusterSettings) -> NotifySettings:
+    """Return the settings of notifications, not yet checked."""
+    urls = settings.notify.get_secret_value() if settings.notify else ""
+    return NotifySettings(urls, settings.monitor_url, settings.notify_interval_s)
 
 
 @functools.lru_cache

@@ -33,7 +33,7 @@ from agentraft_ray.checkpoint._holds import expire_copies
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import ERASED, CheckpointStore
-from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
@@ -154,7 +154,8 @@ async def evaluate(
         answer_column: A column of known answers, which the pipeline never sees.
         goal: The goal of every row. Defaults to the column "goal".
         runs: The ids of stored runs to use as clean runs. They are only read.
-        source: The client of the store that has `runs`. Defaults to that of `store` or `cluster`.
+        source: The client of the store that has `runs`. Defaults to that of `store` or `cluster`,
+            and else to that of the configured store.
         faults: The faults, or the names of built-in ones. Defaults to all built-in faults.
         steps: The names of the steps in which to inject faults. Defaults to all steps.
         mode: "full", or "detect" to check only whether the verifiers and guards detect each fault.
@@ -185,8 +186,8 @@ async def evaluate(
         name: The name under which results are stored. An unfinished evaluation with the same name
             and settings resumes, and a finished one is replaced. Defaults to a new name.
         ignore_code_changes: Whether to resume although the application's source has changed.
-        store: The store of those results; see `wrap`. Defaults to "memory", or to the default of
-            `wrap` if `runs` must be read from it.
+        store: The store of those results; see `wrap`. Defaults to "memory", even if a store is
+            configured.
         encryption_key: The key of that store; see `wrap`.
         cluster: A cluster on which to run the jobs.
         max_concurrency: The maximum number of concurrent jobs.
@@ -226,11 +227,9 @@ async def evaluate(
         path=path,
     )
     run_ids = sorted(_names("runs", runs))
-    store = (
-        "memory"
-        if store is None and cluster is None and (source is not None or not run_ids)
-        else store
-    )
+    reads_configured = bool(run_ids) and source is None and store is None and cluster is None
+    if store is None and cluster is None:
+        store = "memory"
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
     campaign = Campaign(
         tasks,
@@ -245,7 +244,11 @@ async def evaluate(
         ignore_code_changes,
         on_cluster=cluster is not None,
     )
-    return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
+    async with AsyncExitStack() as opened:
+        if reads_configured:
+            cipher = None if encryption_key is None else EncryptingCipher(encryption_key)
+            source = await opened.enter_async_context(Client(cipher=cipher))
+        return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
 
 
 def _compiled(

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier.calibration import (
@@ -33,8 +34,7 @@ def calibrate(
     """Measure the verifier at the import path `reference`, and print and save its calibration."""
     # Check the path before paying for any verdict.
     check_writable("--out", out)
-    # Console scripts do not have the working directory on sys.path.
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     verifier = verifier_at(reference)
     if isinstance(verifier, CalibratedVerifier) and max_false_alarm_rate is not None:
         verifier = verifier.verifier

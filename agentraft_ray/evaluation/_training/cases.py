@@ -6,10 +6,10 @@ These commands never modify a run's log.
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.verifier._prompt import compact, request_text
@@ -60,8 +60,7 @@ def replay(cases: Sequence[LabelledCase], verifier: str) -> None:
 
 def _disagreements(cases: Sequence[LabelledCase], path: str) -> list[LabelledCase]:
     """Print and return the cases on which the verifier at `path` disagrees with the label."""
-    # Console scripts do not have the working directory on sys.path.
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     verdicts = asyncio.run(verify_cases(verifier_at(path), cases))
     found = []
     for case, verdict in zip(cases, verdicts, strict=True):

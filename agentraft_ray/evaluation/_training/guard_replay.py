@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.untrusted_text import coded, written_out
@@ -225,8 +225,7 @@ def replay_chats(guard: str, chats: Path, *, as_json: bool) -> int:
 
 
 def _guard_at(path: str) -> Guard:
-    # Console scripts do not have the working directory on sys.path.
-    sys.path.insert(0, str(Path.cwd()))
+    add_project_to_path()
     found = import_object(path)
     if not isinstance(found, Guard) and callable(found):
         try:

@@ -13,8 +13,8 @@ import pytest
 import yaml
 
 from agentraft_ray._cli.batch import run as batch_run
+from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray.cluster._settings import ClusterSettings
 from agentraft_ray.cluster.kubernetes._job_protocol import FINAL_EXIT_CODE
 from agentraft_ray.cluster.kubernetes._render import render_batch, render_cluster
 from agentraft_ray.cluster.kubernetes._render_secrets import generate_secrets

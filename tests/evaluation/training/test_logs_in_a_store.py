@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray.cluster._stores import local_settings, store_of
+from agentraft_ray._settings import settings_of, store_of
 from agentraft_ray.verifier import MockVerifier, read_cases
 from tests.evaluation.training.command import verifier_command
 
@@ -42,7 +42,7 @@ def test_encrypted_embedded_store_is_read_with_its_key(
     monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", key)
 
     async def run() -> None:
-        store = store_of(local_settings(**settings))
+        store = store_of(settings_of(**settings))
         try:
             pipeline = Pipeline([Step("write", lambda ctx: "To Oslo")], "post")
             await wrap(pipeline, verifier=MockVerifier(), store=store, encryption_key=key).run(

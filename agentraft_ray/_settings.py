@@ -1,41 +1,49 @@
-"""Cluster settings, and the layered lookup of settings in general.
+"""The deployment settings, and the store that they describe.
 
-Arguments take precedence over environment variables, then `agentraft.toml`, and then
-`[tool.agentraft]` in `pyproject.toml`.
+`wrap`, `Client`, the command line, the server and the cluster all resolve their store here.
 """
 
 from __future__ import annotations
 
-import os
+import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, ClassVar, NamedTuple, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypedDict, TypeVar, get_origin
 
-from pydantic import Field, SecretStr, ValidationError, ValidationInfo, field_validator
-from pydantic_settings import (
-    BaseSettings,
-    InitSettingsSource,
-    PydanticBaseSettingsSource,
-    SettingsConfigDict,
-    SettingsError,
+from pydantic import (
+    BaseModel,
+    ConfigDict,
+    Field,
+    SecretStr,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+    model_validator,
 )
 
 from agentraft_ray._util.locations import open_location
-from agentraft_ray._util.settings_files import CONFIG_FILE, settings_in_files
-from agentraft_ray.checkpoint.directories import default_directory
+from agentraft_ray._util.settings_files import CONFIG_FILE, read_settings, variable_of
+from agentraft_ray.checkpoint.directories import data_directory
+from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.redis._url import redact
-from agentraft_ray.coordinator._notify.destinations import INTERVAL_S, NotifySettings
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.limits import MAX_RETENTION_S, Limits
+from agentraft_ray.limits import DEPLOYMENT_LIMITS, MAX_RETENTION_S, Limits
+
+if TYPE_CHECKING:
+    from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 
 __all__ = [
     "ClusterOptions",
     "ClusterSettings",
     "LayeredSettings",
     "Setting",
+    "cipher_of",
     "explain",
+    "limits_of",
     "load_settings",
     "settings_of",
+    "store_arguments",
+    "store_of",
 ]
 
 S = TypeVar("S", bound="LayeredSettings")
@@ -50,30 +58,32 @@ class Setting(NamedTuple):
     meaning: str
 
 
-class LayeredSettings(BaseSettings):
-    """The base class of settings that come from arguments, the environment and TOML files.
+class LayeredSettings(BaseModel):
+    """The base class of settings that `read_settings` completes from the environment and files.
 
     `table` is the TOML table that holds the settings, or "" for the top level. `what` names the
     settings in error messages.
     """
 
+    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
     table: ClassVar[str] = ""
     what: ClassVar[str] = ""
 
+    @model_validator(mode="before")
     @classmethod
-    def settings_customise_sources(
-        cls,
-        settings_cls: type[BaseSettings],
-        init_settings: PydanticBaseSettingsSource,
-        env_settings: PydanticBaseSettingsSource,
-        dotenv_settings: PydanticBaseSettingsSource,  # noqa: ARG003 - .env files are not read
-        file_secret_settings: PydanticBaseSettingsSource,  # noqa: ARG003
-    ) -> tuple[PydanticBaseSettingsSource, ...]:
-        """Return the sources of the settings, highest precedence first."""
-        files = [
-            InitSettingsSource(settings_cls, values) for _, values in settings_in_files(cls.table)
-        ]
-        return (init_settings, env_settings, *files)
+    def _add_configured(cls, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        values = {}
+        for name, (value, source) in read_settings(cls.model_fields, cls.table, arguments).items():
+            is_json = source.startswith("environment") and get_origin(
+                cls.model_fields[name].annotation
+            ) in {dict, tuple}
+            try:
+                values[name] = json.loads(value) if is_json else value
+            except json.JSONDecodeError:
+                raise ValueError(
+                    f'{name} in {source} must be JSON, such as ["one", "two"]'
+                ) from None
+        return values
 
 
 def load_settings(settings: type[S], **arguments: Any) -> S:
@@ -85,41 +95,36 @@ def load_settings(settings: type[S], **arguments: Any) -> S:
     """
     try:
         return settings(**arguments)
-    except SettingsError as error:
-        raise InvalidConfig(
-            f"Invalid {settings.what}: {error}. In an environment variable, write a list or table "
-            'as JSON, such as ["one", "two"].'
-        ) from None
     except ValidationError as error:
+        # The value of an unknown setting may be a secret under a misspelled name.
         wrong = "; ".join(
-            f"{'.'.join(map(str, detail['loc']))}: {detail['msg']} (got {detail['input']!r})"
+            f"{'.'.join(map(str, detail['loc']))}: {detail['msg']}".removeprefix(": Value error, ")
+            + f" (got {_shown(detail['input'])!r})"
+            * (bool(detail["loc"]) and detail["type"] != "extra_forbidden")
             for detail in error.errors()
         )
-        prefix, table = settings.model_config.get("env_prefix", ""), settings.table
+        table = settings.table
+        own, shared = (f"[{table}] in ", f".{table}") if table else ("", "")
         raise InvalidConfig(
-            f"Invalid {settings.what}: {wrong}. Check the arguments, the {prefix}* variables, "
-            f"{f'[{table}] in ' if table else ''}{CONFIG_FILE} and "
-            f"[{'.'.join(filter(None, ('tool.agentraft', table)))}] in pyproject.toml."
+            f"Invalid {settings.what}: {wrong}. Check the arguments, the "
+            f"{variable_of('*', table)} variables, {own}{CONFIG_FILE} and "
+            f"[tool.agentraft{shared}] in pyproject.toml."
         ) from None
 
 
 def explain(settings: type[LayeredSettings], **arguments: Any) -> list[Setting]:
     """Return every setting with its value and source, or raise `InvalidConfig`."""
     values = load_settings(settings, **arguments)
-    prefix = settings.model_config.get("env_prefix", "")
-    environment = {name.upper() for name in os.environ}
-    files_found = settings_in_files(settings.table)
-    found = []
-    for name, field in settings.model_fields.items():
-        variable = f"{prefix}{name}".upper()
-        if name in arguments:
-            source = "argument"
-        elif variable in environment:
-            source = f"environment {variable}"
-        else:
-            source = next((origin for origin, given in files_found if name in given), "default")
-        found.append(Setting(name, _shown(getattr(values, name)), source, field.description or ""))
-    return found
+    found = read_settings(settings.model_fields, settings.table, arguments)
+    return [
+        Setting(
+            name,
+            _shown(getattr(values, name)),
+            found[name].source if name in found else "default",
+            field.description or "",
+        )
+        for name, field in settings.model_fields.items()
+    ]
 
 
 def _shown(value: Any) -> Any:
@@ -131,14 +136,13 @@ def _shown(value: Any) -> Any:
 class ClusterSettings(LayeredSettings):
     """The deployment settings of a cluster.
 
-    The store settings also apply to the command line and the HTTP server. The sources, in order of
-    precedence, are: arguments, environment variables (such as `AGENTRAFT_WORKERS=2`),
-    `agentraft.toml` (or the file that AGENTRAFT_CONFIG names), and `[tool.agentraft]`
-    in the working directory's `pyproject.toml`.
+    The settings of the store and of notifications also apply to `wrap`, `Client`, the command line
+    and the HTTP server. The sources, in order of precedence, are: arguments, environment variables
+    (such as `AGENTRAFT_WORKERS=2`), `agentraft.toml` (or the file that AGENTRAFT_CONFIG names),
+    `[tool.agentraft]` in `pyproject.toml`, and `REDIS_URL`.
     """
 
-    model_config = SettingsConfigDict(env_prefix="AGENTRAFT_", extra="forbid", frozen=True)
-    what: ClassVar[str] = "cluster settings"
+    what: ClassVar[str] = "settings"
 
     name: str | None = Field(
         None,
@@ -260,7 +264,7 @@ class ClusterSettings(LayeredSettings):
         None, description="Apprise URLs for notifications, as a list or separated by spaces."
     )
     notify_interval_s: int = Field(
-        INTERVAL_S, ge=1, description="Seconds for which further notifications are grouped."
+        300, ge=1, description="Seconds for which further notifications are grouped."
     )
     monitor_url: str = Field(
         "", description="The address of the monitor, for links in notifications."
@@ -339,10 +343,13 @@ class ClusterSettings(LayeredSettings):
     )
 
     @property
-    def notifications(self) -> NotifySettings:
-        """The settings of notifications, not yet checked."""
-        urls = self.notify.get_secret_value() if self.notify else ""
-        return NotifySettings(urls, self.monitor_url, self.notify_interval_s)
+    def names_a_store(self) -> bool:
+        """Whether a source has selected the store, or set something that only a server has."""
+        return (
+            bool({"store", "directory", "prefix"} & self.model_fields_set)
+            or ("durability" in self.model_fields_set and self.durability != "memory")
+            or self.archive not in {"", "off"}
+        )
 
     @field_validator("notify", mode="before")
     @classmethod
@@ -382,11 +389,11 @@ class ClusterSettings(LayeredSettings):
     def as_text(self) -> dict[str, str]:
         """Return the settings as strings for comparison between programs, including secrets."""
         key = self.encryption_key and self.encryption_key.get_secret_value()
-        directory = Path(self.directory or default_directory()).resolve()
+        directory = data_directory(self.directory)
         resolved = {
             "directory": directory,
             "encryption_key": key,
-            "notify": self.notifications.urls,
+            "notify": self.notify.get_secret_value() if self.notify else "",
         }
         return {name: str(value) for name, value in (dict(self) | resolved).items()}
 
@@ -453,3 +460,50 @@ class ClusterOptions(TypedDict, total=False):
 def settings_of(**arguments: Any) -> ClusterSettings:
     """Create `ClusterSettings` from the arguments, or raise `InvalidConfig`."""
     return load_settings(ClusterSettings, **arguments)
+
+
+def store_arguments(store: str | Path | None) -> dict[str, Any]:
+    """Return the settings that the `store` argument of `wrap` or `Client` stands for."""
+    if isinstance(store, Path):
+        return {"store": "embedded", "directory": store}
+    return {} if store is None else {"store": store}
+
+
+def store_of(settings: ClusterSettings, cipher: Cipher | None = None) -> RedisCheckpointStore:
+    """Create the configured store, which connects or starts its server on first use.
+
+    `cipher` replaces the configured key.
+
+    Raises:
+        InvalidConfig: The store settings are invalid.
+    """
+    from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415 - slow import
+
+    options: dict[str, Any] = {
+        "prefix": settings.prefix,
+        "durability": settings.durability,
+        "limits": limits_of(settings),
+        "archive": settings.archive,
+    }
+    if settings.store == "embedded":
+        store = RedisCheckpointStore.embedded(settings.directory, **options)
+    elif "://" in settings.store:
+        store = RedisCheckpointStore(settings.store, **options)
+    else:
+        raise InvalidConfig(
+            f"store must be 'embedded' or a redis:// URL, got {redact(settings.store)!r}. wrap "
+            "also accepts 'memory', a directory (Path) or a store object."
+        )
+    store.use_cipher(cipher or cipher_of(settings))
+    return store
+
+
+def cipher_of(settings: ClusterSettings) -> Cipher:
+    """Return the cipher for the configured key, or raise `InvalidConfig` if it is invalid."""
+    key = settings.encryption_key
+    return cipher_for(None if key is None else key.get_secret_value())
+
+
+def limits_of(settings: ClusterSettings) -> Limits:
+    """Return the store's `Limits`."""
+    return Limits(**{name: getattr(settings, name) for name in DEPLOYMENT_LIMITS})
