@@ -108,7 +108,7 @@ def test_uncommon_packages_are_documented() -> None:
         langchain-core langchain-openai langgraph matplotlib mcp
         mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api
         opentelemetry-exporter-otlp-proto-http opentelemetry-sdk pandas peft pint pyarrow pydantic
-        pydantic-ai-slim pydantic-settings pyright pytest pytest-asyncio pytest-rerunfailures
+        pydantic-ai-slim pyright pytest pytest-asyncio pytest-rerunfailures
         pytest-xdist pyyaml ray redis referencing rich ruff safetensors schemathesis scikit-learn
         scipy
         selenium setuptools smolagents starlette strands-agents tenacity torch transformers uvicorn
