@@ -21,14 +21,12 @@ if TYPE_CHECKING:
     from agentraft_ray.agents._pydantic_ai.agent import pydantic_ai
     from agentraft_ray.agents._recorded.smolagents import smolagents
     from agentraft_ray.agents._strands.agent import strands
-    from agentraft_ray.agents.mcp_tools import mcp_tool
 
 __all__ = [
     "TESTED_RELEASES",
     "File",
     "current_step",
     "langgraph",
-    "mcp_tool",
     "openai_agents",
     "prompt_of",
     "prompt_parts",
@@ -52,7 +50,6 @@ class TestedReleases(NamedTuple):
 
 TESTED_RELEASES = {
     "langgraph": TestedReleases("_langgraph.agent", "langgraph", "1.3", "1.4"),
-    "mcp_tool": TestedReleases("mcp_tools", "mcp", "2.1", "2.4"),
     "openai_agents": TestedReleases("_openai.agent", "openai-agents", "0.28", "0.29"),
     "pydantic_ai": TestedReleases("_pydantic_ai.agent", "pydantic-ai-slim", "2.75", "2.76"),
     "smolagents": TestedReleases("_recorded.smolagents", "smolagents", "1.26", "1.27"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import json
 import logging
 from collections.abc import AsyncIterator
@@ -18,7 +17,6 @@ with importing_extra("The HTTP server", "serve"):
     from fastapi.responses import FileResponse
     from fastapi.staticfiles import StaticFiles
     from starlette.exceptions import HTTPException
-    from starlette.routing import Route
 
 from agentraft_ray import __version__
 from agentraft_ray._settings import load_settings, settings_of
@@ -26,7 +24,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
 from agentraft_ray.serve._guard import LOG_RATE_LIMIT, RequestGuard
-from agentraft_ray.serve._mcp_endpoint import PATH, McpEndpoint
 from agentraft_ray.serve._review_routes import review_router
 from agentraft_ray.serve._routes import run_router, store_router, stream_router
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
@@ -107,8 +104,6 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         store_router,
     ):
         app.include_router(router)
-    if importlib.util.find_spec("mcp") is not None:
-        app.router.routes.append(Route(PATH, McpEndpoint(app)))
     _add_pages(app)
     _add_errors(app)
     app.add_middleware(RequestGuard, settings=settings, tokens=tokens)

@@ -146,12 +146,3 @@ async def test_effect_cannot_run_through_the_tool_manager_of_pydantic_ai() -> No
     )
     assert ran == []
     assert "must be called by the model" in report.evaluation.clean_runs[0].skipped
-
-
-async def test_mcp_step_needs_confirmation() -> None:
-    with pytest.raises(InvalidConfig, match="read-only: mcp:send"):
-        await evaluate(
-            Pipeline([Step("send", agents.mcp_tool("http://127.0.0.1:1/mcp", "send"))]),
-            [TASK],
-            verifier=MockVerifier(),
-        )

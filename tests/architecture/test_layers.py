@@ -120,8 +120,7 @@ RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
     (
-        "agents google langchain_core langgraph mcp openai pydantic_ai "
-        "pydantic_core smolagents strands"
+        "agents google langchain_core langgraph openai pydantic_ai pydantic_core smolagents strands"
     ).split()
 )
 

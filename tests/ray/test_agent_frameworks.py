@@ -47,20 +47,6 @@ async def test_agent_survives_killed_workers(own: Cluster, framework: str) -> No
     )
 
 
-async def test_mcp_results_stay_with_their_run_and_tool_error_fails_run(own: Cluster) -> None:
-    async with (
-        wrap("tests.ray.mcp_pipelines:ADDING", cluster=own) as adding,
-        wrap("tests.ray.mcp_pipelines:FAILING", cluster=own) as failing,
-    ):
-        results = await asyncio.gather(
-            *(adding.run(Task("Add", {"a": a, "b": 1})) for a in range(20))
-        )
-        failed = await failing.run(Task("Fail"))
-    assert [result.output for result in results] == [{"sum": a + 1} for a in range(20)]
-    assert failed.output is None
-    assert "the desk is closed" in str(failed.error)
-
-
 def test_sync_tools_are_not_limited_by_default_thread_pool(
     own: Cluster,
 ) -> None:

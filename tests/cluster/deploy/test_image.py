@@ -105,7 +105,7 @@ def test_uncommon_packages_are_documented() -> None:
         """
         accelerate aiohttp anthropic babel boto3 click cryptography duckdb fastapi
         google-genai hiredis httpx hypothesis jinja2 jsonschema jsonschema-specifications langchain
-        langchain-core langchain-openai langgraph matplotlib mcp
+        langchain-core langchain-openai langgraph matplotlib
         mkdocstrings-python msgspec mypy numpy openai openai-agents opentelemetry-api
         opentelemetry-exporter-otlp-proto-http opentelemetry-sdk pandas peft pint pyarrow pydantic
         pydantic-ai-slim pyright pytest pytest-asyncio pytest-rerunfailures
