@@ -1,15 +1,12 @@
-"""ASGI middleware for authentication, host and origin checks, and per-client limits."""
+"""ASGI middleware for authentication, host and origin checks, and the size of requests."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import resource
-import time
 import weakref
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -17,10 +14,7 @@ from agentraft_ray.serve._auth import VISITOR, Principal, Tokens
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Refusal, encoded
 from agentraft_ray.serve.settings import ServeSettings, is_loopback
 
-__all__ = ["LOG_RATE_LIMIT", "Rates", "RequestGuard", "RequestSlots", "Shares", "connection_limit"]
-
-_BODY_TIMEOUT_S = 30.0
-_BURST_S = 2.0  # A client may send this many seconds' worth of requests in one burst.
+__all__ = ["RequestGuard", "RequestSlots", "Shares"]
 
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
@@ -28,7 +22,6 @@ Send = Callable[[Message], Awaitable[None]]
 App = Callable[[MutableMapping[str, Any], Receive, Send], Awaitable[None]]
 
 _MAX_TOKEN_CHARS = 1_000
-_CHUNK_BYTES = 65_536
 _API = "/v1/"
 _HEALTH = "/healthz"  # Exempt from the host check, because probes connect by IP address.
 _SAFE = frozenset({"GET", "HEAD", "OPTIONS"})
@@ -52,10 +45,6 @@ class RequestGuard:
         self._app = app
         self._settings = settings
         self._tokens = tokens
-        self._rates = Rates(
-            settings.requests_per_s, max(1, int(_BURST_S * settings.requests_per_s))
-        )
-        self._in_flight = Shares(connection_limit(settings.max_connections), "requests")
         self._hosts = {
             "localhost",
             "127.0.0.1",
@@ -71,12 +60,6 @@ class RequestGuard:
         if scope["type"] != "http":  # WebSockets are not supported.
             await send({"type": "websocket.close", "code": 1008})
             return
-        with ExitStack() as taken:
-            await self._handle(scope, receive, send, taken)
-
-    async def _handle(
-        self, scope: MutableMapping[str, Any], receive: Receive, send: Send, taken: ExitStack
-    ) -> None:
         is_api = _route(scope).startswith(_API)
         headers = {
             name.decode("latin-1").lower(): value.decode("latin-1")
@@ -87,8 +70,6 @@ class RequestGuard:
                 self._check_host_and_origin(scope["method"], headers)
             principal = self._check_client(scope, headers) if is_api else VISITOR
             scope.setdefault("state", {})["principal"] = principal
-            if is_api:
-                taken.enter_context(self._in_flight.one(principal.name))
             if scope["method"] not in _SAFE:
                 receive = await self._read_body(headers, receive)
         except Refusal as refusal:
@@ -97,13 +78,11 @@ class RequestGuard:
         await self._app(scope, receive, _with_headers(send, is_api=is_api))
 
     def _check_client(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> Principal:
-        """Authenticate and rate-limit a request, and return its principal. Raises Refusal."""
+        """Authenticate a request, and return its principal. Raises Refusal."""
         scheme, _, presented = headers.get("authorization", "").partition(" ")
         principal = None
         if scheme.lower() == "bearer" and 0 < len(presented) <= _MAX_TOKEN_CHARS:
             principal = self._tokens.find(presented.strip())
-        # Failed attempts are not rate-limited, because tokens cannot be guessed and other clients
-        # may share the address.
         if principal is None:
             raise Refusal(
                 401,
@@ -112,13 +91,7 @@ class RequestGuard:
                 {"www-authenticate": 'Bearer realm="agentraft"'},
             )
         if principal.name == self._settings.proxy_token:
-            principal = self._proxy_user(scope, principal)
-        wait_s = self._rates.wait_s(principal.name)
-        if wait_s:
-            detail = f"The limit is {self._settings.requests_per_s:g} requests/s. Retry later."
-            raise Refusal(
-                429, "too-many", detail, {"retry-after": str(max(1, round(wait_s + 0.5)))}
-            )
+            return self._proxy_user(scope, principal)
         return principal
 
     def _proxy_user(self, scope: MutableMapping[str, Any], proxy: Principal) -> Principal:
@@ -161,27 +134,21 @@ class RequestGuard:
             raise Refusal(403, "wrong-origin", "Cross-origin requests must not change runs.")
 
     async def _read_body(self, headers: dict[str, str], receive: Receive) -> Receive:
-        """Read the whole body within the size and time limits, and return a `receive` for it."""
+        """Read the whole body within the size limit, and return a `receive` for it."""
         limit = self._settings.max_body_bytes
         declared = headers.get("content-length", "0")
         if not declared.isdecimal() or int(declared[:20]) > limit:
             raise _too_large(limit)
         body = bytearray()
-        try:
-            async with asyncio.timeout(_BODY_TIMEOUT_S):
-                while True:
-                    message = await receive()
-                    if message["type"] != "http.request":
-                        raise Refusal(400, "gone", "The client disconnected.")
-                    body += message.get("body", b"")
-                    if len(body) > limit:
-                        raise _too_large(limit)
-                    if not message.get("more_body"):
-                        break
-        except TimeoutError:
-            raise Refusal(
-                408, "too-slow", f"The request did not arrive within {_BODY_TIMEOUT_S:g} s."
-            ) from None
+        while True:
+            message = await receive()
+            if message["type"] != "http.request":
+                raise Refusal(400, "gone", "The client disconnected.")
+            body += message.get("body", b"")
+            if len(body) > limit:
+                raise _too_large(limit)
+            if not message.get("more_body"):
+                break
         is_delivered = False
 
         async def replay() -> Message:
@@ -235,60 +202,9 @@ def _with_headers(send: Send, *, is_api: bool) -> Send:
             if is_api and not any(name == b"cache-control" for name, _ in headers):
                 headers.append((b"cache-control", b"no-store"))
             message = {**message, "headers": headers}
-        elif len(body := message.get("body", b"")) > _CHUNK_BYTES:
-            # Send in chunks, so that the request holds its slot until the client has read the
-            # response.
-            for start in range(0, len(body) - _CHUNK_BYTES, _CHUNK_BYTES):
-                await send(
-                    {**message, "body": body[start : start + _CHUNK_BYTES], "more_body": True}
-                )
-            message = {**message, "body": body[start + _CHUNK_BYTES :]}
         await send(message)
 
     return sending
-
-
-_MAX_CLIENTS = 10_000
-
-
-def connection_limit(max_connections: int) -> int:
-    """Return the connection limit, capped at half of the process's open-file limit.
-
-    The other half is left for runs, which also open files.
-    """
-    files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return (
-        max_connections
-        if files == resource.RLIM_INFINITY
-        else max(1, min(max_connections, files // 2))
-    )
-
-
-class Rates:
-    """A token-bucket rate limiter with one bucket for each recently seen client.
-
-    A client may send `burst` requests together, and `per_s` requests per second on average.
-    """
-
-    def __init__(
-        self, per_s: float, burst: int, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._per_s = per_s
-        self._burst = burst
-        self._clock = clock
-        # The remaining tokens and the time of the last update, by client.
-        self._buckets: OrderedDict[str, tuple[float, float]] = OrderedDict()
-
-    def wait_s(self, client: str) -> float:
-        """Take a token and return 0, or return the seconds until a token is available."""
-        now = self._clock()
-        left, at = self._buckets.pop(client, (float(self._burst), now))
-        left = min(self._burst, left + (now - at) * self._per_s)
-        wait_s = 0.0 if left >= 1 else (1 - left) / self._per_s
-        self._buckets[client] = (left if wait_s else left - 1, now)
-        if len(self._buckets) > _MAX_CLIENTS:
-            self._buckets.popitem(last=False)
-        return wait_s
 
 
 class Shares:
@@ -343,21 +259,3 @@ class RequestSlots:
         own = self._own.setdefault(client, asyncio.Lock())
         async with own, self._all:
             yield
-
-
-class _LogRateLimit(logging.Filter):
-    """A log filter that rate-limits messages that clients can trigger.
-
-    It allows a burst of ten messages of each kind, and then one every six seconds.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._rates = Rates(1 / 6, 10)
-
-    def filter(self, record: logging.LogRecord) -> bool:
-        """Return True if the record is within the rate limit."""
-        return not self._rates.wait_s(f"{record.name} {record.msg}")
-
-
-LOG_RATE_LIMIT = _LogRateLimit()

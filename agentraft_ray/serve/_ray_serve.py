@@ -54,7 +54,6 @@ def deployment(load: Callable[[], tuple[ServeSettings, ClusterSettings]]) -> Any
     settings, cluster_settings = load()
     expected = settings.model_fields_set | cluster_settings.model_fields_set
     require_tokens(settings.host, tokens_of(settings))
-    reject_settings(settings, "Ray Serve", "client_timeout_s")
 
     def build() -> FastAPI:
         server, cluster = load()

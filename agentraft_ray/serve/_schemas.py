@@ -77,7 +77,6 @@ _MESSAGES = {
     403: "Not allowed",
     404: "Not found",
     405: "Method not allowed",
-    408: "Request timeout",
     409: "Conflict with the state of the run",
     410: "The run has expired",
     413: "Too large",
@@ -129,7 +128,7 @@ def encoded(problem: Problem) -> bytes:
 def problems(*statuses: int) -> dict[int | str, dict[str, Any]]:
     """Return the OpenAPI responses for these error statuses and those common to all routes."""
     schema = {"schema": {"$ref": "#/components/schemas/Problem"}}
-    every = sorted({400, 401, 403, 408, 413, 415, 422, 429, 500, 503, *statuses})
+    every = sorted({400, 401, 403, 413, 415, 422, 429, 500, 503, *statuses})
     return {
         status: {"description": _MESSAGES[status], "content": {PROBLEM_JSON: schema}}
         for status in every

@@ -23,7 +23,7 @@ from agentraft_ray._settings import load_settings, settings_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
-from agentraft_ray.serve._guard import LOG_RATE_LIMIT, RequestGuard
+from agentraft_ray.serve._guard import RequestGuard
 from agentraft_ray.serve._review_routes import review_router
 from agentraft_ray.serve._routes import run_router, store_router, stream_router
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
@@ -34,7 +34,6 @@ from agentraft_ray.serve.settings import ServeSettings, reject_settings, require
 __all__ = ["create_app", "from_settings"]
 
 _log = logging.getLogger("agentraft_ray.serve")
-_log.addFilter(LOG_RATE_LIMIT)
 
 _STATIC = Path(__file__).parent / "static"
 _TEXT = """Submit, inspect and review AgentRaft runs.
@@ -54,7 +53,7 @@ def from_settings() -> FastAPI:
         InvalidConfig: A setting is invalid, or no tokens are configured.
     """
     settings = load_settings(ServeSettings)
-    reject_settings(settings, "another ASGI server", "port", "client_timeout_s")
+    reject_settings(settings, "another ASGI server", "port")
     return create_app(settings, local_services(settings, settings_of()))
 
 

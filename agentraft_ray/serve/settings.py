@@ -113,23 +113,8 @@ class ServeSettings(LayeredSettings):
     calibrations: tuple[Path, ...] = Field(
         (), description="Calibration files. The monitor shows the recall of their verifiers."
     )
-    max_connections: int = Field(
-        2_000,
-        ge=1,
-        description="The maximum number of open connections, capped at half the open-file limit.",
-    )
-    client_timeout_s: float = Field(
-        10.0,
-        gt=0,
-        description="Seconds before a client that stops sending or reading is disconnected.",
-    )
     max_body_bytes: int = Field(
         1024 * 1024, ge=1, description="The maximum size of a request body."
-    )
-    requests_per_s: float = Field(
-        100.0,
-        gt=0,
-        description="The sustained request rate of one client. Bursts may be twice as large.",
     )
     max_streams: int = Field(1_000, ge=1, description="The maximum number of open event streams.")
     max_runs: int = Field(

@@ -67,7 +67,6 @@ from agentraft_ray.verifier import CallableVerifier
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import WAIT_S, path_to, until
 from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of, coordinator_of
-from tests.serve.served import served
 
 ROOT = Path(__file__).resolve().parents[2]
 REJECT = VerificationResult.fail(ErrorType.INCOMPLETE)
@@ -276,7 +275,7 @@ FAILS_FAST = {"on_breaker_open": "fail"}
 OPENS_FAST = {"failure_threshold": 3}
 NO_PAUSE = {"verifier_retry_delay_s": 0.0}
 HTTP = "serve/test_http_api.py"
-TOO_MUCH = ShownBy(HTTP, "test_size_time_and_rate_limits_are_enforced")
+TOO_MUCH = ShownBy(HTTP, "test_size_and_run_limits_are_enforced")
 PROXY = ShownBy(HTTP, "test_proxy_header_identifies_user")
 PROVIDER_BREAKER = ShownBy(
     "providers/test_connections.py",
@@ -592,12 +591,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "proxy_header": PROXY,
         "approvers": ShownBy(HTTP, "test_approvers_rule_can_require_two_reviewers"),
         "calibrations": ShownBy(HTTP, "test_verifier_list_includes_calibrated_recall"),
-        "max_connections": here("test_max_connections_evicts_the_oldest_idle_connection"),
-        "client_timeout_s": ShownBy(
-            "serve/test_connections.py", "test_client_with_incomplete_request_is_disconnected"
-        ),
         "max_body_bytes": TOO_MUCH,
-        "requests_per_s": TOO_MUCH,
         "max_streams": ShownBy(HTTP, "test_stream_limit_frees_slot_on_disconnect"),
         "max_runs": TOO_MUCH,
         "adopt_s": here("test_server_on_a_cluster_resumes_runs_periodically"),
@@ -780,16 +774,6 @@ def test_ray_options_are_passed_to_ray_init(monkeypatch: pytest.MonkeyPatch) -> 
     )
 
 
-async def test_max_connections_evicts_the_oldest_idle_connection() -> None:
-    async with served(max_connections=2) as server, asyncio.timeout(WAIT_S):
-        port = int(server.url.rpartition(":")[2])
-        connections = [await asyncio.open_connection("127.0.0.1", port) for _ in range(3)]
-        with contextlib.suppress(ConnectionResetError):
-            assert await connections[0][0].read() == b""
-        for _, writer in connections:
-            writer.close()
-
-
 async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
     calls = []
 
@@ -907,12 +891,9 @@ def test_log_to_driver_applies_to_a_joined_ray_or_is_rejected(
         ray_session.start_or_join(settings_of(log_to_driver=False), None)
 
 
-@pytest.mark.parametrize(("name", "value"), [("port", "9000"), ("client_timeout_s", "3")])
-def test_external_asgi_server_rejects_connection_settings(
-    name: str, value: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv(f"AGENTRAFT_SERVE_{name.upper()}", value)
-    with pytest.raises(InvalidConfig, match=f"{name} must be left unset with another ASGI server"):
+def test_external_asgi_server_rejects_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("AGENTRAFT_SERVE_PORT", "9000")
+    with pytest.raises(InvalidConfig, match="port must be left unset with another ASGI server"):
         from_settings()
 
 

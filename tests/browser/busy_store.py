@@ -61,7 +61,7 @@ async def _serve(runs: int, records_per_s: float) -> None:
     store = InMemoryCheckpointStore()
     client = Client(store)
     await _admit(store, runs)
-    settings = load_settings(ServeSettings, requests_per_s=100_000)
+    settings = load_settings(ServeSettings)
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:

@@ -80,7 +80,6 @@ def _served(folder: Path) -> Iterator[tuple[str, str]]:
         **os.environ,
         "PYTHONPATH": LEAN_PATH,
         "AGENTRAFT_HOME": str(folder / "store"),
-        "AGENTRAFT_SERVE_REQUESTS_PER_S": "100000",
         "AGENTRAFT_VERIFIER_PROVIDER": "none",
         TALLY: str(folder / "tally"),
     }

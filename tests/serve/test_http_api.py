@@ -39,7 +39,6 @@ from agentraft_ray.serve._auth import (
     new_token,
     read_tokens,
 )
-from agentraft_ray.serve._guard import Rates
 from agentraft_ray.serve._services import LocalHost
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, tokens_of, with_token
@@ -991,10 +990,7 @@ async def test_verifier_list_includes_calibrated_recall(
 
 
 @pytest.mark.slow
-async def test_size_time_and_rate_limits_are_enforced(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("agentraft_ray.serve._guard._BODY_TIMEOUT_S", 1.0)
+async def test_size_and_run_limits_are_enforced() -> None:
     async with served(max_body_bytes=1_000) as server:
         big = {"pipeline": "quick", "goal": "x" * 2_000}
         assert "1,000 bytes" in refused(
@@ -1016,31 +1012,12 @@ async def test_size_time_and_rate_limits_are_enforced(
         async with asyncio.timeout(20):
             chunked = b"Transfer-Encoding: chunked\r\n\r\n"
             assert b" 413 " in await raw(chunked, *[b"190\r\n" + b"x" * 400 + b"\r\n"] * 3)
-            assert b" 408 " in await raw(chunked, b"1\r\n{\r\n")
-            assert b" 408 " in await raw(b"Content-Length: 100\r\n\r\n{")
             assert b" 413 " in await raw(b"Content-Length: 100000\r\n\r\n{")
-    monkeypatch.setattr("agentraft_ray.serve._guard._BURST_S", 3_000.0)
-    async with served(requests_per_s=0.001) as server:
-        answers = [await server.client.get("/v1/me") for _ in range(5)]
-        assert [response.status_code for response in answers] == [200, 200, 200, 429, 429]
-        refused(answers[3], 429, "too-many")
-        assert int(answers[3].headers["retry-after"]) > 100
     async with served(max_runs=1) as server:
         await server.submit("slow", run_id="r")
         answer = await server.client.post("/v1/runs", json={"pipeline": "quick", "goal": "g"})
         assert "Submit again" in refused(answer, 503, "store-unavailable")
         assert answer.headers["retry-after"] == "1"
-
-
-def test_rate_limit_refills_and_is_per_client() -> None:
-    now = [0.0]
-    rates = Rates(2.0, 3, clock=lambda: now[0])
-    assert [rates.wait_s("a") for _ in range(4)] == [0, 0, 0, 0.5]
-    assert rates.wait_s("b") == 0
-    now[0] = 0.5
-    assert [rates.wait_s("a") for _ in range(2)] == [0, 0.5]
-    now[0] = 100.0
-    assert [rates.wait_s("a") for _ in range(4)] == [0, 0, 0, 0.5]
 
 
 @pytest.mark.slow

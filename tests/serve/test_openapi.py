@@ -67,9 +67,7 @@ async def test_server_conforms_to_openapi_document(
     program = Path(sys.executable).with_name("schemathesis")
     if importlib.util.find_spec("schemathesis") is None or not program.exists():
         pytest.skip("schemathesis is not installed")
-    async with served(
-        tokens=TOKENS, token=BOSS, requests_per_s=10_000, max_streams=10_000
-    ) as server:
+    async with served(tokens=TOKENS, token=BOSS, max_streams=10_000) as server:
         # The document uses this run id as its example.
         await server.submit("quick", run_id="memo-17")
         await server.status("memo-17", "succeeded")
