@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from agentraft_ray._engine.definitions import Definition, definition_in
-from agentraft_ray.batch._table import BatchTable
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client
 
 __all__ = ["last_definition"]

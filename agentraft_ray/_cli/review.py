@@ -24,7 +24,7 @@ from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.periodic import repeat
-from agentraft_ray.batch._table import BatchTable
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
 from agentraft_ray.client._review_inbox import CAUSES, CLAIM_S, MAX_PAGE_ENTRIES
 from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded

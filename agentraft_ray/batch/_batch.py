@@ -84,7 +84,8 @@ from agentraft_ray.batch._selection import (
     statuses_of,
 )
 from agentraft_ray.batch._slots import RowSlots
-from agentraft_ray.batch._table import (
+from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._batches.table import (
     CHUNK_ROWS,
     BatchSettings,
     BatchTable,
@@ -93,7 +94,6 @@ from agentraft_ray.batch._table import (
     Redo,
     batch_names,
 )
-from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client, Decision

@@ -10,14 +10,12 @@ from __future__ import annotations
 import math
 import statistics
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-__all__ = ["INITIAL_CONCURRENCY", "AdaptiveConcurrency", "Bottleneck"]
+from agentraft_ray.checkpoint._batches.statuses import Bottleneck
 
-Bottleneck = Literal[
-    "ramp_up", "overload", "latency", "max_concurrency", "effects", "input", "canary", "budget"
-]
-"""The reason why a batch does not run more rows at once. See `BatchStatus.bottleneck`."""
+__all__ = ["INITIAL_CONCURRENCY", "AdaptiveConcurrency"]
+
 
 INITIAL_CONCURRENCY = 100
 _MAX_CONCURRENCY = 4_000  # The default ceiling bounds the memory of rows in progress.

@@ -14,7 +14,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.batch._table import BatchTable
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import RunExpired, RunNotFound
 

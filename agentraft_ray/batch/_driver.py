@@ -40,8 +40,15 @@ from agentraft_ray.batch._planner import check_ids
 from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._revisions import registered
 from agentraft_ray.batch._slots import RowSlots
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, Head, Transaction, key_of
 from agentraft_ray.batch._versions import PipelineVersion
+from agentraft_ray.checkpoint._batches.table import (
+    CHUNK_ROWS,
+    BatchTable,
+    Entry,
+    Head,
+    Transaction,
+    key_of,
+)
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.errors import (

@@ -23,8 +23,8 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
-from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo
 from agentraft_ray.batch._versions import PipelineVersion, version_after
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo
 from agentraft_ray.checkpoint._log.commands import budget_spec
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import require_task

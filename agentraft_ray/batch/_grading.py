@@ -18,7 +18,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.batch._answers import Compare, matches_answer
 from agentraft_ray.batch._outcomes import read_output
-from agentraft_ray.batch._table import BatchTable, Entry, Grade, Head
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Grade, Head
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.checkpoint._log.run_log import payloads_of
 from agentraft_ray.client import Client

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._schema import Record, cell_text
-from agentraft_ray.batch._table import BatchTable, Entry
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 

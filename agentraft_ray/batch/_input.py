@@ -26,7 +26,7 @@ from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encod
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
 from agentraft_ray.batch._sources import Unreadable, open_source
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchSettings, key_of
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.errors import AgentRaftError, InvalidConfig

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from agentraft_ray._engine.budgets.batch_account import BatchAccount, larger, stored_account
 from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
-from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount
 from agentraft_ray.batch._results import PauseKind
-from agentraft_ray.batch._table import BatchSettings, BatchTable, Entry, Head
 from agentraft_ray.breaker._start_order import WINDOW, Mark
+from agentraft_ray.checkpoint._batches.counters import NOTHING, RATE_ROWS, Amount
+from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry, Head
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost

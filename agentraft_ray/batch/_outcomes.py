@@ -16,11 +16,11 @@ from agentraft_ray._protocol.records import Wait, abbreviated, describe_waits, w
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.batch._counters import NOTHING, Amount
 from agentraft_ray.batch._limits import note_end, pause
 from agentraft_ray.batch._results import RowStatus
-from agentraft_ray.batch._table import BatchTable, Entry, Head, Redo, StoredEffect
 from agentraft_ray.batch._versions import version_after
+from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint.base import RunMeta
 from agentraft_ray.client import Client

@@ -22,7 +22,14 @@ from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._revisions import claimed, compared, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
-from agentraft_ray.batch._table import BatchTable, Change, Correction, Entry, Head, Redo
+from agentraft_ray.checkpoint._batches.table import (
+    BatchTable,
+    Change,
+    Correction,
+    Entry,
+    Head,
+    Redo,
+)
 from agentraft_ray.checkpoint._log.lineage import require_task
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound

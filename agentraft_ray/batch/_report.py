@@ -8,9 +8,9 @@ from dataclasses import asdict, astuple, dataclass
 from typing import Any
 
 from agentraft_ray._util.display import cost_text
-from agentraft_ray.batch._counters import NOTHING
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
-from agentraft_ray.batch._table import Entry
+from agentraft_ray.checkpoint._batches.counters import NOTHING
+from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.taxonomy import CostView
 
 __all__ = ["AnswerCounts", "BatchReport", "report_of"]

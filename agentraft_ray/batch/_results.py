@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 from dataclasses import asdict, dataclass, field, fields
-from typing import Any, Literal, get_args
+from typing import Any, Literal
 
 from agentraft_ray._util.display import cost_text, html_facts
 from agentraft_ray._values.codec import output_as_json
-from agentraft_ray.batch._concurrency import Bottleneck
+from agentraft_ray.checkpoint._batches.statuses import (
+    ROW_OUTCOMES,
+    ROW_STATUSES,
+    Bottleneck,
+    PauseKind,
+    RowOutcome,
+    RowStatus,
+)
 from agentraft_ray.taxonomy import CostView
 from agentraft_ray.trace import Action
 
@@ -22,28 +29,7 @@ __all__ = [
     "RowStatus",
 ]
 
-RowStatus = Literal["pending", "running", "waiting", "succeeded", "failed", "cancelled"]
 BatchState = Literal["running", "paused", "interrupted", "waiting", "finished"]
-PauseKind = Literal["budget", "failure_rate", "canary", "blocked", "manual"]
-
-RowOutcome = Literal[
-    "passed_at_once",
-    "agreed_by_vote",
-    "passed_on_retry",
-    "corrected",
-    "accepted_by_human",
-    "unmeasured",
-    "waiting_for_review",
-    "failed",
-    "failed_after_effect",
-    "cancelled",
-    "cancelled_after_effect",
-    "unfinished",
-]
-"""The result of verification for a row's latest run. See docs/how-to/batches.md."""
-
-ROW_STATUSES: tuple[RowStatus, ...] = get_args(RowStatus)
-ROW_OUTCOMES: tuple[RowOutcome, ...] = get_args(RowOutcome)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from agentraft_ray.batch._input import InputRow
-from agentraft_ray.batch._table import Correction, Entry, Redo
+from agentraft_ray.checkpoint._batches.table import Correction, Entry, Redo
 
 __all__ = ["cancelled", "claimed", "compared", "is_held", "queued", "registered", "with_duplicate"]
 

@@ -8,7 +8,7 @@ from typing import TypedDict
 
 from agentraft_ray.batch._input import text_of_id
 from agentraft_ray.batch._results import ROW_OUTCOMES, ROW_STATUSES, BatchRow, RowOutcome, RowStatus
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, Entry, key_of
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry, key_of
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["RowFilter", "Selection", "may_select_unread", "positions_of", "statuses_of"]

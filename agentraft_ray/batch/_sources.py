@@ -25,7 +25,7 @@ from typing import IO, Any, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray.batch._input_files import InputFile, list_files, remote_url
-from agentraft_ray.batch._table import CHUNK_ROWS
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 __all__ = ["Source", "Unreadable", "open_source"]

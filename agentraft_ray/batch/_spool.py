@@ -9,7 +9,7 @@ from typing import NamedTuple
 from msgspec import msgpack
 
 from agentraft_ray.batch._input import InputRow
-from agentraft_ray.batch._table import CHUNK_ROWS
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
 __all__ = ["Edit", "Spool"]

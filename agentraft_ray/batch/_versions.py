@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from msgspec import msgpack
 
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.batch._table import BatchTable, Entry, Transaction
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 
 __all__ = ["PipelineVersion", "version_after"]
 

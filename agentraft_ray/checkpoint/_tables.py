@@ -5,9 +5,17 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-__all__ = ["BATCH_TABLE_PREFIX", "JOURNAL", "VERSION", "TableChange", "TableReply"]
+__all__ = [
+    "BATCH_BUDGET_PREFIX",
+    "BATCH_TABLE_PREFIX",
+    "JOURNAL",
+    "VERSION",
+    "TableChange",
+    "TableReply",
+]
 
 BATCH_TABLE_PREFIX = "batch."
+BATCH_BUDGET_PREFIX = "batch-budget."
 VERSION, JOURNAL = "", "+"  # The reserved fields of a table.
 
 

@@ -3,7 +3,7 @@
 from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._decisions import Decision
-from agentraft_ray.client._erase_report import EraseReport
+from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._log_check import AuditReport, audit_file
 from agentraft_ray.client._review_inbox import ReviewFilter, ReviewInbox, ReviewPage
 from agentraft_ray.client._review_items import CandidateView, ReviewEntry, ReviewItem, ShownValue

@@ -1,4 +1,4 @@
-"""The stored fields of a batch, and the link from a run to its row. See `batch/_table.py`."""
+"""The link from a run to its row in a batch."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import TypeVar
 import msgspec
 
 from agentraft_ray._util.identity import is_batch_run
+from agentraft_ray.checkpoint._batches.fields import BatchFields
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of
-from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL
 from agentraft_ray.client._views import RunSummary
 from agentraft_ray.errors import ForeignKey, LogCorrupted
 
@@ -23,66 +23,6 @@ S = TypeVar("S", bound=RunSummary)
 class _Row(msgspec.Struct):
     id: str | None
     generation: int = 0
-
-
-class _Head(msgspec.Struct):
-    salt: bytes
-    size: int = 0
-
-
-class BatchFields:
-    """The encryption of a batch's fields, which binds them to the salt in the batch's head."""
-
-    def __init__(self, logs: RunLogs, name: str) -> None:
-        self._logs, self._name, self._table = logs, name, BATCH_TABLE_PREFIX + name
-
-    def encrypt(self, salt: bytes, field: str, data: bytes) -> bytes:
-        """Encrypt the value of a field."""
-        return self._logs.cipher.encrypt_blob(self._table, _location(salt, field), data)
-
-    def decrypt(self, salt: bytes, field: str, data: bytes) -> bytes:
-        """Decrypt the value of a field, or raise `LogCorrupted`."""
-        return self._logs.cipher.decrypt_blob(self._table, _location(salt, field), data)
-
-    async def read(
-        self, fields: Sequence[str]
-    ) -> tuple[bytes, tuple[bytes, int], dict[str, bytes]]:
-        """Return the version, the salt and number of rows, and the requested fields that exist."""
-        version, (stored, *values) = await self._logs.store.read_table(
-            self._table, ["head", *fields]
-        )
-        head = _Head(b"")
-        if stored is not None:
-            head = msgspec.msgpack.decode(self.decrypt(b"", "head", stored), type=_Head)
-        found = {
-            field: data if field == JOURNAL else self.decrypt(head.salt, field, data)
-            for field, data in zip(fields, values, strict=True)
-            if data is not None
-        }
-        return version, (head.salt, head.size), found
-
-    async def rows(self, positions: Sequence[int]) -> dict[str, bytes]:
-        """Return encoded rows by field, or raise `LogCorrupted` if a row was removed."""
-        fields = {f"r{position}": position for position in positions}
-        _, (_, size), found = await self.read(list(fields))
-        for field in fields.keys() - found.keys():
-            if 0 <= fields[field] < size:
-                raise missing_field(self._name, field)
-        return found
-
-
-def _location(salt: bytes, field: str) -> bytes:
-    return (b"" if field == "head" else salt) + field.encode()
-
-
-def missing_field(batch: str, field: str) -> LogCorrupted:
-    """Return the error for a field that a batch must have."""
-    return LogCorrupted(
-        f"Batch {batch!r} is damaged: its field {field!r} was removed or shortened. Restore the "
-        "store from a backup.",
-        run_id=BATCH_TABLE_PREFIX + batch,
-        index=None,
-    )
 
 
 async def with_rows(logs: RunLogs, runs: Sequence[S]) -> list[S]:

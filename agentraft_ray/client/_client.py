@@ -50,7 +50,9 @@ from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision
-from agentraft_ray.client._erase_report import EraseReport
+from agentraft_ray.client._erasure.eraser import erase
+from agentraft_ray.client._erasure.report import EraseReport
+from agentraft_ray.client._erasure.scope import ErasureTarget, evaluations_with
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._review_items import CandidateView
@@ -797,11 +799,8 @@ class Client:
             RunNotFound: The store has no such target.
             InvalidConfig: An affected run or batch is executing. Waiting runs are cancelled.
         """
-        # Batches are built on the client, so they cannot be imported earlier.
-        from agentraft_ray.batch._erasure import eraser, scope  # noqa: PLC0415
-
-        target = scope.ErasureTarget(run_id, batch, None if row is None else str(row), evaluation)
-        return await eraser.erase(self.logs, self.cancel, target, dry_run=dry_run)
+        target = ErasureTarget(run_id, batch, None if row is None else str(row), evaluation)
+        return await erase(self.logs, self.cancel, target, dry_run=dry_run)
 
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive now, instead of waiting until they fill a file.
@@ -819,8 +818,6 @@ class Client:
             older_than_s: The minimum time since a run finished, in seconds.
             dry_run: Whether to only report what would be deleted.
         """
-        from agentraft_ray.batch._erasure.scope import evaluations_with  # noqa: PLC0415
-
         report = await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
         return replace(report, evaluations=await evaluations_with(self.logs, report.run_ids))
 

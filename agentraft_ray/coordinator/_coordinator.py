@@ -23,7 +23,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._batch import AsyncBatch, Batch
 from agentraft_ray.batch._input import BatchInput
-from agentraft_ray.batch._table import checked_settings
+from agentraft_ray.checkpoint._batches.table import checked_settings
 from agentraft_ray.checkpoint._log.run_log import run_id_of
 from agentraft_ray.client import CandidateView, Decision
 from agentraft_ray.client._client import Client

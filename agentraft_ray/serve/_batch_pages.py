@@ -22,7 +22,7 @@ from agentraft_ray._values.codec import decode_output, output_as_json
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
-from agentraft_ray.batch._table import BatchTable, Entry, Transaction
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.taxonomy import CostView

@@ -22,7 +22,7 @@ from agentraft_ray.batch import (
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._plan import BatchPlan
 from agentraft_ray.batch._revisions import is_held
-from agentraft_ray.batch._table import Entry, Redo
+from agentraft_ray.checkpoint._batches.table import Entry, Redo
 from agentraft_ray.client import Decision, WaitView
 from agentraft_ray.errors import AgentRaftError, StoreError
 from agentraft_ray.serve._auth import Principal, check_pipeline_access

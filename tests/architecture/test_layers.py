@@ -41,7 +41,7 @@ _COMPONENTS = _LEAVES | {
     "result",
     "telemetry",
 }
-_RUNTIME = _COMPONENTS | {"log", "worker", "engine"}
+_RUNTIME = _COMPONENTS | {"log", "batch_table", "worker", "engine"}
 _TOP = _RUNTIME | {"batch"}
 LAYERS: dict[str, frozenset[str]] = {
     "taxonomy": frozenset(),
@@ -65,6 +65,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "result": _LEAVES | {"protocol", "events", "checkpoint"},
     "telemetry": _LEAVES | {"protocol", "events", "result"},
     "log": _LEAVES | {"protocol", "events", "result", "telemetry", "checkpoint"},
+    "batch_table": _LEAVES | {"protocol", "checkpoint", "log", "breaker"},
     "worker": _COMPONENTS | {"log"},
     "engine": _COMPONENTS | {"log", "worker"},
     "client": _RUNTIME,
@@ -276,6 +277,8 @@ def layer_imported(module: str) -> str:
     """Return the layer that an internal import targets, or `__init__` for a top-level name."""
     if module.startswith("agentraft_ray.checkpoint._log."):
         return "log"
+    if module.startswith("agentraft_ray.checkpoint._batches."):
+        return "batch_table"
     name = module.split(".")[1] if "." in module else "__init__"
     return (
         layer_name(name)
@@ -314,10 +317,6 @@ def test_imports_respect_layer_order() -> None:
     wrong = []
     for imported in our_imports():
         here, there = layer_of(imported.file), layer_imported(imported.module)
-        # `Client.erase` and `Client.prune` also cover batches (decision 0099).
-        is_erasure = imported.module.startswith("agentraft_ray.batch._erasure")
-        if is_erasure and imported.file == PACKAGE / "client/_client.py" and not imported.top_level:
-            continue
         if here != there and there not in LAYERS[here]:
             wrong.append(str(imported))
     assert wrong == []

@@ -14,12 +14,18 @@ import pytest
 from msgspec.structs import replace
 
 from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore
-from agentraft_ray.batch._counters import Amount
 from agentraft_ray.batch._limits import admit, note_end, pause
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
 from agentraft_ray.batch._revisions import cancelled
-from agentraft_ray.batch._table import BatchSettings, BatchTable, Entry, Head, Transaction
 from agentraft_ray.checkpoint import RunStore, TableChange, TableReply
+from agentraft_ray.checkpoint._batches.counters import Amount
+from agentraft_ray.checkpoint._batches.table import (
+    BatchSettings,
+    BatchTable,
+    Entry,
+    Head,
+    Transaction,
+)
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray import ErrorType, InMemoryCheckpointStore, Step, StepContext
 from agentraft_ray.actors.rpc import messages
 from agentraft_ray.batch._outcomes import applied, read_outcome
-from agentraft_ray.batch._table import BatchTable, Entry, Head, Transaction
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 from agentraft_ray.client import Client
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.verifier import MockVerifier

@@ -22,12 +22,12 @@ from agentraft_ray._worker.effects.identity import EffectIds
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.batch import _batch, _generations, _planner
-from agentraft_ray.batch._erasure import eraser, scope
 from agentraft_ray.batch._export import Exporter
-from agentraft_ray.batch._table import BatchTable, Entry
 from agentraft_ray.checkpoint import _holds
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log import lineage, traces
 from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
+from agentraft_ray.client._erasure import eraser, scope
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._calls import CallQuery
 from tests.operations.agent import Agent

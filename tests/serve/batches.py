@@ -6,8 +6,8 @@ from typing import Any
 
 from agentraft_ray import MockVerifier, NonRetryableError, Pipeline, Step, StepContext, wrap
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.batch._counters import Amount
-from agentraft_ray.batch._table import BatchTable, Entry, Transaction
+from agentraft_ray.checkpoint._batches.counters import Amount
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.client import Client
 
 HOSTILE = "<img src=x onerror=alert(1)> \u202e"

@@ -13,6 +13,7 @@ from agentraft_ray._protocol.messages import Quote
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
+from agentraft_ray.checkpoint._tables import BATCH_BUDGET_PREFIX
 from agentraft_ray.taxonomy import FREE, Cost
 
 Decision = Literal["start", "wait"] | tuple[str, float]
@@ -89,4 +90,4 @@ def larger(one: Cost, other: Cost) -> Cost:
 
 def stored_account(logs: RunLogs, batch: str) -> StoredValue[BatchAccount]:
     """Return a batch's account in the store. It exists only while the batch has a budget."""
-    return StoredValue(logs, f"batch-budget.{batch}", "account", BatchAccount)
+    return StoredValue(logs, BATCH_BUDGET_PREFIX + batch, "account", BatchAccount)

@@ -22,7 +22,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.step_digests import changed_parts, step_digests
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._answers import Compare, matches_answer
-from agentraft_ray.batch._table import BatchTable, Entry, Transaction
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import Coordinator

@@ -13,7 +13,7 @@ from typing import get_args
 import msgspec
 
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.batch._table import BatchTable, Entry, Head, Transaction
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Transaction
 from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound

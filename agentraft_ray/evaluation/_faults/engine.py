@@ -28,7 +28,12 @@ from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
-from agentraft_ray.batch._table import BatchSettings, BatchTable, Transaction, checked_settings
+from agentraft_ray.checkpoint._batches.table import (
+    BatchSettings,
+    BatchTable,
+    Transaction,
+    checked_settings,
+)
 from agentraft_ray.checkpoint._holds import expire_copies
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._retention import Retention

@@ -9,9 +9,14 @@ from typing import Literal, Self, TypeVar, get_args
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray.batch._concurrency import Bottleneck
-from agentraft_ray.batch._results import ROW_OUTCOMES, ROW_STATUSES, RowOutcome, RowStatus
 from agentraft_ray.breaker._start_order import Mark, StartOrder
+from agentraft_ray.checkpoint._batches.statuses import (
+    ROW_OUTCOMES,
+    ROW_STATUSES,
+    Bottleneck,
+    RowOutcome,
+    RowStatus,
+)
 from agentraft_ray.taxonomy import Cost, CostView
 
 __all__ = ["NOTHING", "RATE_ROWS", "Amount", "Counters", "Increment"]

@@ -16,7 +16,7 @@ from agentraft_ray._protocol.records import RunAdmitted, decode_record
 from agentraft_ray._util.identity import CHILD_RUN_ID
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
 from agentraft_ray._worker.child_runs import outermost_run
-from agentraft_ray.batch._table import CHUNK_ROWS, BatchTable, batch_names, key_of
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, batch_names, key_of
 from agentraft_ray.checkpoint._log.lineage import forks_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of

@@ -5,7 +5,7 @@
 | `head` | the format, the settings and counters |
 | `r<position>` | the entry of a row |
 | `k<key>` | the position of the row with this key |
-| `i<page>` | with encryption, the keys of 256 rows; see `_key_list` |
+| `i<page>` | with encryption, the keys of 256 rows; see `key_list` |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
 | `retention` | the plain `Retention` that its runs inherit |
@@ -36,7 +36,6 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._engine.budgets.batch_account import stored_account
 from agentraft_ray._protocol.impact import (
     AGREED,
     AT_ONCE,
@@ -47,15 +46,32 @@ from agentraft_ray._protocol.impact import (
 )
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray.batch._counters import NOTHING, RATE_ROWS, Amount, Counters, Increment
-from agentraft_ray.batch._key_list import PAGE_KEYS, KeyList, key_page, listed
-from agentraft_ray.batch._results import ROW_STATUSES, PauseKind, RowOutcome, RowStatus
+from agentraft_ray.checkpoint._batches.counters import (
+    NOTHING,
+    RATE_ROWS,
+    Amount,
+    Counters,
+    Increment,
+)
+from agentraft_ray.checkpoint._batches.fields import BatchFields, missing_field
+from agentraft_ray.checkpoint._batches.key_list import PAGE_KEYS, KeyList, key_page, listed
+from agentraft_ray.checkpoint._batches.statuses import (
+    ROW_STATUSES,
+    PauseKind,
+    RowOutcome,
+    RowStatus,
+)
 from agentraft_ray.checkpoint._log.inherited_retention import RETENTION_FIELD
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, VERSION, TableChange
+from agentraft_ray.checkpoint._tables import (
+    BATCH_BUDGET_PREFIX,
+    BATCH_TABLE_PREFIX,
+    JOURNAL,
+    VERSION,
+    TableChange,
+)
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.client._batch_rows import BatchFields, missing_field
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
@@ -1056,7 +1072,7 @@ async def _register(logs: RunLogs, new: str | None) -> None:
             if name == new or (await logs.store.read_table(BATCH_TABLE_PREFIX + name, []))[0]
         ]
         for name in set(names) - set(kept):
-            await stored_account(logs, name).delete()
+            await logs.store.delete_table(BATCH_BUDGET_PREFIX + name)
         kept += [] if new is None or new in names else [new]
         # Write the list even if it is unchanged, so that a concurrent removal of the new name
         # conflicts.

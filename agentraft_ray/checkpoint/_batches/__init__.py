@@ -1,0 +1,1 @@
+"""The stored form of batches, which batches write and clients read and erase."""
