@@ -25,14 +25,12 @@ if TYPE_CHECKING:
         read_cases,
     )
     from agentraft_ray.verifier.callable import CallableVerifier
-    from agentraft_ray.verifier.completeness import CompletenessVerifier
     from agentraft_ray.verifier.completion import CompletionVerifier
-    from agentraft_ray.verifier.composite import AllOf, CachedVerifier, QuorumVerifier
+    from agentraft_ray.verifier.composite import AllOf, QuorumVerifier
     from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
     from agentraft_ray.verifier.grounding import GroundingVerifier, given_to
     from agentraft_ray.verifier.llm import DEFAULT_MODELS, Completion, LLMVerifier, detect
     from agentraft_ray.verifier.mock import MockVerifier
-    from agentraft_ray.verifier.recompute import NOT_COMPUTABLE, RecomputeVerifier
     from agentraft_ray.verifier.rules import RulesVerifier
     from agentraft_ray.verifier.schema import SchemaVerifier
     from agentraft_ray.verifier.tiered import TieredVerifier
@@ -45,16 +43,14 @@ else:
             "_bedrock_guardrails": "BedrockGuardrailsVerifier",
             "calibration": "CalibratedVerifier Calibration LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",
-            "completeness": "CompletenessVerifier",
             "completion": "CompletionVerifier",
-            "composite": "AllOf CachedVerifier QuorumVerifier",
+            "composite": "AllOf QuorumVerifier",
             "faithfulness": "FaithfulnessVerifier",
             "grounding": "GroundingVerifier given_to",
             "llm": "DEFAULT_MODELS Completion LLMVerifier detect",
             "mock": "MockVerifier",
             "_fleet": "FleetVerifier",
             "_prompt": "PROMPT_VERSION",
-            "recompute": "NOT_COMPUTABLE RecomputeVerifier",
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",
             "tiered": "TieredVerifier",
@@ -64,15 +60,12 @@ else:
 
 __all__ = [
     "DEFAULT_MODELS",
-    "NOT_COMPUTABLE",
     "PROMPT_VERSION",
     "AllOf",
     "BedrockGuardrailsVerifier",
-    "CachedVerifier",
     "CalibratedVerifier",
     "Calibration",
     "CallableVerifier",
-    "CompletenessVerifier",
     "Completion",
     "CompletionVerifier",
     "ErrorType",
@@ -85,7 +78,6 @@ __all__ = [
     "Price",
     "Proportion",
     "QuorumVerifier",
-    "RecomputeVerifier",
     "RulesVerifier",
     "Scaling",
     "SchemaVerifier",

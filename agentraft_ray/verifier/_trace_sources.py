@@ -36,7 +36,7 @@ SUSPECT_SENTENCE = "Check this sentence against the sources:"
 _HINT = re.compile(
     rf"(?s:{re.escape(REJECTION_NOTICE)}.*)"
     rf"|(?:{UNSUPPORTED}|{UNKNOWN_NAMES}|{DOUBTFUL}|{MISCALCULATED}|{SUSPECT_SENTENCE}"
-    r"|Recomputing gives|The output does not have the required).*",
+    r"|The output does not have the required).*",
     re.IGNORECASE,
 )
 # The error of a rejected call, a blocked call or a failed child run, up to the point where it

@@ -1,4 +1,4 @@
-"""Verifiers that combine or wrap other verifiers: panels, per-step verifiers and a cache.
+"""Verifiers that combine or wrap other verifiers: panels and per-step verifiers.
 
 See `tiered` for `TieredVerifier`.
 """
@@ -6,18 +6,13 @@ See `tiered` for `TieredVerifier`.
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import time
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import Any, Literal
 
-import msgspec
-
-from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray._values.content import leaves, plain
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
@@ -29,9 +24,7 @@ from agentraft_ray.taxonomy import (
     VerifierFault,
 )
 from agentraft_ray.verifier._engine_settings import EngineSettings
-from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier.base import (
-    GIVEN,
     CalibrationSummary,
     PendingVerdict,
     Verifier,
@@ -39,7 +32,6 @@ from agentraft_ray.verifier.base import (
     ask,
     ask_now,
     fault,
-    flaw_of,
     nonblocking,
     rest_of,
     settable,
@@ -47,7 +39,7 @@ from agentraft_ray.verifier.base import (
 )
 from agentraft_ray.verifier.schema import SchemaVerifier
 
-__all__ = ["AllOf", "CachedVerifier", "QuorumVerifier", "StepVerifier"]
+__all__ = ["AllOf", "QuorumVerifier", "StepVerifier"]
 
 # A panel combines several verifiers into one verdict with as few calls as possible.
 #
@@ -559,204 +551,3 @@ def _text(between: str, parts: Sequence[str | None]) -> str:
 def _last(failures: Sequence[VerifierFault]) -> VerifierFault | None:
     """Return the failure with the longest retry delay, since an earlier retry would fail."""
     return max(failures, key=lambda failure: failure.retry_after_s or 0.0, default=None)
-
-
-# The maximum number of earlier outputs, all of which must be read to compute the cache key.
-_MAX_CACHED_HISTORY = 256
-_BASIC = (str, int, float, bool, bytes, type(None))
-
-
-class CachedVerifier(Verifier):
-    """A verifier that caches the passes and rejections of another verifier.
-
-    The key covers the task, step, output, trace, earlier outputs and attempt, and the verifier's
-    identity, which includes its prompt and calibration. Faults and abstentions are never cached. A
-    cached verdict costs nothing, and is marked in `VerificationResult.cached` and in the
-    certificate.
-
-    Each process has its own LRU cache. On a cluster, the caches are in the verifier actors and are
-    lost on a restart. The cache is bypassed for values that cannot be encoded, for requests with
-    more than 256 earlier outputs, and for a committed output that a later verdict blames.
-
-    Args:
-        verifier: The verifier whose verdicts are cached.
-        across_runs: Whether to leave the task ID out of the key. By default, a verdict is reused
-            only within a run and its resumes and forks. Set this only if the verifier ignores the
-            ID, as all built-in verifiers do.
-        max_verdicts: The maximum number of verdicts cached per process.
-
-    Raises:
-        InvalidConfig: `max_verdicts` is below 1, or `verifier` contains a `FleetVerifier`.
-    """
-
-    def __init__(
-        self, verifier: Verifier, *, across_runs: bool = False, max_verdicts: int = 4_096
-    ) -> None:
-        if max_verdicts < 1:
-            raise InvalidConfig(
-                f"max_verdicts must be at least 1, got {max_verdicts}. To disable caching, use "
-                "the verifier directly."
-            )
-        if uses_fleet(verifier):
-            raise InvalidConfig(
-                f"Cannot cache {verifier.identity}: it contains a FleetVerifier, so cached "
-                "verdicts would be reused after a new version is deployed. Deploy the "
-                "CachedVerifier instead."
-            )
-        self._verifier = verifier
-        self._across_runs = across_runs
-        self._max_verdicts = max_verdicts
-        self._cache: OrderedDict[bytes, VerificationResult] = OrderedDict()
-
-    @settable
-    def name(self) -> str:
-        """The verifier's name in verdicts."""
-        return self._verifier.name
-
-    @property
-    def identity(self) -> str:
-        """A string that identifies this verifier by its name and settings."""
-        return f"cached({self._verifier.identity}{', across runs' if self._across_runs else ''})"
-
-    @property
-    def remembered(self) -> int:
-        """The number of verdicts cached in this process."""
-        return len(self._cache)
-
-    def __getstate__(self) -> dict[str, Any]:
-        # The cache is local to a process, so it is not pickled.
-        return {**self.__dict__, "_cache": OrderedDict()}
-
-    def uses_model(self, criticality: Criticality) -> bool:
-        """Return whether steps of this criticality need more than fixed rules."""
-        return self._verifier.uses_model(criticality)
-
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing."""
-        return self._verifier.is_cheap(criticality)
-
-    @property
-    def has_score(self) -> bool:
-        """Whether a calibrated threshold may override the verdicts."""
-        return self._verifier.has_score
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may be used (None if uncalibrated)."""
-        return self._verifier.calibrations(criticality)
-
-    def missing(self) -> tuple[str, ...]:
-        """Return one message for each package or credential that this process lacks."""
-        return self._verifier.missing()
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        """Return the settings of the vLLM servers that this verifier needs."""
-        return self._verifier.engines()
-
-    def verify_now(self, request: VerifyInput) -> VerificationResult | None:
-        """Return the verdict if it is available immediately, or else None."""
-        return self._verifier.verify_now(request)
-
-    async def second_opinion(
-        self, request: VerifyInput, previous: str
-    ) -> VerificationResult | None:
-        """Return the wrapped verifier's second opinion, without caching it.
-
-        Args:
-            request: The output and its context.
-            previous: The name of the verifier that gave the first verdict.
-        """
-        return await self._verifier.second_opinion(request, previous)
-
-    @nonblocking
-    async def verify(self, request: VerifyInput) -> VerificationResult:
-        """Return a cached verdict, or call the wrapped verifier and cache its verdict."""
-        key: bytes | None = (
-            self._key(request)
-            if isinstance(request.history, (list, tuple))
-            else await in_thread(self._key, request)
-        )
-        if key is None:
-            return await self._verifier.verify(request)
-        # Bypass the cache, or every suspect output would be cleared by the verdict that first
-        # passed it.
-        known = None if request.is_suspect else self._cache.get(key)
-        if known is not None:
-            self._cache.move_to_end(key)
-            return known
-        verdict = await self._verifier.verify(request)
-        if flaw_of(verdict) is None and verdict.kind in GIVEN:
-            self._cache[key] = replace(
-                verdict, cost=FREE, cached=True, verifier=verdict.verifier or self.name
-            )
-            self._cache.move_to_end(key)
-            if len(self._cache) > self._max_verdicts:
-                self._cache.popitem(last=False)
-        return verdict
-
-    def _key(self, request: VerifyInput) -> bytes | None:
-        """Return a digest of everything that the verdict may depend on, or None to skip caching.
-
-        This may read earlier outputs from a store.
-        """
-        task, step = request.task, request.step
-        if len(request.history) > _MAX_CACHED_HISTORY:
-            return None
-        calls = [
-            (
-                call.kind,
-                call.name,
-                dict(call.arguments),
-                call.result,
-                call.status,
-                call.error,
-                call.is_generated,
-                call.is_repeat,
-                call.depth,
-            )
-            for call in request.calls
-        ]
-        try:
-            whole = _ENCODER.encode(
-                (
-                    self._verifier.identity,
-                    (task.goal, task.inputs, None if self._across_runs else task.id),
-                    (step.name, step.goal, step.criticality, step.version),
-                    request.output,
-                    list(request.history),
-                    request.attempt,
-                    calls,
-                    dict(request.arguments),
-                    [
-                        _types_in(part)
-                        for part in (
-                            request.output,
-                            task.inputs,
-                            list(request.history),
-                            calls,
-                            request.arguments,
-                        )
-                    ],
-                )
-            )
-        except (TypeError, ValueError, OverflowError, RecursionError, AttributeError):
-            # The request is not plain data, or contains invalid Unicode.
-            return None
-        return hashlib.sha256(whole).digest()
-
-
-def _types_in(value: Any) -> list[tuple[str, str]]:
-    """Return the paths and names of types that encoding would not distinguish.
-
-    For example, a date encodes like its string, and a dataclass like a dict.
-    """
-    odd = [
-        (path, type(leaf).__qualname__) for path, leaf in leaves(value) if type(leaf) not in _BASIC
-    ]
-    return [("", type(value).__qualname__), *odd]
-
-
-def _as_plain(value: Any) -> Any:
-    return (type(value).__qualname__, plain(value))
-
-
-_ENCODER = msgspec.msgpack.Encoder(enc_hook=_as_plain)

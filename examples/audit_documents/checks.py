@@ -20,7 +20,7 @@ from agentraft_ray import (
     VerifyInput,
 )
 from agentraft_ray.errors import CORRECTION_HINTS
-from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, QuorumVerifier
+from agentraft_ray.verifier import GroundingVerifier, QuorumVerifier
 from examples.audit_documents import corpus, report
 from examples.audit_documents.crosscheck import counts_of, cross_check
 from examples.audit_documents.draft import SECTIONS, Claim
@@ -37,9 +37,7 @@ def audit_verifier() -> Verifier:
     """Return a verifier that applies generic rules first and then the step's own check."""
     # A document can quote a traceback, so an error signature does not mean that the step failed.
     rules = RulesVerifier(forbid_error_signatures=False)
-    draft = QuorumVerifier(
-        [CompletenessVerifier(required=list(SECTIONS)), Recounted(), Grounded()], rule="veto"
-    )
+    draft = QuorumVerifier([EverySection(), Recounted(), Grounded()], rule="veto")
     checks: dict[str, Verifier] = {
         "survey": SameCorpus(),
         "extract": EveryTextRead(),
@@ -148,6 +146,15 @@ class ComparedAgain(FileCheck):
                 ErrorType.CONTRADICTION, "the findings or counts differ from a second computation"
             )
         return self.passed(f"{len(findings)} findings computed twice")
+
+
+class EverySection(FileCheck):
+    """A check that the draft has claims under every heading."""
+
+    def check(self, request: VerifyInput) -> VerificationResult:
+        if missing := [heading for heading in SECTIONS if not request.output.get(heading)]:
+            return self.rejected(ErrorType.INCOMPLETE, f"sections are missing: {_some(missing)}")
+        return self.passed(f"{len(SECTIONS)} sections")
 
 
 class Recounted(FileCheck):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
@@ -14,7 +13,7 @@ from agentraft_ray.actors.fleet.table import FleetTable
 from agentraft_ray.cluster._fleet import version_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier import AllOf, CachedVerifier, FleetVerifier, RulesVerifier, Scaling
+from agentraft_ray.verifier import AllOf, FleetVerifier, RulesVerifier, Scaling
 from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from tests.actors.hosted import until
 from tests.verifier.vllm.test_vllm import request
@@ -76,7 +75,6 @@ async def test_fleet_verifier_faults_without_a_cluster() -> None:
     assert "must verify a step on a cluster" in (await JUDGE.verify(request())).reasoning
 
 
-@pytest.mark.parametrize("wrapper", [CachedVerifier, version_of])
 @pytest.mark.parametrize(
     "verifier",
     [
@@ -85,8 +83,6 @@ async def test_fleet_verifier_faults_without_a_cluster() -> None:
         AllOf(FleetVerifier("judge"), RulesVerifier()),
     ],
 )
-def test_fleet_verifier_cannot_be_cached_or_deployed(
-    wrapper: Callable[[Verifier], object], verifier: Verifier
-) -> None:
+def test_fleet_verifier_cannot_be_deployed(verifier: Verifier) -> None:
     with pytest.raises(InvalidConfig, match="FleetVerifier"):
-        wrapper(verifier)
+        version_of(verifier)

@@ -9,13 +9,11 @@ import pytest
 
 from agentraft_ray import Budget, Cost, Criticality, FreshCalibration, Step
 from agentraft_ray._protocol.messages import VerdictReturned
-from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Allowance, VerdictKind
 from agentraft_ray.verifier import (
-    CachedVerifier,
     CalibratedVerifier,
     Calibration,
     LabelledCase,
@@ -100,14 +98,6 @@ async def test_cancelled_or_timed_out_verdict_reports_its_cost() -> None:
     done.set()
 
 
-async def test_verifier_actor_caches_verdicts() -> None:
-    model = Model()
-    here = await actor(CachedVerifier(judge(model)))
-    results = [answer(await here.ask(here.judge())).result for _ in range(3)]
-    assert [result is not None and result.cached for result in results] == [False, True, True]
-    assert model.asked == 1
-
-
 # --- Runs ---
 
 
@@ -183,25 +173,6 @@ async def test_cancelled_quorum_call_makes_cost_a_lower_bound_on_a_cluster(
         None,
         pytest.approx(0.22),
     )
-
-
-@server
-async def test_cached_verdict_is_free_for_next_run(
-    cluster: LocalCluster,
-) -> None:
-    client, model = await cluster.client(), Model()
-    compiled = client.host([step("a")], CachedVerifier(judge(model), across_runs=True))
-    results = [await client.run(compiled, f"run{number}") for number in range(3)]
-    assert [result.cost.tokens for result in results] == [1_010, 0, 0]
-    assert model.asked == 1
-    for number in range(3):
-        commit = next(
-            record
-            for record, _ in await cluster.records(f"run{number}")
-            if isinstance(record, StepCommitted)
-        )
-        assert commit.certificate.cached is (number > 0)
-        await cluster.check(f"run{number}")
 
 
 @server

@@ -29,11 +29,8 @@ from agentraft_ray.pipeline import Vote
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import (
     AllOf,
-    CachedVerifier,
     CallableVerifier,
-    CompletenessVerifier,
     QuorumVerifier,
-    RecomputeVerifier,
     SchemaVerifier,
 )
 
@@ -138,8 +135,6 @@ class Dated:
 FACTS = {
     "rules": RulesVerifier(required_keywords=["2026"]),
     "schema": SchemaVerifier(Dated),
-    "completeness": CompletenessVerifier(values=[2026]),
-    "recompute": RecomputeVerifier(lambda request: "2 May 2026"),
     "mock": MockVerifier(default=ErrorType.INCOMPLETE),
     "a mock's function": MockVerifier(fn=lambda request: VerificationResult.fail(ErrorType.FORMAT)),
 }
@@ -163,7 +158,6 @@ OPINIONS = {
     "a majority with one fact in it": QuorumVerifier(
         [RulesVerifier(min_length=100), editor(), editor("reader")], rule="k_of_n"
     ),
-    "cached": CachedVerifier(editor()),
 }
 
 

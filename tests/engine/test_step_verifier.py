@@ -30,7 +30,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.client import Client
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
-from agentraft_ray.verifier import AllOf, CallableVerifier, CompletenessVerifier, SchemaVerifier
+from agentraft_ray.verifier import AllOf, CallableVerifier, SchemaVerifier
 from agentraft_ray.verifier.composite import StepVerifier
 from tests.verifier.scripted_models import Model, judge, request, verdict_json
 
@@ -126,7 +126,7 @@ async def test_step_verifier_abstention_overrides_pipeline_pass() -> None:
 async def test_step_verifier_works_with_tiers_votes_budgets_and_repeats() -> None:
     model = Model(verdict_json())
     tiers = TieredVerifier(
-        l1=AllOf(RulesVerifier(), CompletenessVerifier(values=["Dear"])), l2=judge(model)
+        l1=AllOf(RulesVerifier(), RulesVerifier(required_keywords=["Dear"])), l2=judge(model)
     )
     voted = Step(
         "letter",
@@ -171,7 +171,7 @@ async def test_exception_in_second_opinion_counts_as_verifier_failure() -> None:
 
 
 async def test_objective_rejection_by_either_verifier_fails_run_without_review() -> None:
-    facts, opinion = CompletenessVerifier(values=["thanks"]), wants("interest")
+    facts, opinion = RulesVerifier(required_keywords=["thanks"]), wants("interest")
     for own, general, status in [
         (facts, opinion, "failed"),
         (opinion, facts, "failed"),

@@ -28,11 +28,9 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray._protocol.records import StepCommitted, decode_record
 from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier import (
-    CachedVerifier,
     CalibratedVerifier,
     Calibration,
     LabelledCase,
@@ -153,44 +151,17 @@ async def test_cancelled_call_of_quorum_verifier_makes_total_price_unknown() -> 
 # --- repeated verdicts ---
 
 
-async def test_cached_verdict_is_free_and_logged_as_cached() -> None:
-    model = Model()
-    verifier = CachedVerifier(judge(model), across_runs=True)
-    for turn in range(2):
-        store = InMemoryCheckpointStore()
-        coordinator = wrap(
-            Pipeline([Step("a", text)]), verifier=verifier, store=store, limits=QUICK
-        )
-        result = await coordinator.run(Task("t", id=f"r{turn}"))
-        stored = [decode_record(data) for data in await store.read(f"r{turn}", 0, 100)]
-        commit = next(data for data in stored if isinstance(data, StepCommitted))
-        assert commit.certificate.cached is bool(turn)
-        assert (commit.certificate.cost is None) is bool(turn)
-        assert commit.certificate.prompt
-        assert (result.cost.tokens, result.cost.usd) == (
-            0 if turn else 1_010,
-            0.0 if turn else pytest.approx(0.11),
-        )
-        assert result.steps[0].verification is not None
-        assert result.steps[0].verification.cached is bool(turn)
-    assert model.asked == 1
-
-
-async def test_blamed_step_is_reverified_without_cache() -> None:
-    for remembers in (False, True):
-        model = Model(
-            verdict_json(),
-            verdict_json("CONTRADICTION", blame="a"),
-            verdict_json("HALLUCINATION"),
-            verdict_json(),
-        )
-        events = []
-        verifier = CachedVerifier(judge(model)) if remembers else judge(model)
-        result = await run([Step("a", text), Step("b", text)], verifier, on_event=events.append)
-        assert (result.success, model.asked) == (True, 5)
-        assert [event.step_name for event in events if event.type is EventType.STEP_ROLLBACK] == [
-            "a"
-        ]
+async def test_blamed_step_is_reverified() -> None:
+    model = Model(
+        verdict_json(),
+        verdict_json("CONTRADICTION", blame="a"),
+        verdict_json("HALLUCINATION"),
+        verdict_json(),
+    )
+    events = []
+    result = await run([Step("a", text), Step("b", text)], judge(model), on_event=events.append)
+    assert (result.success, model.asked) == (True, 5)
+    assert [event.step_name for event in events if event.type is EventType.STEP_ROLLBACK] == ["a"]
 
 
 # --- budgets ---

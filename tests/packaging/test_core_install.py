@@ -92,8 +92,6 @@ from agentraft_ray.checkpoint import *
 from agentraft_ray.verifier import *
 from benchmarks import Scenario, evaluate
 
-CompletenessVerifier(keys=["total"])
-RecomputeVerifier(len, lambda a, b: a == b)
 SchemaVerifier(dict[str, int])
 reply = '{"verdict": "PASS", "confidence": 1}'
 verifier = TieredVerifier(l2=LLMVerifier(complete_fn=lambda system, user: reply))
@@ -139,8 +137,6 @@ def test_library_reports_missing_extras(python: Python) -> None:
         "from agentraft_ray.serve._server import run": "serve",
         "from agentraft_ray.serve.configured import application": "ray-serve",
         "GroundingVerifier()": "grounding",
-        "CompletenessVerifier(sections=['Risks'])": "grounding",
-        "RecomputeVerifier(len)": "grounding",
         "FaithfulnessVerifier()": "grounding",
         "SchemaVerifier({'type': 'object'})": "schema",
         "wrap(Pipeline([Step('a', str)]), encryption_key=bytes(32))": "encryption",

@@ -14,7 +14,6 @@ from agentraft_ray.errors import ActionBlocked
 from agentraft_ray.verifier import (
     GroundingVerifier,
     LLMVerifier,
-    RecomputeVerifier,
     RulesVerifier,
     SchemaVerifier,
     Verifier,
@@ -48,11 +47,6 @@ JUDGEMENT = {
             "extra",
         ),
         (SchemaVerifier(dict[str, int]), {"minutes": "fifteen"}, "fifteen"),
-        (
-            RecomputeVerifier(lambda _: {"total": 7, "note": "as agreed"}),
-            {"total": 8.5, "note": "as agreed"},
-            "8.5",
-        ),
         (
             LLMVerifier(complete_fn=lambda *_: json.dumps(JUDGEMENT)),
             "You get a voucher, as agreed.",

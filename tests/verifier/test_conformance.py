@@ -7,14 +7,11 @@ import pytest
 from agentraft_ray import Criticality
 from agentraft_ray.verifier import (
     AllOf,
-    CachedVerifier,
     CallableVerifier,
-    CompletenessVerifier,
     GroundingVerifier,
     LLMVerifier,
     MockVerifier,
     QuorumVerifier,
-    RecomputeVerifier,
     RulesVerifier,
     SchemaVerifier,
     TieredVerifier,
@@ -46,11 +43,6 @@ class TestPlainRules(VerifierConformance):
         return RulesVerifier()
 
 
-class TestCached(VerifierConformance):
-    def verifier(self):
-        return CachedVerifier(LLMVerifier(complete_fn=judge))
-
-
 class TestStepVerifier(VerifierConformance):
     def verifier(self):
         return StepVerifier(RulesVerifier(), LLMVerifier(complete_fn=judge))
@@ -59,11 +51,6 @@ class TestStepVerifier(VerifierConformance):
 class TestGrounding(VerifierConformance):
     def verifier(self):
         return GroundingVerifier(slots={"city": "inputs.city"}, keys=True)
-
-
-class TestCompleteness(VerifierConformance):
-    def verifier(self):
-        return CompletenessVerifier(["city"], values=["Paris"], sections=["Summary"], keys=["a.b"])
 
 
 class TestJsonSchema(VerifierConformance):
@@ -81,11 +68,6 @@ class TestTypeSchema(VerifierConformance):
 class TestCallable(VerifierConformance):
     def verifier(self):
         return CallableVerifier(lambda request: not is_empty(request.output), "not-empty")
-
-
-class TestRecompute(VerifierConformance):
-    def verifier(self):
-        return RecomputeVerifier(lambda request: {"city": request.task.inputs["city"]})
 
 
 class TestMock(VerifierConformance):
@@ -115,7 +97,11 @@ class TestAllOf(VerifierConformance):
 class TestQuorum(VerifierConformance):
     def verifier(self):
         return QuorumVerifier(
-            [RulesVerifier(), RulesVerifier(min_length=2), CompletenessVerifier(values=["Paris"])],
+            [
+                RulesVerifier(),
+                RulesVerifier(min_length=2),
+                RulesVerifier(required_keywords=["Paris"]),
+            ],
             rule="k_of_n",
         )
 

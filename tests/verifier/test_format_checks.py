@@ -1,4 +1,4 @@
-"""Tests for the completeness, schema, recompute, callable and mock verifiers."""
+"""Tests for the schema, callable and mock verifiers."""
 
 import dataclasses
 import datetime as dt
@@ -9,7 +9,6 @@ from typing import Annotated, Any, Literal
 
 import jsonschema
 import msgspec
-import numpy as np
 import pydantic
 import pytest
 
@@ -17,11 +16,8 @@ from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier import (
-    NOT_COMPUTABLE,
     CallableVerifier,
-    CompletenessVerifier,
     MockVerifier,
-    RecomputeVerifier,
     SchemaVerifier,
     VerifyInput,
 )
@@ -33,78 +29,6 @@ async def verify_output(verifier, output, **inputs):
             Task("t", inputs), Step("draft", print), output, attempt=inputs.get("attempt", 0)
         )
     )
-
-
-REPORT = """# Report
-## 1. Summary
-All went well.
-Findings
---------
-### Details
-Three of them.
-**Risks**
-None known.
-Owner: Eva
-## Empty
-### Also empty
-"""
-
-
-class TestCompleteness:
-    @pytest.mark.parametrize(
-        "title", ["Summary", "findings", "Risks", "Owner", "Report", "Details"]
-    )
-    async def test_sections_are_found_in_any_heading_style(self, title):
-        assert (await verify_output(CompletenessVerifier(sections=[title]), REPORT)).passed
-
-    @pytest.mark.parametrize("title", ["Conclusion", "Empty", "Also empty", "went"])
-    async def test_hint_names_missing_and_empty_sections(self, title):
-        verdict = await verify_output(CompletenessVerifier(sections=["Summary", title]), REPORT)
-        assert verdict.error_type is ErrorType.INCOMPLETE
-        assert len(verdict.evidence) == 1
-        assert title in verdict.hint
-
-    async def test_headings_in_code_blocks_are_ignored(self):
-        assert not (
-            await verify_output(
-                CompletenessVerifier(sections=["Usage"]), "Run this:\n```\n# Usage\nrun it\n```"
-            )
-        ).passed
-
-    async def test_required_items_are_found_as_keys_sections_or_words(self):
-        verifier = CompletenessVerifier(["city", "people"])
-        assert (await verify_output(verifier, {"city": "Rome", "people": 0})).passed
-        assert (await verify_output(verifier, '{"city": "Rome", "people": 0}')).passed
-        assert (await verify_output(verifier, "A city of many people.")).passed
-        for output in (
-            {"city": "Rome"},
-            {"city": " ", "people": 1},
-            {"city": None, "people": 1},
-            "A town of people",
-            "cityscape, people",
-        ):
-            assert (await verify_output(verifier, output)).error_type is ErrorType.INCOMPLETE, (
-                output
-            )
-
-    async def test_dotted_keys_match_nested_data(self):
-        verifier = CompletenessVerifier(keys=["a.b", "items.id", "list.0"])
-        whole = {"a": {"b": False}, "items": [{"id": 1}, {"id": 2}], "list": ["x"]}
-        assert (await verify_output(verifier, whole)).passed
-        verdict = await verify_output(verifier, {"a.b": 1, "items": [{"id": 1}, {}], "list": []})
-        assert verdict.evidence == ("key items.id", "key list.0")
-
-    async def test_required_values_can_come_from_the_request(self):
-        verifier = CompletenessVerifier(values=lambda request: request.task.inputs["all"])
-        assert (await verify_output(verifier, "Rome has 1,000 cats", all=["rome", 1000])).passed
-        verdict = await verify_output(
-            verifier, {"place": "Romeo", "cats": 1000}, all=["rome", 1000]
-        )
-        assert verdict.evidence == ("value rome",)
-
-    def test_completeness_verifier_needs_at_least_one_requirement(self):
-        with pytest.raises(InvalidConfig):
-            CompletenessVerifier()
 
 
 SCHEMA = {
@@ -216,11 +140,6 @@ class TestSchema:
                 SchemaVerifier(MeetingModel), text.replace(', "tags": ["two\nlines"]', "")
             )
         ).passed
-        assert (
-            await verify_output(
-                RecomputeVerifier(lambda request: {"day": "Monday", "minutes": 15}), text
-            )
-        ).passed is ("tags" not in text)
 
     @pytest.mark.parametrize(
         "wrapped",
@@ -491,82 +410,6 @@ class TestSchema:
             SchemaVerifier(SCHEMA).identity != SchemaVerifier({**SCHEMA, "required": []}).identity
         )
         assert SchemaVerifier(Meeting).identity == SchemaVerifier(Meeting).identity
-
-
-class TestRecompute:
-    async def test_equal_values_pass_and_differences_are_located(self):
-        verifier = RecomputeVerifier(
-            lambda request: {"total": sum(request.task.inputs["rows"]), "rows": [1, 2.0]}
-        )
-        assert (
-            await verify_output(verifier, {"total": 0.3, "rows": (1.0, 2)}, rows=[0.1, 0.2])
-        ).passed
-        verdict = await verify_output(
-            verifier, {"total": 4, "rows": [1, 3], "more": 1}, rows=[1, 2]
-        )
-        assert verdict.error_type is ErrorType.CONTRADICTION
-        assert set(verdict.evidence) == {"more", "total: 4", "rows[1]: 3"}
-        assert "2" not in verdict.hint  # the hint must not reveal the expected value
-
-    @pytest.mark.parametrize(
-        ("expected", "output", "same"),
-        [
-            (Decimal("19.99"), 19.99, True),
-            (19.99, Decimal("19.99"), True),
-            (Decimal("19.990"), Decimal("19.99"), True),
-            (Decimal(20), 20, True),
-            (Decimal("19.99"), 19.98, False),
-            (Decimal("0.1"), Decimal("0.10000000000000001"), False),
-            (Decimal("19.99"), "19.99", True),
-            (Decimal("19.99"), "It costs 19,99 EUR.", True),
-            (Decimal("19.99"), "It costs 19.99 EUR for 2 pieces.", False),
-            ({"total": Decimal("19.99")}, {"total": "19.99"}, False),
-            (Decimal(1), True, False),
-            ({"day": "Monday", "minutes": 5}, Meeting("Monday", 5), True),
-            (Meeting("Monday", 5), {"day": "Monday", "minutes": 6}, False),
-            ({"at": "2026-03-01"}, {"at": dt.date(2026, 3, 1)}, True),
-            (Answer.YES, "yes", True),
-            (Meeting("Monday", 0.1 + 0.2), Meeting("Monday", 0.3), True),
-            (Meeting("Monday", 0.3), Meeting("Monday", 0.4), False),
-            (
-                {"open": np.bool_(True), "sums": np.array([1, 2])},
-                {"open": True, "sums": [1, 2]},
-                True,
-            ),
-            (np.array([1, 2]), [1, 3], False),
-        ],
-    )
-    async def test_decimals_are_compared_by_value(self, expected, output, same):
-        assert (
-            await verify_output(RecomputeVerifier(lambda request: expected), output)
-        ).passed is same
-
-    async def test_bool_length_and_overflow_mismatches_are_rejected(self):
-        assert not (await verify_output(RecomputeVerifier(lambda request: 1), True)).passed
-        assert not (await verify_output(RecomputeVerifier(lambda request: [1]), [1, 1])).passed
-        assert not (await verify_output(RecomputeVerifier(lambda request: 1.0), 10**400)).passed
-
-    async def test_recompute_uses_custom_equality_and_abstains_if_not_computable(self):
-        folded = RecomputeVerifier(
-            lambda request: "ROME", lambda expected, output: expected == output.upper()
-        )
-        assert (await verify_output(folded, "rome")).passed
-        assert not (await verify_output(folded, "roma")).passed
-        assert (
-            await verify_output(RecomputeVerifier(lambda request: NOT_COMPUTABLE), 1)
-        ).kind is VerdictKind.ABSTAIN
-
-    async def test_blocking_function_runs_in_a_thread(self):
-        import threading
-
-        threads = []
-        await verify_output(
-            RecomputeVerifier(
-                lambda request: threads.append(threading.current_thread()), blocking=True
-            ),
-            1,
-        )
-        assert threads[0] is not threading.main_thread()
 
 
 class TestCallable:

@@ -20,7 +20,7 @@ from agentraft_ray import (
     VerifyInput,
 )
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier import AllOf, CompletenessVerifier, GroundingVerifier, Verifier
+from agentraft_ray.verifier import AllOf, GroundingVerifier, Verifier
 from agentraft_ray.verifier.base import ask, ask_now
 from agentraft_ray.verifier.callable import CallableVerifier
 from agentraft_ray.verifier.composite import StepVerifier
@@ -118,7 +118,5 @@ async def test_user_functions_run_on_caller_loop_for_long_output() -> None:
         seen.append(asyncio.get_running_loop() is here)
         return []
 
-    await CompletenessVerifier(sections=wanted).verify(
-        VerifyInput(Task("t"), Step("s", print), LONG)
-    )
+    await GroundingVerifier(wanted).verify(VerifyInput(Task("t"), Step("s", print), LONG))
     assert seen == [True]

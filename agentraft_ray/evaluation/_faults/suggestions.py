@@ -59,9 +59,9 @@ _INFERENCE = _Remedy(
     uses_model=True,
 )
 _COMPLETENESS = _Remedy(
-    "completeness",
-    "CompletenessVerifier(...)",
-    "rejects outputs that lack the required sections, keys or values",
+    "",
+    "CallableVerifier(...)",
+    "rejects outputs that lack a required section, field or value, in your own code",
 )
 _COMPLETION = _Remedy(
     "completion", "CompletionVerifier()", "rejects an agent that gave up or did not finish"

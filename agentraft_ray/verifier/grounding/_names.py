@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
-from agentraft_ray._values.content import normalised, pieces
+from agentraft_ray._values.content import pieces
 from agentraft_ray.verifier.grounding._index import Index, words_of
 from agentraft_ray.verifier.grounding._mentions import COMMON_WORDS, UNCASED, language_of
 from agentraft_ray.verifier.grounding._sources import Sources
@@ -19,7 +19,6 @@ from agentraft_ray.verifier.grounding._vocabulary import folded, names_of_place,
 
 __all__ = [
     "has_name",
-    "has_person",
     "is_name_field",
     "unknown_identifiers",
     "unknown_names",
@@ -111,16 +110,6 @@ class _Name(NamedTuple):
     start: int
     has_title: bool
     may_be_words: bool
-
-
-def has_person(name: str, sources: Sources) -> bool:
-    """Return whether the sources name a person by title and surname.
-
-    For example, "Ms Keller" matches "Anna Keller".
-    """
-    *first, last = normalised(name).split() or [""]
-    pattern = rf"\b(?:{'|'.join(_TITLES)})\.? {re.escape(last)}\b"
-    return bool(first) and any(re.search(pattern, index.folded) for index in sources.indexes)
 
 
 def unknown_names(text: str, sources: Sources) -> Iterator[tuple[str, int]]:

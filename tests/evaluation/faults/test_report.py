@@ -41,7 +41,7 @@ def test_summary_counts_trials_by_outcome() -> None:
     assert summary.spent.tokens == 400
     assert summary.places[1].step == "reply"
     assert [(suggestion.check, suggestion.silent) for suggestion in summary.suggestions] == [
-        ("CompletenessVerifier(...)", 10),
+        ("CallableVerifier(...)", 10),
         ("FaithfulnessVerifier()", 1),
     ]
 

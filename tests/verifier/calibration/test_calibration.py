@@ -23,7 +23,6 @@ from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier import (
     AllOf,
-    CachedVerifier,
     CalibratedVerifier,
     Calibration,
     CallableVerifier,
@@ -259,9 +258,7 @@ def test_invalid_rate_is_rejected(rate: float) -> None:
         measure(cases(LOW), rate)
 
 
-@pytest.mark.parametrize(
-    "panel", [AllOf(SCORER), TieredVerifier(l2=SCORER), CachedVerifier(AllOf(SCORER))]
-)
+@pytest.mark.parametrize("panel", [AllOf(SCORER), TieredVerifier(l2=SCORER)])
 def test_panels_cannot_have_a_threshold(panel: Verifier) -> None:
     with pytest.raises(InvalidConfig, match="Calibrate one member"):
         measure(cases(LOW), verifier=panel)
@@ -373,9 +370,10 @@ def test_calibration_of_another_verifier_is_rejected(options: dict[str, Any]) ->
 def test_composites_list_the_calibrations_of_their_models() -> None:
     found = measure(cases(LOW))
     calibrated = CalibratedVerifier(SCORER, found)
-    assert AllOf(RulesVerifier(), CachedVerifier(calibrated), SCORER).calibrations(
-        Criticality.HIGH
-    ) == (found, None)
+    assert AllOf(RulesVerifier(), calibrated, SCORER).calibrations(Criticality.HIGH) == (
+        found,
+        None,
+    )
     assert TieredVerifier(l2=SCORER, l3=calibrated).calibrations(Criticality.HIGH) == (None, found)
 
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Step, Task
 from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier import CompletenessVerifier, GroundingVerifier, Verifier, VerifyInput
+from agentraft_ray.verifier import GroundingVerifier, VerifyInput
 from agentraft_ray.verifier.grounding import _arithmetic
 from agentraft_ray.verifier.grounding._mentions import mentions
 
@@ -422,16 +422,14 @@ def test_sources_are_indexed_in_linear_time() -> None:
         "0." + "1" * 60 + " kg",
     ],
 )
-@pytest.mark.parametrize(
-    "verifier",
-    [GroundingVerifier(), CompletenessVerifier(values=["7 km", 7])],
-    ids=lambda item: item.name,
-)
-def test_extreme_numbers_do_not_cause_a_fault(amount: str, verifier: Verifier) -> None:
+def test_extreme_numbers_do_not_cause_a_fault(amount: str) -> None:
     """A fault could make the tiers fall back to a weaker verifier."""
     for output, source in ((amount, "The way is 5 km long."), ("The way is 7 km long.", amount)):
         request = VerifyInput(Task("t"), Step("s", print), output, [("a", source)])
-        assert asyncio.run(verifier.verify(request)).kind in {VerdictKind.REJECT, VerdictKind.PASS}
+        assert asyncio.run(GroundingVerifier().verify(request)).kind in {
+            VerdictKind.REJECT,
+            VerdictKind.PASS,
+        }
 
 
 async def test_output_with_many_divisions_is_searched_for_averages_once(monkeypatch):

@@ -1,27 +1,21 @@
-"""Tests for the calls, costs and verdicts of panels, tiers and caches of model verifiers."""
+"""Tests for the calls, costs and verdicts of panels and tiers of model verifiers."""
 
 from __future__ import annotations
 
 import asyncio
-import pickle
-from dataclasses import replace
-from datetime import date
 from typing import Any
 
 import pytest
 
-from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.pipeline import Criticality, Step, Task
+from agentraft_ray.errors import ErrorType
+from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
     Allowance,
-    Cost,
     FaultKind,
     VerdictKind,
-    VerificationResult,
     VerifierFault,
 )
 from agentraft_ray.verifier import (
-    CachedVerifier,
     CalibratedVerifier,
     CallableVerifier,
     QuorumVerifier,
@@ -38,7 +32,6 @@ DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 def test_wrappers_implement_every_verifier_method() -> None:
     """A method that is added to `Verifier` must also be forwarded by these wrappers."""
     every = {name for name in vars(Verifier) if not name.startswith("_")}
-    assert every - set(vars(CachedVerifier)) == set()
     assert every - set(vars(TieredVerifier)) == set()
     assert every - {*vars(CalibratedVerifier), *vars(CalibratedVerifier.__base__)} == set()
     assert CalibratedVerifier.__base__ is not Verifier
@@ -140,138 +133,3 @@ async def test_escalated_verdict_includes_cost_of_both_tiers() -> None:
         request(criticality=Criticality.HIGH)
     )
     assert closed.kind is VerdictKind.FAULT
-
-
-# --- caches ---
-
-
-@pytest.mark.parametrize(
-    "reply", [verdict_json(), verdict_json("GOAL_DRIFT", hint="re-read", blame="extract")]
-)
-async def test_cache_hit_is_marked_and_free(
-    reply: str,
-) -> None:
-    model = Model(reply)
-    cached = CachedVerifier(judge(model))
-    first, again = await cached.verify(request()), await cached.verify(request())
-    assert (model.asked, first.cached, again.cached, again.cost) == (1, False, True, Cost())
-    assert replace(again, cached=False, cost=first.cost) == first
-    assert not again.passed or again.to_dict()["cached"]
-
-
-CHANGED: dict[str, Any] = {
-    "output": {"output": "Rome is new."},
-    "output type": {"output": {"n": 1.0}},
-    "key order": {"output": {"b": 1, "a": 2}},
-    "attempt": {"attempt": 1},
-    "history": {"history": [("extract", {"people": 2_800_001})]},
-    "history step name": {"history": [("extracted", {"people": 2_800_000})]},
-    "longer history": {"history": [("extract", {"people": 2_800_000}), ("x", None)]},
-    "task goal": {"task": Task("Describe towns", {"city": "Rome"}, id="t")},
-    "inputs": {"task": Task("Describe cities", {"city": "Rom"}, id="t")},
-    "task id": {"task": Task("Describe cities", {"city": "Rome"}, id="u")},
-    "step": {"step": Step("draft2", print, goal="Write about Rome")},
-    "step goal": {"step": Step("draft", print, goal="Write about Roma")},
-    "criticality": {
-        "step": Step("draft", print, goal="Write about Rome", criticality=Criticality.HIGH)
-    },
-    "version": {"step": Step("draft", print, goal="Write about Rome", version="2")},
-}
-
-
-@pytest.mark.parametrize("changed", CHANGED.values(), ids=CHANGED)
-async def test_any_request_change_misses_the_cache(changed: dict[str, Any]) -> None:
-    model = Model()
-    cached = CachedVerifier(judge(model))
-    for output in ("Rome is old.", {"n": 1}, {"a": 2, "b": 1}):
-        await cached.verify(request(output))
-    await cached.verify(replace(request(), **changed))
-    assert model.asked == 4
-
-
-async def test_cache_distinguishes_types_and_skips_unencodable_values() -> None:
-    model = Model()
-    cached = CachedVerifier(judge(model))
-    outputs: list[Any] = [
-        date(2026, 1, 2),
-        "2026-01-02",
-        {"at": date(2026, 1, 2)},
-        {"at": "2026-01-02"},
-        object(),
-        "\ud800",
-        object(),
-    ]
-    for output in outputs:
-        await cached.verify(request(output))
-    assert (model.asked, cached.remembered) == (7, 4)
-
-
-async def test_cache_key_ignores_budget_and_deadline() -> None:
-    model = Model()
-    cached = CachedVerifier(judge(model))
-    await cached.verify(request(deadline_s=5.0))
-    await cached.verify(request(deadline_s=7.0, spending=Spending(Allowance(tokens=0))))
-    assert model.asked == 1
-
-
-async def test_faults_and_abstentions_are_not_cached() -> None:
-    model = Model(DOWN, VerifierFault(FaultKind.REFUSED, "no"), "no verdict", verdict_json())
-    cached = CachedVerifier(judge(model))
-    kinds = [(await cached.verify(request())).kind for _ in range(5)]
-    assert kinds == [
-        VerdictKind.FAULT,
-        VerdictKind.ABSTAIN,
-        VerdictKind.FAULT,
-        VerdictKind.PASS,
-        VerdictKind.PASS,
-    ]
-    assert model.asked == 4
-    broken = CachedVerifier(
-        CallableVerifier(lambda _: VerificationResult(True, ErrorType.GOAL_DRIFT))
-    )
-    await broken.verify(request())
-    assert broken.remembered == 0
-
-
-async def test_cache_evicts_least_recently_used_verdict() -> None:
-    model = Model()
-    cached = CachedVerifier(judge(model), max_verdicts=2)
-    for output in ("a", "b", "a", "c", "a", "b"):
-        await cached.verify(request(output))
-    assert (model.asked, cached.remembered) == (4, 2)
-    with pytest.raises(InvalidConfig):
-        CachedVerifier(judge(model), max_verdicts=0)
-
-
-async def test_cache_across_runs_ignores_task_id() -> None:
-    model = Model()
-    cached = CachedVerifier(judge(model), across_runs=True)
-    for task_id in ("a", "b"):
-        await cached.verify(
-            replace(request(), task=Task("Describe cities", {"city": "Rome"}, id=task_id))
-        )
-    assert model.asked == 1
-    assert cached.identity != CachedVerifier(judge(model)).identity
-
-
-async def test_long_history_bypasses_the_cache() -> None:
-    model = Model()
-    cached = CachedVerifier(judge(model))
-    for _ in range(2):
-        await cached.verify(replace(request(), history=[(f"s{n}", n) for n in range(257)]))
-    assert (model.asked, cached.remembered) == (2, 0)
-
-
-async def test_cache_contents_are_not_pickled() -> None:
-    cached = CachedVerifier(RulesVerifier())
-    await cached.verify(request())
-    assert (cached.remembered, pickle.loads(pickle.dumps(cached)).remembered) == (1, 0)
-
-
-async def test_panel_verdict_is_marked_cached_only_if_every_vote_was_cached() -> None:
-    members = [CachedVerifier(judge(Model())) for _ in range(2)]
-    panel = QuorumVerifier(members)
-    first, again = await panel.verify(request()), await panel.verify(request())
-    assert (first.cached, again.cached, again.cost.tokens, again.cost.usd) == (False, True, 0, 0.0)
-    await members[0].verify(request("another"))
-    assert not (await panel.verify(request("another"))).cached

@@ -34,7 +34,6 @@ from agentraft_ray.taxonomy import (
 )
 from agentraft_ray.verifier import (
     AllOf,
-    CachedVerifier,
     QuorumVerifier,
     RulesVerifier,
     VLLMVerifier,
@@ -236,7 +235,6 @@ def test_composite_verifiers_list_member_engines(judge: VLLMVerifier) -> None:
         TieredVerifier(l2=judge, l3=judge.at_threshold(0.9)),
         AllOf(RulesVerifier(), judge),
         QuorumVerifier([judge, judge.at_threshold(0.7)], rule="k_of_n"),
-        CachedVerifier(judge),
     ):
         assert composite.engines() == (engine,)
     assert RulesVerifier().engines() == ()

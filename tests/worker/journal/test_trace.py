@@ -42,7 +42,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.client._cases import cases_of_run
 from agentraft_ray.errors import AgentRaftError, CallFailed, FingerprintMismatch, LogCorrupted
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier import CachedVerifier, GroundingVerifier, RulesVerifier
+from agentraft_ray.verifier import GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier._prompt import question, request_text
 from agentraft_ray.verifier.calibration._cases import read_cases, write_cases
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
@@ -509,17 +509,6 @@ async def test_call_arguments_count_as_sources_and_appear_in_verifier_prompts() 
     assert (await GroundingVerifier().verify(request)).passed
     assert "934" in question(request).inputs
     assert "934" in request_text(request)
-
-
-async def test_cached_verdict_depends_on_the_trace() -> None:
-    verifier = Recording()
-    cached = CachedVerifier(verifier)
-    for status, seconds in (("succeeded", 1.0), ("succeeded", 2.0), ("failed", 1.0)):
-        call = TracedCall.from_dict(
-            {"kind": "effect", "name": "pay", "status": status, "seconds": seconds}
-        )
-        await cached.verify(VerifyInput(TASK, Step("step", str), "paid", calls=[call]))
-    assert [request.calls[0].status for request in verifier.requests] == ["succeeded", "failed"]
 
 
 @pytest.mark.parametrize(
