@@ -180,8 +180,8 @@ class LoggedRuns:
             LogCorrupted: The log is missing or invalid.
             StoreUnavailable: The store cannot be reached.
         """
-        stored = self.store.read_blocking(run_id, 0)
-        record = None if stored is None else decode_record(self.cipher.decrypt(run_id, 0, stored))
+        stored = self.store.read_blocking(run_id, 0, 1)
+        record = decode_record(self.cipher.decrypt(run_id, 0, stored[0])) if stored else None
         if not isinstance(record, RunAdmitted):
             raise _missing(run_id)
         return record.task
@@ -231,13 +231,13 @@ class LoggedRuns:
         state = run.outputs.state
         if not state.index:
             return False
-        last = self.store.read_blocking(state.run_id, state.index - 1)
-        return last is not None and chain(run.before, last) == state.head
+        last = self.store.read_blocking(state.run_id, state.index - 1, 1)
+        return bool(last) and chain(run.before, last[0]) == state.head
 
     def _read_new_records(self, run: _LoggedRun) -> None:
         state = run.outputs.state
         while True:
-            batch = self.store.read_many_blocking(state.run_id, state.index, _MAX_READ_RECORDS)
+            batch = self.store.read_blocking(state.run_id, state.index, _MAX_READ_RECORDS)
             for stored in batch:
                 position, before = state.index, state.head
                 record = decode_record(self.cipher.decrypt(state.run_id, position, stored, before))

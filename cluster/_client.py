@@ -533,7 +533,7 @@ class Subscriber:
         state = RunState(self.run_id)
         commits = Commits()
         while True:
-            batch = self._store.read_many_blocking(self.run_id, state.index, _MAX_READ_RECORDS)
+            batch = self._store.read_blocking(self.run_id, state.index, _MAX_READ_RECORDS)
             for stored in batch:
                 record = decode_record(
                     self._cipher.decrypt(self.run_id, state.index, stored, state.head)

@@ -54,7 +54,6 @@ from agentraft_ray.errors import (
     LogCorrupted,
     RunExpired,
     RunIdConflict,
-    StoreError,
 )
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.telemetry._tracing import current_trace, tracing
@@ -411,20 +410,16 @@ async def _admit(logs: RunLogs, admitted: RunAdmitted) -> tuple[RunState, Admiss
     retention = (await logs.retentions.of({admitted.run: origin}))[admitted.run]
     # A fork with new keys starts its own lineage, but may still share its origin's child runs.
     await join_lineage(logs.store, admitted.keys_of or origin, admitted.run)
-    [answer] = await logs.store.admit_many(
-        [
-            NewRun(
-                admitted.run,
-                logs.admission_of(state),
-                first,
-                state.head,
-                label=label,
-                retention=retention,
-            )
-        ]
+    answer = await logs.store.admit(
+        NewRun(
+            admitted.run,
+            logs.admission_of(state),
+            first,
+            state.head,
+            label=label,
+            retention=retention,
+        )
     )
-    if isinstance(answer, StoreError):
-        raise answer
     return state, answer
 
 

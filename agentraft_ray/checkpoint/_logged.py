@@ -1,7 +1,7 @@
-"""Checkpoint and document storage that is shared by the built-in run stores.
+"""The `CheckpointStore` interface of the built-in run stores.
 
-Checkpoints and documents are encrypted if the run logs are. If a task has no manually saved
-checkpoints, its checkpoints are read from its run's log.
+Checkpoints are encrypted if the run logs are. If a task has no manually saved checkpoints, its
+checkpoints are read from its run's log.
 """
 
 from __future__ import annotations
@@ -9,17 +9,13 @@ from __future__ import annotations
 import json
 from abc import abstractmethod
 
-import msgspec
-
-from agentraft_ray._util.identity import check_run_id, digest
+from agentraft_ray._util.identity import check_run_id
 from agentraft_ray.checkpoint._log_reader import read_checkpoints
 from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore, RunStore
-from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.errors import OutputNotEncodable
 
 __all__ = ["LoggedCheckpointStore"]
 
-_ENCRYPTED = "sealed:"  # The name prefix of encrypted documents.
 _CHECKPOINT = b"checkpoint"
 
 
@@ -88,62 +84,6 @@ class LoggedCheckpointStore(CheckpointStore, RunStore):
         """
         await self.check_key(records=False)
         await self._keep_texts(check_run_id(task_id), None)
-
-    async def put_document(self, name: str, data: bytes) -> None:
-        """Store a document durably. With an encryption key, its name is hidden too.
-
-        Args:
-            name: The name of the document.
-            data: The content, which replaces any previous content.
-        """
-        await self.check_key()
-        cipher = self.cipher
-        if isinstance(cipher, EncryptingCipher):
-            stored = _ENCRYPTED + cipher.blob_name(digest(name.encode())).hex()
-            name, data = (
-                stored,
-                cipher.encrypt_blob("", stored.encode(), msgspec.msgpack.encode((name, data))),
-            )
-        await self._put_document(name, data)
-
-    async def document(self, name: str) -> bytes | None:
-        """Return the decrypted content of a document, or None if it does not exist.
-
-        With a key, plain documents are ignored, because they can be written without the key.
-
-        Args:
-            name: The name of the document.
-        """
-        cipher = self.cipher
-        if isinstance(cipher, EncryptingCipher):
-            for blob_name in cipher.blob_names(digest(name.encode())):
-                stored = await self._document(_ENCRYPTED + blob_name.hex())
-                if stored is not None:
-                    return self._decrypt_document(_ENCRYPTED + blob_name.hex(), stored)[1]
-            return None
-        return await self._document(name)
-
-    async def documents(self) -> dict[str, bytes]:
-        """Return the documents by name: the encrypted ones with a key, and else the plain ones."""
-        found = await self._documents()
-        encrypted = {name: found.pop(name) for name in list(found) if name.startswith(_ENCRYPTED)}
-        if isinstance(self.cipher, EncryptingCipher):
-            return dict(self._decrypt_document(*item) for item in encrypted.items())
-        return found
-
-    def _decrypt_document(self, name: str, data: bytes) -> tuple[str, bytes]:
-        return msgspec.msgpack.decode(
-            self.cipher.decrypt_blob("", name.encode(), data), type=tuple[str, bytes]
-        )
-
-    @abstractmethod
-    async def _put_document(self, name: str, data: bytes) -> None: ...
-
-    @abstractmethod
-    async def _document(self, name: str) -> bytes | None: ...
-
-    @abstractmethod
-    async def _documents(self) -> dict[str, bytes]: ...
 
     @abstractmethod
     async def _save_text(self, task_id: str, step_index: int, text: bytes) -> None: ...

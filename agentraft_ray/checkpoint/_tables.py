@@ -8,6 +8,7 @@ from typing import NamedTuple
 __all__ = [
     "BATCH_BUDGET_PREFIX",
     "BATCH_TABLE_PREFIX",
+    "DOCUMENT_TABLE",
     "JOURNAL",
     "VERSION",
     "TableChange",
@@ -15,6 +16,7 @@ __all__ = [
 ]
 
 BATCH_TABLE_PREFIX = "batch."
+DOCUMENT_TABLE = "documents"
 BATCH_BUDGET_PREFIX = "batch-budget."
 VERSION, JOURNAL = "", "+"  # The reserved fields of a table.
 

@@ -34,7 +34,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
-from agentraft_ray._util.identity import NO_OWNER, OwnerToken
+from agentraft_ray._util.identity import NO_OWNER, OwnerToken, digest
 from agentraft_ray.checkpoint._key_record import (
     KEY_FIELD,
     KEY_TABLE,
@@ -42,8 +42,8 @@ from agentraft_ray.checkpoint._key_record import (
     accept_cipher,
 )
 from agentraft_ray.checkpoint._retention import LONGEST, Lifetime, Retention
-from agentraft_ray.checkpoint._tables import VERSION, TableChange, TableReply
-from agentraft_ray.checkpoint.encryption import Cipher, configured_cipher
+from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, VERSION, TableChange, TableReply
+from agentraft_ray.checkpoint.encryption import Cipher, EncryptingCipher, configured_cipher
 from agentraft_ray.errors import (
     InvalidConfig,
     KeyMismatch,
@@ -78,6 +78,7 @@ __all__ = [
 
 MAX_INBOX = 1_000  # The maximum number of unread commands for one run.
 MAX_DOCUMENT_BYTES = 1024 * 1024  # The limit for a breaker snapshot or a pipeline definition.
+_ENCRYPTED = "sealed:"  # The name prefix of encrypted documents.
 LEASE_REVOKED_S = 24 * 3600  # How long a revoked owner cannot renew its lease.
 
 ERASED = "erased"  # The outcome in the tombstone of an erased run.
@@ -536,36 +537,13 @@ class RunStore(ABC):
     async def close(self) -> None:
         """Finish the calls in flight and close every connection. The store can be opened again."""
 
+    async def admit(self, new: NewRun) -> Admission:
+        """Create one run, and raise its error. See `admit_many`."""
+        return _only(await self.admit_many([new]))
+
     @abstractmethod
-    async def admit(
-        self,
-        run_id: str,
-        admission: bytes,
-        record: bytes,
-        head: bytes,
-        blobs: Sequence[tuple[bytes, bytes]] = (),
-    ) -> Admission:
-        """Durably create a run with its first record, unless the run exists.
-
-        Args:
-            run_id: The id of the run.
-            admission: The digest of the task.
-            record: The first record of the log.
-            head: The head hash after `record`.
-            blobs: The name and content of each blob.
-
-        Returns:
-            The run's metadata, and whether this call created the run.
-
-        Raises:
-            ForeignKey: A key of the run holds a value of an unexpected type.
-        """
-
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
-        """Create several runs independently of each other.
-
-        The default implementation ignores `claim`, `label`, `nonce` and `retention`. A store that
-        expires runs or may receive the same request twice must override it.
+        """Durably create runs with their first records. A run that exists is left unchanged.
 
         Args:
             admissions: The runs to create.
@@ -576,29 +554,17 @@ class RunStore(ABC):
         Raises:
             InvalidConfig: A run id is invalid.
         """
-        return await _each(
-            self.admit(new.run_id, new.admission, new.record, new.head, new.blobs)
-            for new in admissions
-        )
+
+    async def append(self, entry: AppendEntry) -> Answer:
+        """Perform one append, and raise its error. See `append_many`."""
+        return _only(await self.append_many([entry]))
 
     @abstractmethod
-    async def append(self, entry: AppendEntry) -> Answer:
-        """Append records to a run's log, if the conditions in the entry hold.
-
-        Only the latest append is deduplicated on a retry, so an owner must wait for the result
-        before its next append to the same run.
-
-        Args:
-            entry: The records and their preconditions.
-
-        Returns:
-            The outcome. `APPENDED` means that the records are durable.
-        """
-
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
         """Perform several appends independently of each other.
 
-        Entries for the same run are applied in order.
+        Entries for the same run are applied in order. Only the latest append is deduplicated on a
+        retry, so an owner must wait for the result before its next append to the same run.
 
         Args:
             entries: The appends to perform.
@@ -611,8 +577,6 @@ class RunStore(ABC):
             InvalidConfig: A run id is invalid, or one owner has several entries for one run.
                 Nothing is sent in that case.
         """
-        check_entries(entries)
-        return await _each(self.append(entry) for entry in entries)
 
     def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
         """Perform several appends synchronously, if the store supports that.
@@ -625,21 +589,15 @@ class RunStore(ABC):
         """
         return None
 
-    @abstractmethod
     async def meta(self, run_id: str) -> RunMeta | None:
-        """Return a run's metadata, or None if the run does not exist.
+        """Return one run's metadata, or raise its error. See `metas`."""
+        return _only(await self.metas([run_id]))
 
-        The metadata of an expired run comes from its tombstone, the summary that outlives its log.
-
-        Args:
-            run_id: The id of the run.
-
-        Raises:
-            ForeignKey: A key of the run holds a value of an unexpected type.
-        """
-
+    @abstractmethod
     async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
         """Return the metadata of several runs, using few round trips.
+
+        The metadata of an expired run comes from its tombstone, the summary that outlives its log.
 
         Args:
             run_ids: The ids of the runs.
@@ -648,7 +606,6 @@ class RunStore(ABC):
             For each run, in order: its metadata, an error such as `ForeignKey`, or None if it does
             not exist.
         """
-        return await _each(self.meta(run_id) for run_id in run_ids)
 
     @abstractmethod
     async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
@@ -670,19 +627,10 @@ class RunStore(ABC):
         """
 
     @abstractmethod
-    def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """Return one record without using an event loop, or None if it does not exist.
+    def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
+        """Return records of a run's log without using an event loop.
 
         Steps use the blocking methods to read earlier outputs.
-
-        Args:
-            run_id: The id of the run.
-            index: The position of the record.
-        """
-
-    @abstractmethod
-    def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
-        """Return records of a run's log without using an event loop.
 
         Args:
             run_id: The id of the run.
@@ -813,11 +761,17 @@ class RunStore(ABC):
             older_than_s: Include only runs that finished at least this many seconds ago.
         """
 
-    @abstractmethod
     async def list_runs(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[RunPlace]:
-        """Return one page of the runs with a given status, newest first.
+        """Return the same page as `list_labels`, without the labels."""
+        return [place for place, _ in await self.list_labels(part, count, before)]
+
+    @abstractmethod
+    async def list_labels(
+        self, part: RunPart, count: int, before: RunPlace | None = None
+    ) -> list[tuple[RunPlace, bytes]]:
+        """Return one page of the runs with a given status, newest first, and their labels.
 
         A caller that lists unfinished runs before finished ones sees every run in at least one
         list, although a run that has only just finished may not be listed as finished yet.
@@ -828,18 +782,7 @@ class RunStore(ABC):
             before: The last entry of the previous page, or None for the first page.
         """
 
-    async def list_labels(
-        self, part: RunPart, count: int, before: RunPlace | None = None
-    ) -> list[tuple[RunPlace, bytes]]:
-        """Return the same page as `list_runs`, with each run's label (b"" if it has none).
-
-        Args:
-            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
-            count: The page size. A shorter page is the last one.
-            before: The last entry of the previous page, or None for the first page.
-        """
-        return [(place, b"") for place in await self.list_runs(part, count, before)]
-
+    @abstractmethod
     async def briefs(self, runs: Sequence[tuple[str, RunMeta]]) -> list[RunBrief]:
         """Return the data that run lists show for these runs, in order.
 
@@ -847,7 +790,6 @@ class RunStore(ABC):
             runs: The id and metadata of each run. `RunBrief.last` is the last record as of that
                 metadata.
         """
-        return [RunBrief() for _ in runs]
 
     @abstractmethod
     async def list_waits(self, prefix: str, after: str, count: int) -> tuple[list[str], int]:
@@ -927,37 +869,37 @@ class RunStore(ABC):
             f"An archive requires a Redis or embedded store, got {type(self).__name__}."
         )
 
-    @abstractmethod
     async def put_document(self, name: str, data: bytes) -> None:
         """Durably store a small document that belongs to no run, such as a breaker snapshot.
 
-        Args:
-            name: The name of the document.
-            data: The content, which replaces any previous content.
+        With an encryption key, the name is hidden too.
 
         Raises:
             PayloadTooLarge: The content exceeds 1 MiB.
-            ForeignKey: The documents key holds a value of an unexpected type.
         """
+        await self.check_key()
+        if isinstance(cipher := self.cipher, EncryptingCipher):
+            name = _ENCRYPTED + cipher.blob_name(digest(name.encode())).hex()
+            data = cipher.encrypt_blob("", name.encode(), data)
+        await self._put_document(name, data)
 
-    @abstractmethod
+    async def _put_document(self, name: str, data: bytes) -> None:
+        check_document(name, data)
+        await self.change_table(DOCUMENT_TABLE, TableChange({}, {name: data}))
+
     async def document(self, name: str) -> bytes | None:
-        """Return the content of a document, or None if it does not exist.
+        """Return the decrypted content of a document, or None if it does not exist.
 
-        Args:
-            name: The name of the document.
-
-        Raises:
-            ForeignKey: The documents key holds a value of an unexpected type.
+        With a key, plain documents are ignored, because they can be written without the key.
         """
-
-    @abstractmethod
-    async def documents(self) -> dict[str, bytes]:
-        """Return all documents by name.
-
-        Raises:
-            ForeignKey: The documents key holds a value of an unexpected type.
-        """
+        if not isinstance(cipher := self.cipher, EncryptingCipher):
+            return (await self.read_table(DOCUMENT_TABLE, [name]))[1][0]
+        names = [_ENCRYPTED + hidden.hex() for hidden in cipher.blob_names(digest(name.encode()))]
+        _, found = await self.read_table(DOCUMENT_TABLE, names)
+        for stored, data in zip(names, found, strict=True):
+            if data is not None:
+                return cipher.decrypt_blob("", stored.encode(), data)
+        return None
 
     @abstractmethod
     async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
@@ -1044,6 +986,13 @@ class RunStore(ABC):
 async def _each(calls: Iterable[Awaitable[T]]) -> list[T | StoreError]:
     answers = await asyncio.gather(*calls, return_exceptions=True)
     return [_value(answer) for answer in answers]
+
+
+def _only(answers: Sequence[T | StoreError]) -> T:
+    [answer] = answers
+    if isinstance(answer, StoreError):
+        raise answer
+    return answer
 
 
 def _value(answer: T | BaseException) -> T | StoreError:

@@ -40,8 +40,7 @@ from agentraft_ray.checkpoint.base import (
     RunPart,
     RunPlace,
     RunStatus,
-    RunStore,
-    check_document,
+    check_entries,
     revoked,
 )
 from agentraft_ray.errors import StoreError
@@ -122,7 +121,6 @@ class LogTable:
         self.queues: dict[str, deque[tuple[int, str]]] = {}  # (position, run id) pairs by owner.
         self._queued = 0
         self.erased: set[str] = set()
-        self.documents: dict[str, bytes] = {}
         self.waits: list[str] = []  # sorted
         self._last_number = 0  # not an itertools.count, which Python 3.14 cannot copy
 
@@ -502,16 +500,6 @@ class LogTable:
         self.leases.pop(owner, None)
         self.queues.pop(owner, None)
 
-    def put_document(self, name: str, data: bytes) -> None:
-        """Store a document, replacing any previous content.
-
-        Args:
-            name: The name of the document.
-            data: The content, which replaces any previous content.
-        """
-        check_document(name, data)
-        self.documents[name] = data
-
     def lease_alive(self, owner: str) -> bool:
         """Return True if the owner holds a live lease."""
         until = self.leases.get(owner)
@@ -620,26 +608,6 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
     async def close(self) -> None:
         """Do nothing. The runs are kept for the lifetime of this object."""
 
-    async def admit(
-        self,
-        run_id: str,
-        admission: bytes,
-        record: bytes,
-        head: bytes,
-        blobs: Sequence[tuple[bytes, bytes]] = (),
-    ) -> Admission:
-        """Create a run with its first record, unless the run exists.
-
-        Args:
-            run_id: The id of the run.
-            admission: The digest of the task.
-            record: The first record of the log.
-            head: The head hash after `record`.
-            blobs: The name and content of each blob.
-        """
-        with self._lock:
-            return self.table.admit(check_run_id(run_id), admission, record, head, blobs)
-
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         """Create several runs, and return the result for each in order."""
         with self._lock:
@@ -658,28 +626,16 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
             return Admission(True, self.table.runs[new.run_id].meta())
         return admission
 
-    async def append(self, entry: AppendEntry) -> Answer:
-        """Append records to a run's log, if the conditions in the entry hold."""
-        with self._lock:
-            return self.table.append(entry)
-
-    def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
-        """Perform appends synchronously, and return their outcomes.
-
-        If a subclass overrides the append methods, return None and write nothing.
-        """
-        if (
-            type(self).append is not InMemoryCheckpointStore.append
-            or type(self).append_many is not RunStore.append_many
-        ):
-            return None
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+        """Perform several appends, and return the outcome for each in order."""
+        check_entries(entries)
         with self._lock:
             return list(map(self.table.append, entries))
 
-    async def meta(self, run_id: str) -> RunMeta | None:
-        """Return a run's metadata, or None if the run does not exist."""
+    def append_now(self, entries: Sequence[AppendEntry]) -> list[Answer] | None:
+        """Perform appends synchronously, and return their outcomes."""
         with self._lock:
-            return self.table.meta(run_id)
+            return list(map(self.table.append, entries))
 
     async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
         """Return the metadata of several runs, in order."""
@@ -707,18 +663,7 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._lock:
             return self.table.blob(run_id, name)
 
-    def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """Return one record without using an event loop, or None if it does not exist.
-
-        Args:
-            run_id: The id of the run.
-            index: The position of the record.
-        """
-        with self._lock:
-            found = self.table.read(run_id, index, 1)
-        return found[0] if found else None
-
-    def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
+    def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
         """Return up to `count` records of a run without using an event loop.
 
         Args:
@@ -840,23 +785,10 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._lock:
             return self.table.finished_runs(older_than_s)
 
-    async def list_runs(
-        self, part: RunPart, count: int, before: RunPlace | None = None
-    ) -> list[RunPlace]:
-        """Return one page of the runs with a given status, newest first.
-
-        Args:
-            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
-            count: The page size. A shorter page is the last one.
-            before: The last entry of the previous page, or None for the first page.
-        """
-        with self._lock:
-            return self.table.list_runs(part, count, before)
-
     async def list_labels(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[tuple[RunPlace, bytes]]:
-        """Return the same page as `list_runs`, with each run's label.
+        """Return one page of the runs with a given status, newest first, and their labels.
 
         Args:
             part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
@@ -911,18 +843,6 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         """Delete a finished run's log, keep a summary of the run, and return the bytes freed."""
         with self._lock:
             return self.table.delete_run(run_id)
-
-    async def _put_document(self, name: str, data: bytes) -> None:
-        with self._lock:
-            self.table.put_document(name, data)
-
-    async def _document(self, name: str) -> bytes | None:
-        with self._lock:
-            return self.table.documents.get(name)
-
-    async def _documents(self) -> dict[str, bytes]:
-        with self._lock:
-            return dict(self.table.documents)
 
     async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
         """Return the recorded retention and the age of each run that has a log or a tombstone."""

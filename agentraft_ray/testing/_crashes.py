@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from agentraft_ray import Coordinator, InMemoryCheckpointStore, RunResult, Task
 from agentraft_ray._protocol.waits import open_waits
@@ -115,16 +115,20 @@ class _Store(InMemoryCheckpointStore):
         super().__init__()
         self._host = host
 
-    async def append(self, entry: AppendEntry) -> Answer:
-        self._check_alive()
-        self._host.before_append(entry)
-        self._check_alive()
-        answer = await super().append(entry)
-        if answer.kind is AnswerKind.APPENDED:
-            self._host.after_append(entry)
-        self._check_alive()
-        return answer
+    def append_now(self, entries: Sequence[AppendEntry]) -> None:
+        return None
 
-    def _check_alive(self) -> None:
-        if self._host.store is not self:
-            raise StoreError("the process has crashed (simulated)")
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+        return [self._append(entry) for entry in entries]
+
+    def _append(self, entry: AppendEntry) -> Answer | StoreError:
+        if self._host.store is self:
+            self._host.before_append(entry)
+        if self._host.store is self:
+            with self._lock:
+                answer = self.table.append(entry)
+            if answer.kind is AnswerKind.APPENDED:
+                self._host.after_append(entry)
+            if self._host.store is self:
+                return answer
+        return StoreError("the process has crashed (simulated)")

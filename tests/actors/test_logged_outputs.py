@@ -42,12 +42,8 @@ class CountingStore(InMemoryCheckpointStore):
         self.reads: list[tuple[int, int]] = []
         self.threads: set[threading.Thread] = set()
 
-    def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        self._note(index, 1)
-        return super().read_blocking(run_id, index)
-
-    def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
-        found = super().read_many_blocking(run_id, start, count)
+    def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
+        found = super().read_blocking(run_id, start, count)
         self._note(start, len(found))
         return found
 

@@ -396,7 +396,7 @@ async def test_unloadable_pipeline_is_rejected_before_any_write(
             await client.submit(compiled, "run")
     reader = open_store(spec)
     assert await reader.meta("run") is None
-    assert not [name for name in await reader.documents() if name.startswith("definition:")]
+    assert not await reader.table_fields("documents", "definition")
     await reader.close()
 
 

@@ -299,7 +299,7 @@ async def test_blamed_output_is_rechecked_by_different_verifier() -> None:
 
 async def test_requests_are_returned_while_store_is_unavailable() -> None:
     class Down(InMemoryCheckpointStore):
-        def read_blocking(self, run_id: str, index: int) -> bytes | None:
+        def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
             raise StoreUnavailable("down")
 
     here = await client(RulesVerifier(), Down())
@@ -314,9 +314,9 @@ async def test_requests_are_returned_when_store_read_times_out(
     is_over = threading.Event()
 
     class Silent(InMemoryCheckpointStore):
-        def read_blocking(self, run_id: str, index: int) -> bytes | None:
+        def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
             is_over.wait(30)
-            return None
+            return []
 
     here = await client(RulesVerifier(), Silent())
     request = here.judge(task=None)

@@ -25,6 +25,7 @@ from agentraft_ray import (
 from agentraft_ray._settings import load_settings
 from agentraft_ray._worker.compiled_pipeline import RunSettings, plan_of_pipeline
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
+from agentraft_ray.checkpoint.base import NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.limits import Limits
@@ -83,7 +84,7 @@ async def _admit(store: InMemoryCheckpointStore, runs: int) -> None:
         digest, stored, state = logs.admission(
             run_id, task_record(Task(f"goal {number}", id=run_id), Limits()), plan
         )
-        await store.admit(run_id, digest, stored, state.head)
+        await store.admit(NewRun(run_id, digest, stored, state.head))
 
 
 async def _generate_load(

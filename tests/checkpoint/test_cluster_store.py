@@ -14,8 +14,7 @@ import redis
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
-from agentraft_ray.checkpoint import Answer, AnswerKind, Command, NewRun
-from agentraft_ray.checkpoint.base import RunMeta, RunStore
+from agentraft_ray.checkpoint.base import NewRun, RunMeta, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, StoreUnavailable
@@ -91,7 +90,7 @@ async def test_lost_actor_call_is_retried_and_applied_once(
     peer.restart_when_lost = restart
     losses = getattr(peer, where)
     run_id, record = new_run_id(), b"first"
-    await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))
+    await store.admit(NewRun(run_id, digest(b"task"), record, chain(GENESIS, record)))
     losses["put_document"] = losses["renew_lease"] = losses["revoke_lease"] = 1
     await store.put_document("breaker", b"open")
     await store.renew_lease("zombie", 60)

@@ -116,8 +116,7 @@ async def test_documents_and_manual_checkpoints_are_encrypted() -> None:
         b"the merger",
         None,
     ]
-    assert await store.documents() == {"definition:new": b"the merger"}
-    left = repr((store.table.documents, store._saved))
+    left = repr((store._tables, store._saved))
     assert "merger" not in left
     assert "definition:new" not in left
     store.use_cipher(EncryptingCipher([bytes(32), KEY]))  # Rotate to a new key.
@@ -131,7 +130,6 @@ async def test_plain_data_is_not_accepted_when_a_key_is_set() -> None:
     store = without_key(store)
     store.use_cipher(EncryptingCipher(KEY))
     assert await store.document("definition:old") is None
-    assert await store.documents() == {}
     with pytest.raises(LogCorrupted, match="is not encrypted"):
         await store.history("by-hand")
 

@@ -37,6 +37,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.verifier import CallableVerifier
 from tests.storage.keyless import without_key
+from tests.stores import InterceptedStore
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -395,7 +396,7 @@ async def test_fork_is_idempotent_and_runs_on_resume(
 async def test_interrupted_fork_does_not_run_until_repeated(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    class Breaking(InMemoryCheckpointStore):
+    class Breaking(InterceptedStore):
         appends_left = 1_000
 
         async def append(self, entry: AppendEntry) -> Answer:

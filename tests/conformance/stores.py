@@ -132,7 +132,7 @@ async def create_run(store: RunStore, owner: str = "first", *, run_id: str = "")
     """
     run_id = run_id or new_run_id()
     record = b"admitted"
-    admission = await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))
+    admission = await store.admit(NewRun(run_id, digest(b"task"), record, chain(GENESIS, record)))
     assert admission.created
     writer = LogWriter(store, run_id, OwnerToken(0, owner))
     answer = await writer.claim(admission.meta)
@@ -224,10 +224,14 @@ class StoreConformance:
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"first")
             assert await store.meta(run_id) is None
-            first = await store.admit(run_id, b"a" * 32, b"first", head, [(b"blob", b"data")])
+            first = await store.admit(
+                NewRun(run_id, b"a" * 32, b"first", head, ((b"blob", b"data"),))
+            )
             assert first == (True, RunMeta(NO_OWNER, 1, head, "open", b"a" * 32, "", False, 9))
             again = await store.admit(
-                run_id, b"b" * 32, b"second", chain(GENESIS, b"second"), [(b"other", b"data")]
+                NewRun(
+                    run_id, b"b" * 32, b"second", chain(GENESIS, b"second"), ((b"other", b"data"),)
+                )
             )
             assert again == (False, first.meta), (
                 "creating the run with another digest must return the existing run unchanged"
@@ -243,7 +247,7 @@ class StoreConformance:
             records = [b"from %d" % number for number in range(10)]
             answers = await asyncio.gather(
                 *(
-                    store.admit(run_id, digest(record), record, chain(GENESIS, record))
+                    store.admit(NewRun(run_id, digest(record), record, chain(GENESIS, record)))
                     for record in records
                 )
             )
@@ -302,7 +306,7 @@ class StoreConformance:
         """Check that a request to create and own a run takes ownership only if the run is new."""
         async with self.opened() as store:
             run_id, head = new_run_id(), chain(GENESIS, b"first")
-            await store.admit(taken := new_run_id(), digest(b"other"), b"first", head)
+            await store.admit(NewRun(taken := new_run_id(), digest(b"other"), b"first", head))
             writers = [
                 LogWriter(store, item, OwnerToken(1, "owner"), 1, head) for item in (run_id, taken)
             ]
@@ -360,17 +364,15 @@ class StoreConformance:
             assert await store.read(writer.run_id, 4) == [b"three"]
             assert await store.read(writer.run_id, 5) == []
             assert await store.read(writer.run_id, 0, 0) == []
-            assert store.read_blocking(writer.run_id, 3) == b"two"
-            assert store.read_blocking(writer.run_id, 5) is None
-            assert store.read_many_blocking(writer.run_id, 1, 3) == [
+            assert store.read_blocking(writer.run_id, 1, 3) == [
                 b"claimed by first",
                 b"one",
                 b"two",
             ]
-            assert store.read_many_blocking(writer.run_id, 3, 9) == [b"two", b"three"]
+            assert store.read_blocking(writer.run_id, 3, 9) == [b"two", b"three"]
             assert (
-                store.read_many_blocking(writer.run_id, 5, 1)
-                == store.read_many_blocking(writer.run_id, 0, 0)
+                store.read_blocking(writer.run_id, 5, 1)
+                == store.read_blocking(writer.run_id, 0, 0)
                 == []
             )
 
@@ -846,7 +848,7 @@ class StoreConformance:
             ]
             assert not set(await store.finished_runs(3600)) & set(ids)
             assert not (
-                await store.admit(ids[0], digest(b"task"), b"again", digest(b"again"))
+                await store.admit(NewRun(ids[0], digest(b"task"), b"again", digest(b"again")))
             ).created
             assert ids[0] not in await store.open_runs(), (
                 "creating a finished run again must not reopen it"
@@ -925,7 +927,7 @@ class StoreConformance:
             writer = await create_run(store)
             await store.erase_runs([writer.run_id])
             assert (await store.append(writer.entry(b"late"))).kind is AnswerKind.FENCED
-            created, meta = await store.admit(writer.run_id, b"task", b"first", bytes(32))
+            created, meta = await store.admit(NewRun(writer.run_id, b"task", b"first", bytes(32)))
             assert (created, meta.expired, meta.outcome) == (False, True, "erased")
             assert await store.read(writer.run_id) == []
             assert writer.run_id not in await store.open_runs()
@@ -953,7 +955,7 @@ class StoreConformance:
             assert await state(store, writer.run_id) == (tombstone, [], [])
             assert await store.blob(writer.run_id, b"name") is None
             assert await store.admit(
-                writer.run_id, digest(b"task"), b"admitted", chain(GENESIS, b"admitted")
+                NewRun(writer.run_id, digest(b"task"), b"admitted", chain(GENESIS, b"admitted"))
             ) == (False, tombstone)
             assert await store.append(last) == first, (
                 "repeating the final append must succeed after the run is deleted"
@@ -1131,12 +1133,6 @@ class StoreConformance:
             await store.put_document(names[1], bytes(range(256)))
             await store.put_document(names[0], b"second")
             assert [await store.document(name) for name in names] == [b"second", bytes(range(256))]
-            found = {
-                name: data
-                for name, data in (await store.documents()).items()
-                if name.startswith(tag)
-            }
-            assert found == {names[0]: b"second", names[1]: bytes(range(256))}
             rejected = await expect_error(
                 store.put_document(names[0], bytes(MAX_DOCUMENT_BYTES + 1)), PayloadTooLarge
             )

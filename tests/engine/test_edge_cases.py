@@ -585,9 +585,9 @@ async def test_lease_renewal_recovers_from_unexpected_store_error() -> None:
 class NeverBlocks(InMemoryCheckpointStore):
     """A store that fails any blocking read on the event loop's thread."""
 
-    def read_blocking(self, run_id: str, index: int) -> bytes | None:
+    def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
         assert threading.current_thread() is not threading.main_thread()
-        return super().read_blocking(run_id, index)
+        return super().read_blocking(run_id, start, count)
 
     def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
         assert threading.current_thread() is not threading.main_thread()

@@ -47,6 +47,7 @@ from agentraft_ray.errors import (
     RunNotFound,
     StoreUnavailable,
 )
+from tests.stores import InterceptedStore
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -638,7 +639,7 @@ async def test_fork_after_rollback_requires_compatible_pipeline() -> None:
 # --- a store that fails ---
 
 
-class FailingStore(InMemoryCheckpointStore):
+class FailingStore(InterceptedStore):
     """A store whose methods fail while their names are in `broken`."""
 
     def __init__(self) -> None:

@@ -24,6 +24,7 @@ from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from tests.stores import InterceptedStore
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -188,7 +189,7 @@ async def test_close_leaves_no_task_when_the_store_hangs(monkeypatch: pytest.Mon
     monkeypatch.setattr("agentraft_ray._engine.scheduler._DRAIN_S", 0.01)
     monkeypatch.setattr("agentraft_ray._engine.manager.run_manager._MAX_APPEND_RUNS", 1)
 
-    class HangingStore(InMemoryCheckpointStore):
+    class HangingStore(InterceptedStore):
         async def append(self, entry: AppendEntry) -> Answer:
             return await asyncio.Future()
 

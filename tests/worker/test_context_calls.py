@@ -38,6 +38,7 @@ from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import CallFailed, CallRejected
 from agentraft_ray.verifier import CallableVerifier
+from tests.stores import InterceptedStore
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -902,7 +903,7 @@ async def test_child_cost_is_charged_once_when_parent_stops_awaiting_it() -> Non
     await coordinator.close()
 
 
-class _CancelCountingStore(InMemoryCheckpointStore):
+class _CancelCountingStore(InterceptedStore):
     """A store that counts how many children were cancelled when their parent's end is written."""
 
     def __init__(self) -> None:

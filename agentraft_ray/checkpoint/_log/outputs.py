@@ -237,7 +237,8 @@ class RunOutputs:
 
     def record_at(self, position: int) -> Any:
         """Read the record at a log position from the store, blocking the caller."""
-        return self._opened(position, self._store.read_blocking(self.state.run_id, position))
+        found = self._store.read_blocking(self.state.run_id, position, 1)
+        return self._opened(position, found[0] if found else None)
 
     def payload_data(self, payload: Payload, position: int = -1) -> bytes:
         """Return the bytes of a payload. This blocks if they are stored as a blob."""

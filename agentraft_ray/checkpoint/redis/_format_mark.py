@@ -47,7 +47,7 @@ class FormatMark:
         """Look for the keys with fixed names, because a scan is slow and often forbidden."""
         keys = self._keys
         # Every writer of 0.3 created the first table, which never expires.
-        hashes = (keys.table(KEY_TABLE), keys.table("batches"), keys.documents, keys.catalog)
+        hashes = (keys.table(KEY_TABLE), keys.table("batches"), keys.catalog)
         kinds = dict.fromkeys(hashes, b"hash") | dict.fromkeys((keys.open, keys.finished), b"zset")
         pipeline = client.pipeline(transaction=False)
         for key in kinds:

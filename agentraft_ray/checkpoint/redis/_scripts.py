@@ -29,7 +29,6 @@ from agentraft_ray.errors import ForeignKey, StoreError
 
 __all__ = [
     "DENIED",
-    "DOCUMENTS",
     "DUE_SWEEPS",
     "FIELDS",
     "INDEX",
@@ -82,15 +81,14 @@ class Op:
     PUSH = b"\x03"
     DELETE = b"\x04"
     META = b"\x05"
-    PUT = b"\x06"
-    CHANGE = b"\x07"
-    ARCHIVE = b"\x08"
-    RESTORE = b"\x09"
-    LIST = b"\x0a"
-    ERASE = b"\x0b"
-    SCHEDULE = b"\x0c"
-    LIFETIME = b"\x0d"
-    HOLD = b"\x0e"
+    CHANGE = b"\x06"
+    ARCHIVE = b"\x07"
+    RESTORE = b"\x08"
+    LIST = b"\x09"
+    ERASE = b"\x0a"
+    SCHEDULE = b"\x0b"
+    LIFETIME = b"\x0c"
+    HOLD = b"\x0d"
 
 
 def frame(fields: Iterable[bytes]) -> bytes:
@@ -121,10 +119,6 @@ SAVE = lua("save")
 KEEP_SAVED = lua("keep_saved")
 
 
-DOCUMENTS = "documents"
-"""The hash tag of the key with the named documents."""
-
-
 class RunKeys(NamedTuple):
     """The Redis keys of one run, in script order. All share the hash tag `{run_id}`."""
 
@@ -153,7 +147,6 @@ class Keys:
         self.waits = f"{prefix}:{{runs}}:waits"
         self.catalog = f"{prefix}:{{runs}}:catalog"
         self.archiver = f"{prefix}:{{runs}}:archiver"
-        self.documents = f"{prefix}:{{{DOCUMENTS}}}"
 
     def run(self, run_id: str) -> RunKeys:
         """Return all keys of a run."""
@@ -207,7 +200,6 @@ class Keys:
             self.sweeps,
             self.catalog,
             self.archiver,
-            self.documents,
         }:
             return True
         head, _, rest = key.partition(":{")

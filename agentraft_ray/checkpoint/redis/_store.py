@@ -30,7 +30,7 @@ from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint._retention import Lifetime, Retention
-from agentraft_ray.checkpoint._tables import TableChange, TableReply
+from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange, TableReply
 from agentraft_ray.checkpoint.base import (
     LEASE_REVOKED_S,
     MAX_INBOX,
@@ -47,7 +47,6 @@ from agentraft_ray.checkpoint.base import (
     RunMeta,
     RunPart,
     RunPlace,
-    check_document,
     check_entries,
     revoked,
 )
@@ -69,7 +68,6 @@ from agentraft_ray.checkpoint.redis._file_erasure import (
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally, Write, one_write
 from agentraft_ray.checkpoint.redis._scripts import (
     DENIED,
-    DOCUMENTS,
     DUE_SWEEPS,
     FIELDS,
     KEEP_SAVED,
@@ -376,7 +374,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         await self._calls.revive()
         for key, ours in (
             *((key, b"zset") for key in (*self.keys.index, self.keys.waits)),
-            (self.keys.documents, b"hash"),
             (self.keys.catalog, b"hash"),
         ):
             kind = await self._calls.call_as_writer(key, pack("TYPE", key))
@@ -409,28 +406,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         # An object without a cipher, such as the store actor's, only passes on opaque bytes.
         if self._cipher is not None:
             await self.check_key(records=records)
-
-    async def admit(
-        self,
-        run_id: str,
-        admission: bytes,
-        record: bytes,
-        head: bytes,
-        blobs: Sequence[tuple[bytes, bytes]] = (),
-    ) -> Admission:
-        """Durably create a run with its first record, unless the run exists.
-
-        Args:
-            run_id: The id of the run.
-            admission: The digest of the task.
-            record: The first record of the log.
-            head: The head hash after `record`.
-            blobs: The name and content of each blob.
-        """
-        [answer] = await self.admit_many([NewRun(run_id, admission, record, head, tuple(blobs))])
-        if isinstance(answer, StoreError):
-            raise answer
-        return answer
 
     async def admit_many(self, admissions: Sequence[NewRun]) -> list[Admission | StoreError]:
         """Create several runs, and return the result or error for each in order."""
@@ -482,13 +457,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             state.writer.note("drop", run_id)
         elif answer.meta.status == "finished" and answer.meta.archived is None:
             state.writer.note("keep", run_id)
-        return answer
-
-    async def append(self, entry: AppendEntry) -> Answer:
-        """Append records to a run's log, if the conditions in the entry hold."""
-        [answer] = await self.append_many([entry])
-        if isinstance(answer, StoreError):
-            raise answer
         return answer
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
@@ -727,13 +695,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     # --- Reading ---
 
-    async def meta(self, run_id: str) -> RunMeta | None:
-        """Return a run's metadata, or None if the run does not exist."""
-        [found] = await self.metas([run_id])
-        if isinstance(found, StoreError):
-            raise found
-        return found
-
     async def metas(self, run_ids: Sequence[str]) -> list[RunMeta | StoreError | None]:
         """Return the metadata or error of several runs, in order.
 
@@ -809,16 +770,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             lambda at: self._archived.blobs(at, name).get(name),
         )
 
-    def read_blocking(self, run_id: str, index: int) -> bytes | None:
-        """Return one record without using an event loop, or None if it does not exist.
-
-        Args:
-            run_id: The id of the run.
-            index: The position of the record.
-        """
-        return next(iter(self.read_many_blocking(run_id, index, 1)), None)
-
-    def read_many_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
+    def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
         """Return up to `count` records of a run without using an event loop.
 
         Args:
@@ -942,22 +894,10 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             found += positions
         return [entry_position.run_id for entry_position in found[:0:-1]]
 
-    async def list_runs(
-        self, part: RunPart, count: int, before: RunPlace | None = None
-    ) -> list[RunPlace]:
-        """Return one page of the runs with a given status, newest first.
-
-        Args:
-            part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
-            count: The page size. A shorter page is the last one.
-            before: The last entry of the previous page, or None for the first page.
-        """
-        return [entry_position for entry_position, _ in await self.list_labels(part, count, before)]
-
     async def list_labels(
         self, part: RunPart, count: int, before: RunPlace | None = None
     ) -> list[tuple[RunPlace, bytes]]:
-        """Return the same page as `list_runs`, with each run's label.
+        """Return one page of the runs with a given status, newest first, and their labels.
 
         Args:
             part: "unfinished", "finished" (with any outcome), "failed" or "cancelled".
@@ -1078,25 +1018,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     # --- Documents ---
 
-    async def _put_document(self, name: str, data: bytes) -> None:
-        check_document(name, data)
-        state = await self._calls.loop_state()
-        reply = await state.writer.submit(
-            one_write(Op.PUT, DOCUMENTS, (name.encode(), data), (self.keys.documents,))
-        )
-        if isinstance(reply, list):
-            raise refused(f"document {name}", reply, self._calls.shown_url)
-
-    async def _document(self, name: str) -> bytes | None:
-        key = self.keys.documents
-        found: bytes | None = await self._calls.read(lambda client: client.hget(key, name), key)
-        return found
-
-    async def _documents(self) -> dict[str, bytes]:
-        key = self.keys.documents
-        found = await self._calls.read(lambda client: client.hgetall(key), key)
-        return {name.decode(): data for name, data in found.items()}
-
     # --- Retention ---
 
     async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
@@ -1171,7 +1092,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             name: The name of the table, which must be a valid run id.
             change: The conditions and the writes.
         """
-        if name != KEY_TABLE:
+        if name not in (KEY_TABLE, DOCUMENT_TABLE):  # `put_document` checks its own cipher.
             await self._check_writer()
         state = await self._calls.loop_state()
         fields = [change.consumed, change.appended, b"%d" % change.ttl_s]

@@ -131,7 +131,7 @@ async def test_runs_read_the_same_before_and_after_archiving(
         return [
             *found,
             (await client.result("good")).steps[0].output,
-            client.store.read_many_blocking("good", 1, 3),
+            client.store.read_blocking("good", 1, 3),
         ]
 
     expected = await everything(Client(store))
@@ -169,7 +169,7 @@ async def test_archived_run_leaves_only_a_small_tombstone_in_store(
             store.keys.format,
             tombstone,
             store.keys.catalog,
-            store.keys.documents,
+            store.keys.table("documents"),
         }
         assert client.memory_usage(tombstone) < 350
         assert min(client.ttl(tombstone), client.ttl(store.keys.catalog)) > 364 * 24 * 3600

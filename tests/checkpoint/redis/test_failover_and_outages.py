@@ -154,9 +154,9 @@ async def test_another_process_continues_events_from_last_id(
 class LoopNeverBlocks(RedisCheckpointStore):
     """A store that fails the test on any blocking read from the main thread."""
 
-    def read_blocking(self, run_id: str, index: int) -> bytes | None:
+    def read_blocking(self, run_id: str, start: int, count: int) -> list[bytes]:
         assert threading.current_thread() is not threading.main_thread()
-        return super().read_blocking(run_id, index)
+        return super().read_blocking(run_id, start, count)
 
     def blob_blocking(self, run_id: str, name: bytes) -> bytes | None:
         assert threading.current_thread() is not threading.main_thread()

@@ -18,7 +18,7 @@ import uvloop
 
 from agentraft_ray._util.identity import GENESIS, OwnerToken, chain, digest
 from agentraft_ray.checkpoint import AnswerKind, Command, RedisCheckpointStore
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint.base import NewRun, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._connections import ConnectionLost, StoreRetries
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
@@ -114,7 +114,7 @@ async def test_writes_to_stalled_server_are_applied_once(
     calls: list[asyncio.Task[Any]] = [
         asyncio.create_task(writer.write(b"one", b"two")) for writer in pens
     ]
-    calls.append(asyncio.create_task(store.admit(fresh, b"d", b"first", b"h")))
+    calls.append(asyncio.create_task(store.admit(NewRun(fresh, b"d", b"first", b"h"))))
     calls.append(asyncio.create_task(store.push_command(pens[0].run_id, command)))
     await asyncio.sleep(0.7)  # This spans three client timeouts.
     assert not any(call.done() for call in calls)
@@ -202,7 +202,7 @@ async def test_write_with_lost_reply_is_applied_once(
             proxy.lose(script)
             run_id = new_run_id()
             assert (
-                await store.admit(run_id, digest(b"task"), record, chain(GENESIS, record))
+                await store.admit(NewRun(run_id, digest(b"task"), record, chain(GENESIS, record)))
             ).created
             assert proxy.lost == number + 1
         writer = LogWriter(store, run_id, OwnerToken(0, "first"))
@@ -274,7 +274,7 @@ async def test_missing_permission_is_reported_immediately(server: TestServer) ->
         client.execute_command("ACL", "SETUSER", "weak", "on", ">pw", "~*", "+@all", "-rpush")
     store = RedisCheckpointStore(f"unix://weak:pw@{server.socket}", limits=Limits(store_wait_s=5))
     with pytest.raises(StoreError, match="permissions"):
-        await store.admit(new_run_id(), b"d", b"first", b"h")
+        await store.admit(NewRun(new_run_id(), b"d", b"first", b"h"))
     with pytest.raises(StoreError, match="may not use RPUSH. Grant"):
         await store.open()
     await store.close()

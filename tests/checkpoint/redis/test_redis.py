@@ -17,10 +17,9 @@ from agentraft_ray.checkpoint import (
     AnswerKind,
     Command,
     InMemoryCheckpointStore,
-    NewRun,
     RedisCheckpointStore,
 )
-from agentraft_ray.checkpoint.base import AppendEntry, RunStore
+from agentraft_ray.checkpoint.base import AppendEntry, NewRun, RunStore
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 from tests.checkpoint.servers import TestServer, binaries, running
@@ -255,7 +254,7 @@ async def test_foreign_hash_is_not_mistaken_for_run(
     with server.client() as client:
         client.hset(store.keys.run(run_id).meta, "their", "field")
     with pytest.raises(ForeignKey):
-        await store.admit(run_id, b"d", b"first", b"h")
+        await store.admit(NewRun(run_id, b"d", b"first", b"h"))
     log_writer = LogWriter(store, run_id, OwnerToken(1, "owner"))
     assert (await log_writer.write(b"one")).kind is AnswerKind.FOREIGN
 
@@ -332,17 +331,14 @@ async def test_documents_key_of_wrong_type_is_left_untouched(
 ) -> None:
     taken = RedisCheckpointStore(server.url, prefix="papers")
     with server.client() as client:
-        client.set(taken.keys.documents, "theirs")
-        with pytest.raises(ForeignKey, match="prefix="):
-            await taken.open()
+        client.set(taken.keys.table("documents"), "theirs")
         for call in (
             taken.put_document("name", b"data"),
             taken.document("name"),
-            taken.documents(),
         ):
             with pytest.raises(ForeignKey, match="prefix="):
                 await call
-        assert client.get(taken.keys.documents) == b"theirs"
+        assert client.get(taken.keys.table("documents")) == b"theirs"
     await taken.close()
 
 
@@ -501,7 +497,7 @@ async def test_reused_run_id_is_indexed_by_latest_finish_time(
                 "the run finished less than 30 minutes ago"
             )
             client.zincrby(store.keys.finished, -3_600_000_000, run_id)
-            assert not (await store.admit(run_id, b"d", b"first", b"h")).created
+            assert not (await store.admit(NewRun(run_id, b"d", b"first", b"h"))).created
             assert await store.finished_runs(1800) == [run_id], (
                 "resubmitting a finished run must not change its finish time"
             )
@@ -519,7 +515,7 @@ def test_store_works_across_event_loops_without_leaks(server: TestServer) -> Non
     log_writer = asyncio.run(begin())
     for number in range(3):
         assert asyncio.run(log_writer.write(b"%d" % number)).kind is AnswerKind.APPENDED
-    assert store.read_blocking(log_writer.run_id, 2) == b"0"
+    assert store.read_blocking(log_writer.run_id, 2, 1) == [b"0"]
     asyncio.run(store.close())
 
 
@@ -700,7 +696,7 @@ async def test_unreachable_server_is_named_in_error() -> None:
     with pytest.raises(StoreUnavailable, match="nowhere"):
         await store.open()
     with pytest.raises(StoreUnavailable, match="resume the run"):
-        await store.admit("run", b"d", b"first", b"h")
+        await store.admit(NewRun("run", b"d", b"first", b"h"))
     with pytest.raises(StoreUnavailable):
         await store.read("run")
     entries = [
@@ -717,5 +713,5 @@ async def test_unreachable_server_is_named_in_error() -> None:
         "errors must be separate objects, because raising an exception mutates it"
     )
     with pytest.raises(StoreUnavailable):
-        store.read_blocking("run", 0)
+        store.read_blocking("run", 0, 1)
     await store.close()

@@ -117,7 +117,7 @@ async def test_index_entry_is_as_durable_as_its_run(
             if server_of(store.keys.run(item).log, primaries) is not home
         )
         before = client.info("commandstats")["cmdstat_waitaof"]["calls"]
-        await store.admit(run_id, b"d", b"first", b"h")
+        await store.admit(NewRun(run_id, b"d", b"first", b"h"))
         assert client.info("commandstats")["cmdstat_waitaof"]["calls"] == before + 1
         client.config_set("appendfsync", "always")
     await store.close()
@@ -203,7 +203,7 @@ async def test_non_cluster_server_is_reported_immediately() -> None:
 
 async def test_durability_is_checked_on_every_primary(primaries: list[TestServer]) -> None:
     store = store_on(primaries)
-    ours = {server_of(key, primaries) for key in (store.keys.open, store.keys.documents)}
+    ours = {server_of(key, primaries) for key in (store.keys.open, store.keys.table("documents"))}
     other = next(server for server in primaries if server not in ours)
     with other.client() as client:
         client.config_set("appendonly", "no")

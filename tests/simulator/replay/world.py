@@ -19,7 +19,6 @@ from unittest import mock
 
 from agentraft_ray import (
     Coordinator,
-    InMemoryCheckpointStore,
     Pipeline,
     RunResult,
     Step,
@@ -50,6 +49,7 @@ from tests.simulator.replay.interpreter import Interpreter
 from tests.simulator.replay.programs import GUARD_THEME, THEMES, Faults, draw_program
 from tests.simulator.replay.services import STEP_TIMEOUT_S, InvalidKey, Services
 from tests.simulator.tally import Violation
+from tests.stores import InterceptedStore
 
 __all__ = ["Process", "World"]
 
@@ -197,7 +197,7 @@ def _summary(record: Record) -> str:
     )
 
 
-class _Store(InMemoryCheckpointStore):
+class _Store(InterceptedStore):
     """One process's connection to the world's table. Appends and reads take time."""
 
     def __init__(self, process: Process) -> None:

@@ -28,6 +28,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import NonRetryableError, StoreUnavailable
 from tests.conformance.stores import until
+from tests.stores import InterceptedStore
 from tests.worker.helpers import (
     TASK,
     Service,
@@ -418,16 +419,13 @@ async def test_answer_to_child_of_original_run_wakes_the_fork(
         assert (await coordinator.resume(fork)).output == "bought oak"
 
 
-class LateChildStore(InMemoryCheckpointStore):
+class LateChildStore(InterceptedStore):
     """A store that creates a child between its parent's search for it and its parent's end."""
 
     def __init__(self) -> None:
         super().__init__()
         self.is_requested, self.is_ending, self.may_end = (asyncio.Event() for _ in range(3))
         self.child = ""
-
-    def append_now(self, entries: Any) -> None:
-        return None
 
     async def admit_many(self, admissions: Any) -> Any:
         if admissions[0].run_id != TASK.id:

@@ -13,6 +13,7 @@ from agentraft_ray._protocol.records import CallRecorded, decode_record
 from agentraft_ray._util.blocking import is_async
 from agentraft_ray.checkpoint.base import Answer, AppendEntry
 from agentraft_ray.errors import CallFailed
+from tests.stores import InterceptedStore
 from tests.worker.helpers import (
     TASK,
     HttpError,
@@ -218,7 +219,7 @@ async def test_replay_gives_parallel_branches_their_original_results() -> None:
 async def test_result_that_is_being_recorded_wins_over_a_cancellation(is_effect: bool) -> None:
     service, calls = Service(), []
 
-    class CancellingStore(InMemoryCheckpointStore):
+    class CancellingStore(InterceptedStore):
         async def append(self, entry: AppendEntry) -> Answer:
             if service.calls and calls:
                 calls.pop().cancel()

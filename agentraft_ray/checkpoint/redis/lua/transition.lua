@@ -20,7 +20,6 @@
 -- - ARCHIVE: head, `restored`, pointer, expiry of the file in ms. Returns 1 if the tombstone now
 --   has this pointer, and 0 if the run has changed.
 -- - RESTORE: pointer, label, committed steps, records, blobs.
--- - PUT: name, data.
 -- - LIST: the entries to add and the entries to remove. Its only key is the index of waits.
 -- - CHANGE: consumed, appended, TTL in seconds or 0, and four lists of alternating fields and
 --   values: expected, values, ceilings, increments (see `TableChange`). Its only key is the table.
@@ -31,8 +30,7 @@
 -- - LIFETIME: no fields, and the keys of META. Returns {has log, age in ms or -1, retention}, or 0.
 --
 -- KEYS: the keys of each item in order, followed by the format mark and the index keys. An item has
--- all six `RunKeys`, except that META and a non-wide APPEND have the first three, and PUT has the
--- documents key.
+-- all six `RunKeys`, except that META and a non-wide APPEND have the first three.
 --
 -- Replies: a number means success (1 for APPEND, and for an ADMIT that created the run). An array
 -- that starts with a string means rejection. META, and ADMIT for an existing run, return {created,
@@ -395,14 +393,6 @@ end
 
 local function meta() return describe(take_keys(3), 0) end
 
-local function put()
-  local at, name, data = take_keys(1), take(), take()
-  local problem = foreign(KEYS[at], 'hash')
-  if problem then return problem end
-  redis.call('HSET', KEYS[at], name, data)
-  return 1
-end
-
 local function change()
   local key, consumed, appended, ttl_s = KEYS[take_keys(1)], take(), take(), take()
   local expected, values, ceilings, increments = take_list(), take_list(), take_list(), take_list()
@@ -470,7 +460,7 @@ local function hold()
   return 1
 end
 
-local ops = {append, admit, push, delete, meta, put, change, archive, restore, list, erase,
+local ops = {append, admit, push, delete, meta, change, archive, restore, list, erase,
   schedule, lifetime, hold}
 local answers = {}
 for i = 1, tonumber(ARGV[3]) do

@@ -1,0 +1,23 @@
+"""A store whose appends a test can intercept."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agentraft_ray import InMemoryCheckpointStore
+from agentraft_ray.checkpoint.base import Answer, AppendEntry, _each
+from agentraft_ray.errors import StoreError
+
+
+class InterceptedStore(InMemoryCheckpointStore):
+    """An in-memory store that passes every append through `append`, for subclasses to override."""
+
+    def append_now(self, entries: Sequence[AppendEntry]) -> None:
+        return None
+
+    async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
+        return await _each(map(self.append, entries))
+
+    async def append(self, entry: AppendEntry) -> Answer:
+        with self._lock:
+            return self.table.append(entry)
