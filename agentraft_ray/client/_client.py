@@ -61,6 +61,7 @@ from agentraft_ray.client._subscriptions import FoldCache, RunFold, follow, requ
 from agentraft_ray.client._summaries import RunFilter, list_page, summaries_of
 from agentraft_ray.client._traces import trace_of_attempt
 from agentraft_ray.client._transcripts import Transcript, transcript
+from agentraft_ray.client._verbs import DecisionVerbs, Send
 from agentraft_ray.client._views import (
     MAX_SHOWN_CHILD_RUNS,
     MAX_SHOWN_STEPS,
@@ -83,7 +84,6 @@ from agentraft_ray.errors import (
     RunIdConflict,
     RunNotFound,
     StoreUnavailable,
-    WaitEnded,
 )
 from agentraft_ray.events import Event, event_of
 from agentraft_ray.limits import Budget, Limits
@@ -97,7 +97,7 @@ _MAX_CACHED_FOLDS = 64
 _ANY = RunFilter()
 
 
-class Client:
+class Client(DecisionVerbs):
     """A client for reading and managing the runs in a store.
 
     Use a client from one event loop only. Methods that take a run id raise `InvalidConfig` if the
@@ -485,6 +485,9 @@ class Client:
         """
         return await send_decision(self.logs, self._folds, decision, command_id, reviewers)
 
+    async def _send(self, run_id: str, send: Send) -> None:
+        await send(self)
+
     async def next_step(self, run_id: str) -> str:
         """Describe what makes a run's stored decisions take effect, or return "" if they have."""
         root = [run_id, *await self.ancestors(run_id)][-1]
@@ -562,44 +565,6 @@ class Client:
             )
         return found[0]
 
-    async def approve(
-        self,
-        run_id: str,
-        step: str,
-        *,
-        by: str = "",
-        note: str = "",
-        wait_id: str = "",
-        overrule: bool = False,
-    ) -> None:
-        """Approve the output, or the start, of a step. See `wait_at` and `decide`.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            by: The reviewer's name, for the log.
-            note: A comment for the log.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-            overrule: Whether to approve an output that has not passed verification.
-        """
-        wait = await self.wait_at(run_id, step, wait_id)
-        await self.decide(Decision(run_id, wait.id, "approve", by=by, note=note, overrule=overrule))
-
-    async def deny(
-        self, run_id: str, step: str, *, by: str = "", note: str = "", wait_id: str = ""
-    ) -> None:
-        """Deny an output, which retries its step, or the start of a step, which ends the run.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            by: The reviewer's name, for the log.
-            note: The reason, which the retry receives as its hint.
-            wait_id: See `approve`.
-        """
-        wait = await self.wait_at(run_id, step, wait_id)
-        await self.decide(Decision(run_id, wait.id, "deny", by=by, note=note))
-
     async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
         """Return the distinct answers of a vote that waits for review, the most promising first.
 
@@ -614,59 +579,6 @@ class Client:
         if "pick" not in wait.decisions:
             raise AgentRaftError(f"run {run_id}: step {step!r} has no candidates.", step=step)
         return list((await self.reviews.item(run_id, wait.id)).candidates)
-
-    async def pick(
-        self,
-        run_id: str,
-        step: str,
-        candidate: str,
-        *,
-        by: str = "",
-        note: str = "",
-        wait_id: str = "",
-    ) -> None:
-        """Choose the output of a vote that waits for review. See `Coordinator.pick`.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            candidate: The `CandidateView.id` of the output.
-            by: The reviewer's name, for the log.
-            note: A comment for the log.
-            wait_id: See `approve`.
-        """
-        wait = await self.wait_at(run_id, step, wait_id)
-        await self.decide(Decision(run_id, wait.id, "pick", candidate, by=by, note=note))
-
-    async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
-        """Answer a question from a run or one of its child runs. See `Coordinator.answer`.
-
-        Args:
-            run_id: The id of the run.
-            answer: The answer.
-            question: The text or the wait id of the question, if there are several.
-            by: The name to record in the log.
-        """
-        wait = await self.question(run_id, question)
-        await self.decide(Decision(wait.run_id, wait.id, "answer", answer, by=by))
-
-    async def release(self, run_id: str, *, by: str = "") -> None:
-        """Release the entities that a run is waiting for. See `Coordinator.release`.
-
-        Args:
-            run_id: The id of the waiting run.
-            by: The name to record in the logs of the runs that continue.
-        """
-        waits = [wait for wait in await self.waits(run_id) if wait.about == "entity"]
-        if not waits:
-            raise AgentRaftError(
-                f"run {run_id} is not waiting for the unknown effect of another run. Pass the id "
-                "of a run that waits for an entity.",
-                run_id=run_id,
-            )
-        for wait in waits:
-            with contextlib.suppress(WaitEnded):  # An earlier release has woken its run.
-                await self.decide(Decision(wait.run_id, wait.id, "release", by=by))
 
     async def cancel(
         self,

@@ -27,6 +27,7 @@ from agentraft_ray.checkpoint._batches.table import checked_settings
 from agentraft_ray.checkpoint._log.run_log import run_id_of
 from agentraft_ray.client import CandidateView, Decision
 from agentraft_ray.client._client import Client
+from agentraft_ray.client._verbs import DecisionVerbs, Send
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
@@ -77,7 +78,7 @@ Rewrap = Callable[[Pipeline | str], "Coordinator"]
 """A function that returns a coordinator with the same settings for another pipeline."""
 
 
-class Coordinator:
+class Coordinator(DecisionVerbs):
     """The object that runs a pipeline, in this process or on a cluster.
 
     Create it with `wrap`. Most programs only need `run`.
@@ -413,60 +414,10 @@ class Coordinator:
         Args:
             decision: The decision.
         """
-        await self.connection.call(self.client.decide(decision))
-        await self.connection.changed(decision.run_id)
+        await self._send(decision.run_id, lambda client: client.decide(decision))
 
-    async def approve(
-        self,
-        run_id: str,
-        step: str,
-        *,
-        by: str = "",
-        note: str = "",
-        wait_id: str = "",
-        overrule: bool = False,
-    ) -> None:
-        """Approve the output, or the start, of a step that is waiting for review.
-
-        A submitted run then continues automatically. For other runs, call `resume`.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            by: The reviewer's name, for the log.
-            note: A comment for the log.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-            overrule: Whether to approve an output that has not passed verification.
-
-        Raises:
-            AgentRaftError: The step is not waiting for approval, or the wait has ended.
-        """
-        await self.connection.call(
-            self.client.approve(run_id, step, by=by, note=note, wait_id=wait_id, overrule=overrule)
-        )
-        await self.connection.changed(run_id)
-
-    async def deny(
-        self, run_id: str, step: str, *, by: str = "", note: str = "", wait_id: str = ""
-    ) -> None:
-        """Deny the output, or the start, of a step that is waiting for review.
-
-        A denied output is discarded and the step is retried. Denying the start of a step ends the
-        run.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            by: The reviewer's name, for the log.
-            note: The reason, which the retry receives as its hint.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-
-        Raises:
-            AgentRaftError: The step is not waiting for approval, or the wait has ended.
-        """
-        await self.connection.call(
-            self.client.deny(run_id, step, by=by, note=note, wait_id=wait_id)
-        )
+    async def _send(self, run_id: str, send: Send) -> None:
+        await self.connection.call(send(self.client))
         await self.connection.changed(run_id)
 
     async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
@@ -480,71 +431,6 @@ class Coordinator:
             AgentRaftError: The step has no waiting candidates.
         """
         return await self.connection.call(self.client.candidates(run_id, step))
-
-    async def pick(
-        self,
-        run_id: str,
-        step: str,
-        candidate: str,
-        *,
-        by: str = "",
-        note: str = "",
-        wait_id: str = "",
-    ) -> None:
-        """Choose the output of a vote that waits for review.
-
-        The candidate is verified, and committed if it passes. Otherwise the step waits again, and
-        the reviewer can pick another candidate or overrule the verifier with `approve`.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            candidate: The `CandidateView.id` of the output.
-            by: The reviewer's name, for the log.
-            note: A comment for the log.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-
-        Raises:
-            AgentRaftError: There is no such candidate, or the wait has ended.
-        """
-        await self.connection.call(
-            self.client.pick(run_id, step, candidate, by=by, note=note, wait_id=wait_id)
-        )
-        await self.connection.changed(run_id)
-
-    async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
-        """Answer a question (`StepContext.ask`) from a run or one of its child runs.
-
-        Only the first answer counts.
-
-        Args:
-            run_id: The id of the run.
-            answer: The answer.
-            question: The text or id of the question, if there are several.
-            by: The name to record in the log.
-
-        Raises:
-            AgentRaftError: There is no such open question, or `answer` is not one of its options.
-        """
-        await self.connection.call(self.client.answer(run_id, answer, question=question, by=by))
-        await self.connection.changed(run_id)
-
-    async def release(self, run_id: str, *, by: str = "") -> None:
-        """Release the entities that a run is waiting for because of another run's unknown effect.
-
-        Call this once the outside service shows the effect's final state. All runs that wait for
-        these entities then check their rules and continue. If the other run asks whether its
-        effect has happened, the answer releases the entities too.
-
-        Args:
-            run_id: The id of the waiting run.
-            by: The name to record in the logs of the runs that continue.
-
-        Raises:
-            AgentRaftError: The run is not waiting for an unknown effect.
-        """
-        await self.connection.call(self.client.release(run_id, by=by))
-        await self.connection.changed(run_id)
 
     async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
         """Cancel a run of any pipeline. A finished run is left unchanged.
@@ -664,10 +550,21 @@ def _progress_of(result: RunResult) -> tuple[object, ...]:
     return result.status, result.error, result.verified_count, result.rollbacks, result.cost
 
 
+def _for_run(
+    verb: Callable[Concatenate[Coordinator, str, Params], Coroutine[Any, Any, None]],
+) -> Callable[Concatenate[RunHandle, Params], Coroutine[Any, Any, None]]:
+    async def call(self: RunHandle, /, *args: Params.args, **kwargs: Params.kwargs) -> None:
+        await verb(self.coordinator, self.run_id, *args, **kwargs)
+
+    call.__doc__ = f"Call `Coordinator.{verb.__name__}` for this run."
+    return call
+
+
 class RunHandle:
     """A handle for a run that executes in the background.
 
-    Obtain it from `Coordinator.submit`, `Coordinator.recover` or `Coordinator.handle`.
+    Obtain it from `Coordinator.submit`, `Coordinator.recover` or `Coordinator.handle`. Its
+    `approve`, `deny` and `answer` are those of the coordinator, without the `run_id` argument.
 
     Args:
         coordinator: The coordinator that executes the run.
@@ -719,42 +616,9 @@ class RunHandle:
         """Return the current state of the run from its log."""
         return await self.coordinator.result(self.run_id)
 
-    async def approve(
-        self, step: str, *, by: str = "", note: str = "", wait_id: str = "", overrule: bool = False
-    ) -> None:
-        """Approve a step's output or start. See `Coordinator.approve`.
-
-        Args:
-            step: The name of the step.
-            by: The reviewer's name, for the log.
-            note: A comment for the log.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-            overrule: Whether to approve an output that has not passed verification.
-        """
-        await self.coordinator.approve(
-            self.run_id, step, by=by, note=note, wait_id=wait_id, overrule=overrule
-        )
-
-    async def deny(self, step: str, *, by: str = "", note: str = "", wait_id: str = "") -> None:
-        """Deny a step's output or start. See `Coordinator.deny`.
-
-        Args:
-            step: The name of the step.
-            by: The reviewer's name, for the log.
-            note: The reason, which the retry receives as its hint.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-        """
-        await self.coordinator.deny(self.run_id, step, by=by, note=note, wait_id=wait_id)
-
-    async def answer(self, answer: str, *, question: str = "", by: str = "") -> None:
-        """Answer a question from the run. See `Coordinator.answer`.
-
-        Args:
-            answer: The answer.
-            question: The text or id of the question, if there are several.
-            by: The name to record in the log.
-        """
-        await self.coordinator.answer(self.run_id, answer, question=question, by=by)
+    approve = _for_run(Coordinator.approve)
+    deny = _for_run(Coordinator.deny)
+    answer = _for_run(Coordinator.answer)
 
     async def cancel(self, *, by: str = "") -> None:
         """Cancel the run. See `Coordinator.cancel`."""

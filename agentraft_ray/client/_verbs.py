@@ -1,0 +1,168 @@
+"""Shortcuts for `Client.decide`, which `Client` and `Coordinator` share."""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from typing import Any, Protocol
+
+from agentraft_ray.client._decisions import Decision
+from agentraft_ray.client._views import WaitView
+from agentraft_ray.errors import AgentRaftError, WaitEnded
+
+__all__ = ["DecisionVerbs", "Send"]
+
+
+class _Client(Protocol):
+    async def waits(self, run_id: str) -> list[WaitView]: ...
+    async def wait_at(self, run_id: str, step: str, wait_id: str = "") -> WaitView: ...
+    async def question(self, run_id: str, question: str = "") -> WaitView: ...
+    async def decide(self, decision: Decision) -> int: ...
+
+
+Send = Callable[[_Client], Coroutine[Any, Any, object]]
+"""A function that sends decisions through a client."""
+
+
+class DecisionVerbs(ABC):
+    """Methods that find a wait and pass a `Decision` to `Client.decide`, which validates it."""
+
+    @abstractmethod
+    async def _send(self, run_id: str, send: Send) -> None:
+        """Call `send`, which decides waits of a run or of its descendants."""
+
+    async def _decide_step(self, step: str, decision: Decision) -> None:
+        async def send(client: _Client) -> None:
+            wait = await client.wait_at(decision.run_id, step, decision.wait_id)
+            await client.decide(replace(decision, wait_id=wait.id))
+
+        await self._send(decision.run_id, send)
+
+    async def approve(
+        self,
+        run_id: str,
+        step: str,
+        *,
+        by: str = "",
+        note: str = "",
+        wait_id: str = "",
+        overrule: bool = False,
+    ) -> None:
+        """Approve the output, or the start, of a step that is waiting for review.
+
+        A submitted run then continues automatically. For other runs, call `Coordinator.resume`.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+            overrule: Whether to approve an output that has not passed verification.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or the wait has ended.
+        """
+        decision = Decision(run_id, wait_id, "approve", by=by, note=note, overrule=overrule)
+        await self._decide_step(step, decision)
+
+    async def deny(
+        self, run_id: str, step: str, *, by: str = "", note: str = "", wait_id: str = ""
+    ) -> None:
+        """Deny the output, or the start, of a step that is waiting for review.
+
+        A denied output is discarded and the step is retried. Denying the start of a step ends the
+        run.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            by: The reviewer's name, for the log.
+            note: The reason, which the retry receives as its hint.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+
+        Raises:
+            AgentRaftError: The step is not waiting for approval, or the wait has ended.
+        """
+        await self._decide_step(step, Decision(run_id, wait_id, "deny", by=by, note=note))
+
+    async def pick(
+        self,
+        run_id: str,
+        step: str,
+        candidate: str,
+        *,
+        by: str = "",
+        note: str = "",
+        wait_id: str = "",
+    ) -> None:
+        """Choose the output of a vote that waits for review.
+
+        The candidate is verified, and committed if it passes. Otherwise the step waits again, and
+        the reviewer can pick another candidate or overrule the verifier with `approve`.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            candidate: The `CandidateView.id` of the output.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+
+        Raises:
+            AgentRaftError: There is no such candidate, or the wait has ended.
+        """
+        decision = Decision(run_id, wait_id, "pick", candidate, by=by, note=note)
+        await self._decide_step(step, decision)
+
+    async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
+        """Answer a question (`StepContext.ask`) from a run or one of its child runs.
+
+        Only the first answer counts.
+
+        Args:
+            run_id: The id of the run.
+            answer: The answer.
+            question: The text or id of the question, if there are several.
+            by: The name to record in the log.
+
+        Raises:
+            AgentRaftError: There is no such open question, or `answer` is not one of its options.
+        """
+
+        async def send(client: _Client) -> None:
+            wait = await client.question(run_id, question)
+            await client.decide(Decision(wait.run_id, wait.id, "answer", answer, by=by))
+
+        await self._send(run_id, send)
+
+    async def release(self, run_id: str, *, by: str = "") -> None:
+        """Release the entities that a run is waiting for because of another run's unknown effect.
+
+        Call this once the outside service shows the effect's final state. All runs that wait for
+        these entities then check their rules and continue. If the other run asks whether its
+        effect has happened, the answer releases the entities too.
+
+        Args:
+            run_id: The id of the waiting run.
+            by: The name to record in the logs of the runs that continue.
+
+        Raises:
+            AgentRaftError: The run is not waiting for an unknown effect.
+        """
+
+        async def send(client: _Client) -> None:
+            waits = [wait for wait in await client.waits(run_id) if wait.about == "entity"]
+            if not waits:
+                raise AgentRaftError(
+                    f"run {run_id} is not waiting for the unknown effect of another run. Pass the "
+                    "id of a run that waits for an entity.",
+                    run_id=run_id,
+                )
+            for wait in waits:
+                with contextlib.suppress(WaitEnded):  # An earlier release has woken its run.
+                    await client.decide(Decision(wait.run_id, wait.id, "release", by=by))
+
+        await self._send(run_id, send)
