@@ -18,18 +18,14 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.cluster._cluster import Cluster
     from agentraft_ray.cluster._fleet import Fleet, FleetStatus
-    from agentraft_ray.cluster._progress import Progress
-    from agentraft_ray.cluster._results import Results
 
-__all__ = ["Cluster", "ClusterSettings", "Fleet", "FleetStatus", "Progress", "Results"]
+__all__ = ["Cluster", "ClusterSettings", "Fleet", "FleetStatus"]
 
 _FILES = {
     "Cluster": "_cluster",
     "ClusterSettings": "._settings",
     "Fleet": "_fleet",
     "FleetStatus": "_fleet",
-    "Progress": "_progress",
-    "Results": "_results",
 }
 
 
@@ -37,6 +33,6 @@ def __getattr__(name: str) -> Any:
     """Import a public class on first use, because most CLI commands do not need Ray."""
     if name not in _FILES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if name not in {"ClusterSettings", "Progress"}:
+    if name != "ClusterSettings":
         require_extra(name, "cluster")
     return getattr(import_module(f".{_FILES[name]}", __name__), name)

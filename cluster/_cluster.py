@@ -1,4 +1,4 @@
-"""The `Cluster` class, which launches or joins a deployment and runs pipelines on it."""
+"""The `Cluster` class, which launches, joins and stops deployments."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import AsyncIterable, Callable, Collection, Iterable
+from collections.abc import Collection
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
@@ -35,18 +35,15 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
 from agentraft_ray.cluster._fleet import Fleet, require_models
-from agentraft_ray.cluster._progress import Progress
-from agentraft_ray.cluster._results import Results
-from agentraft_ray.coordinator._coordinator import BlockingRunHandle, Coordinator, Rewrap
+from agentraft_ray.coordinator._coordinator import Coordinator, Rewrap
 from agentraft_ray.coordinator._notify.destinations import notifications_of
-from agentraft_ray.coordinator._wrap import PolicyOptions, wrap
 from agentraft_ray.errors import (
     AgentRaftError,
     FingerprintMismatch,
     InvalidConfig,
     StoreError,
 )
-from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.verifier.base import Verifier
 
@@ -61,11 +58,11 @@ _STATS_S = 5.0  # A call to an actor that waits for a node does not fail.
 class Cluster(ClusterClient):
     """A deployment of AgentRaft on a Ray cluster.
 
-    Create one with `launch`, `connect` or `auto`, and use it as a sync or async context manager:
+    Create one with `launch`, `connect` or `auto`, use it as a sync or async context manager, and
+    pass it to `wrap` to run pipelines on it:
 
         with Cluster.launch() as cluster:
-            for result in cluster.map(pipeline, tasks):
-                print(result.summary())
+            result = wrap(pipeline, cluster=cluster).run_sync(task)
 
     A deployment without a name belongs to its Ray job. Closing it suspends every run in progress;
     call `resume_all` on another cluster with the same store to continue them. A named deployment
@@ -328,7 +325,7 @@ class Cluster(ClusterClient):
     ) -> None:
         self.close()
 
-    # --- Running pipelines ---
+    # --- Coordinators ---
 
     def coordinator(
         self,
@@ -349,6 +346,16 @@ class Cluster(ClusterClient):
         return self.background.run(
             self._hosted(encode(definition_of(pipeline, verifier, settings)), on_event, rewrap)
         )
+
+    def coordinator_of(self, run_id: str) -> Coordinator:
+        """Return a coordinator for the pipeline of an existing run, without importing it yourself.
+
+        Raises:
+            RunNotFound: The run does not exist.
+            FingerprintMismatch: The run's pipeline has no import path and was not wrapped in this
+                program.
+        """
+        return self.background.run(self._coordinator_of(run_id))
 
     async def _hosted(
         self, definition: bytes, on_event: EventHook | None, rewrap: Rewrap | None = None
@@ -384,75 +391,7 @@ class Cluster(ClusterClient):
         connection = ClusterConnection(self, compiled, client, join, check)
         return Coordinator(compiled, client, connection, on_event, rewrap)
 
-    def map(
-        self,
-        pipeline: Pipeline | str | Coordinator,
-        tasks: Iterable[Task] | AsyncIterable[Task],
-        *,
-        max_concurrency: int | None = None,
-        progress: bool | Callable[[Progress], None] = False,
-        **settings: Unpack[PolicyOptions],
-    ) -> Results:
-        """Run a pipeline on many tasks, and iterate over the results as the runs finish.
-
-        `map` waits through transient failures such as provider outages. Runs that are still waiting
-        for a human at the end are yielded last, as waiting results. After a crash, tasks with
-        explicit ids can be mapped again: finished runs return their stored results, and the others
-        resume.
-
-        Args:
-            pipeline: A pipeline, its import path, or a coordinator of this cluster.
-            tasks: The tasks, which are consumed as earlier runs finish.
-            max_concurrency: The maximum number of concurrent runs, not counting runs that are
-                waiting for a human. Defaults to 1,000, with a warning if that is reached.
-            progress: True to show a progress line on standard error, or a function that receives
-                `Progress` updates.
-            **settings: The policy arguments of `wrap`.
-
-        Returns:
-            An iterable for use with `for` or `async for`.
-        """
-        return Results(
-            self, self._without_hook(pipeline, settings), tasks, max_concurrency, progress
-        )
-
-    def submit(
-        self,
-        pipeline: Pipeline | str | Coordinator,
-        task: Task,
-        *,
-        run_id: str | None = None,
-        **settings: Unpack[PolicyOptions],
-    ) -> BlockingRunHandle:
-        """Start a run, and return its handle once the run is durably stored.
-
-        The run continues after this program exits, if the deployment does.
-
-        Args:
-            pipeline: A pipeline, its import path, or a coordinator of this cluster.
-            task: The task to run.
-            run_id: The id of the run. Defaults to the task's id.
-            **settings: The policy arguments of `wrap`.
-        """
-        coordinator = self._without_hook(pipeline, settings)
-        return BlockingRunHandle(
-            self.background.run(coordinator.submit(task, run_id=run_id)), self.background
-        )
-
-    def handle(self, run_id: str) -> BlockingRunHandle:
-        """Return the handle of a run that this or another program has submitted.
-
-        Args:
-            run_id: The id of the run.
-
-        Raises:
-            RunNotFound: The run does not exist.
-            FingerprintMismatch: The run's pipeline has no import path and was not wrapped in this
-                program.
-        """
-        return BlockingRunHandle(
-            self.background.run(self._coordinator_of(run_id)).handle(run_id), self.background
-        )
+    # --- The deployment ---
 
     def resume_all(self) -> int:
         """Resume every unfinished run in the store that has no owner.
@@ -477,42 +416,6 @@ class Cluster(ClusterClient):
         return Fleet(self._deployment.fleet, self._check_fleet_change)
 
     # --- Helpers ---
-
-    def _without_hook(
-        self, pipeline: Pipeline | str | Coordinator, settings: PolicyOptions
-    ) -> Coordinator:
-        """Return a coordinator of this cluster that has no `on_event` hook.
-
-        Raises:
-            InvalidConfig: The given coordinator has a hook or belongs elsewhere.
-        """
-        if isinstance(pipeline, Coordinator) and settings:
-            raise InvalidConfig(
-                f"Cannot apply settings ({', '.join(settings)}) to an existing coordinator. Pass "
-                "them to wrap() instead."
-            )
-        coordinator = (
-            pipeline
-            if isinstance(pipeline, Coordinator)
-            else wrap(pipeline, cluster=self, **settings)
-        )
-        if not isinstance(coordinator.connection, ClusterConnection):
-            raise InvalidConfig(
-                "the coordinator must run on a cluster, got a local coordinator. Create it with "
-                "wrap(..., cluster=cluster)."
-            )
-        if coordinator.connection.cluster is not self:
-            raise InvalidConfig(
-                "This is a coordinator of another "
-                f"Cluster ({coordinator.connection.cluster.name!r}). Create it with wrap(..., "
-                "cluster=cluster)."
-            )
-        if coordinator.on_event is not None:
-            raise InvalidConfig(
-                "Cluster.map and Cluster.submit do not deliver events. Omit on_event, or call run "
-                "or submit on wrap(pipeline, cluster=cluster, on_event=...)."
-            )
-        return coordinator
 
     async def _coordinator_of(self, run_id: str) -> Coordinator:
         plan = await RunLogs(self._store, self._cipher).admitted_plan(run_id)

@@ -379,7 +379,7 @@ def _on_cluster(work: _Invocation, items: Sequence[Task | str]) -> tuple[list[Ru
                 return [named.run_sync(items[0])], False
             for run_id in map(str, items):
                 try:
-                    coordinator = named or cluster.handle(run_id).handle.coordinator
+                    coordinator = named or cluster.coordinator_of(run_id)
                     retry_options = work.retry_options
                     call = (
                         coordinator.resume(run_id)

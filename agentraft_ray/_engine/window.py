@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import queue
 import time
+from collections import deque
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
     Awaitable,
     Callable,
-    Generator,
     Iterable,
     Sequence,
 )
@@ -20,7 +18,6 @@ from functools import partial
 from typing import NamedTuple
 
 from agentraft_ray._protocol.records import Wait
-from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint.base import RunMeta, RunStore
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, StoreUnavailable
@@ -32,8 +29,7 @@ __all__ = ["OnWaiting", "RunWait", "RunWindow", "refused", "undecided"]
 _DEFAULT_CONCURRENCY = 1_000
 # The most runs that may wait for a human before their results are returned early.
 _MAX_WAITING = 1_000
-# The longest time for which the consumer blocks, so that progress is reported and Ctrl-C works.
-_POLL_S = 0.2
+_POLL_S = 0.2  # The time without a change after which the source of the items counts as idle.
 _RECHECK_S = 0.5  # the interval between checks of the waiting runs
 
 
@@ -57,17 +53,15 @@ OnWaiting = Callable[[RunWait], None]
 class RunWindow:
     """A bounded set of runs, each followed until it finishes or waits for a human.
 
-    Iterate over it once, with `results` or `blocking_results`. A run that waits for a human stays
-    followed, so a decision continues it, but it does not count towards `max_concurrency`. It is
-    returned as a waiting result when nothing else is running, or when a thousand runs are waiting.
+    Iterate over it once, with `results`. A run that waits for a human stays followed, so a decision
+    continues it, but it does not count towards `max_concurrency`. It is returned as a waiting
+    result when nothing else is running, or when a thousand runs are waiting.
 
     Args:
         follow: Runs a task, or resumes a run by its id; see `ManagerConnection.run`.
         undecided: Returns the ids of the given waiting runs that have not received a decision.
         max_concurrency: The maximum number of runs in progress.
             None selects the default, and logs a warning when that is reached.
-        on_change: Called by the consumer whenever it is about to wait, so that it can report
-            progress.
 
     Raises:
         InvalidConfig: `max_concurrency` is less than 1.
@@ -78,7 +72,6 @@ class RunWindow:
         follow: Callable[[Task | str, OnWaiting], Awaitable[RunResult]],
         undecided: Callable[[Sequence[str]], Awaitable[set[str]]],
         max_concurrency: int | None,
-        on_change: Callable[[], None] = lambda: None,
     ) -> None:
         if max_concurrency is not None and max_concurrency < 1:
             raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
@@ -86,26 +79,13 @@ class RunWindow:
         self._undecided = undecided
         self._limit = max_concurrency or _DEFAULT_CONCURRENCY
         self._at_limit = ThrottledWarning() if max_concurrency is None else None
-        self._on_change = on_change
-        # Changed only by the consumer; the attributes below are changed only on the event loop.
         self._unreturned = 0
         # A None in this queue only wakes the consumer.
-        self._ended: queue.SimpleQueue[RunResult | BaseException | None] = queue.SimpleQueue()
+        self._ended: deque[RunResult | BaseException | None] = deque()
         self._has_changed = asyncio.Event()
         self._tasks: dict[asyncio.Task[RunResult], Task | str] = {}
         self._waiting: dict[asyncio.Task[RunResult], Callable[[], None]] = {}
-        self._decided = 0  # waiting runs that had a decision at the last check
         self._check: asyncio.Task[None] | None = None
-
-    @property
-    def waiting(self) -> int:
-        """The number of runs that wait for a human and whose results have not been yielded."""
-        return max(0, len(self._waiting) - self._decided)
-
-    @property
-    def running(self) -> int:
-        """The number of runs whose results have not been yielded, excluding `waiting` runs."""
-        return self._unreturned - self.waiting
 
     # --- the consumer ---
 
@@ -118,11 +98,11 @@ class RunWindow:
         starter.add_done_callback(lambda _: self._put(None))
         try:
             while self._unreturned or not starter.done():
-                if self._ended.empty():
+                if not self._ended:
                     await self._wait_for_change(is_exhausted=starter.done())
                     continue
                 may_start.set()
-                if (result := self._returned(self._ended.get())) is not None:
+                if (result := self._returned(self._ended.popleft())) is not None:
                     yield result
                 elif starter.done():
                     starter.result()
@@ -130,29 +110,6 @@ class RunWindow:
         finally:
             starter.cancel()
             await asyncio.gather(starter, *self._cancel(), return_exceptions=True)
-
-    def blocking_results(
-        self, items: Iterable[Task | str], loop: EventLoopThread
-    ) -> Generator[RunResult, None, None]:
-        """Yield results like `results`, but follow the runs on `loop`.
-
-        `items` is iterated in the calling thread, so it may block.
-        """
-        source, is_exhausted = iter(items), False
-        try:
-            while self._unreturned or not is_exhausted:
-                if self._ended.empty() and not is_exhausted and self._has_capacity():
-                    if (item := next(source, None)) is not None:
-                        loop.call(partial(self._start, item))
-                        self._unreturned += 1
-                    is_exhausted = item is None
-                elif (
-                    result := self._returned(self._next_ended(loop, is_exhausted=is_exhausted))
-                ) is not None:
-                    yield result
-        finally:
-            with contextlib.suppress(StoreUnavailable):
-                loop.call(self._cancel)
 
     async def _start_all(
         self, items: Iterable[Task | str] | AsyncIterable[Task | str], may_start: asyncio.Event
@@ -167,24 +124,11 @@ class RunWindow:
     async def _wait_for_change(self, *, is_exhausted: bool) -> None:
         self._has_changed.clear()
         self._check_if_due(is_idle=is_exhausted)
-        self._on_change()
         try:
             async with asyncio.timeout(_POLL_S):
                 await self._has_changed.wait()
         except TimeoutError:  # an async source may not have another item for a long time
-            self._check_if_due(is_idle=self._ended.empty() and self._has_capacity())
-
-    def _next_ended(
-        self, loop: EventLoopThread, *, is_exhausted: bool
-    ) -> RunResult | BaseException | None:
-        if self._ended.empty():
-            if self._waiting or loop.is_closed:
-                loop.call(partial(self._check_if_due, is_idle=is_exhausted))
-            self._on_change()
-        try:
-            return self._ended.get(timeout=_POLL_S)
-        except queue.Empty:
-            return None
+            self._check_if_due(is_idle=not self._ended and self._has_capacity())
 
     def _returned(self, ended: RunResult | BaseException | None) -> RunResult | None:
         if isinstance(ended, BaseException):
@@ -202,7 +146,7 @@ class RunWindow:
             )
         return has_capacity
 
-    # --- the event loop ---
+    # --- the runs ---
 
     def _start(self, item: Task | str) -> None:
         task = asyncio.create_task(self._run(item))
@@ -241,7 +185,7 @@ class RunWindow:
             self._put(task.exception() or task.result())
 
     def _put(self, ended: RunResult | BaseException | None) -> None:
-        self._ended.put(ended)
+        self._ended.append(ended)
         self._has_changed.set()
 
     def _check_if_due(self, *, is_idle: bool) -> None:
@@ -263,8 +207,7 @@ class RunWindow:
             undecided = await self._undecided(run_ids)
         except StoreError:  # The runs were still waiting when the store last responded.
             undecided = set(run_ids)
-        self._decided = sum(run_id not in undecided for run_id in run_ids)
-        if not self._decided or len(waiting) >= _MAX_WAITING:
+        if undecided.issuperset(run_ids) or len(waiting) >= _MAX_WAITING:
             for task, run_id, stop in waiting:
                 if run_id in undecided and self._waiting.get(task) is stop:
                     stop()

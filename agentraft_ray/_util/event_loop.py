@@ -87,11 +87,6 @@ class EventLoopThread:
             return await work
         return await asyncio.wrap_future(self.start(work))
 
-    @property
-    def is_closed(self) -> bool:
-        """True once `stop` has finished."""
-        return self._loop.is_closed()
-
     def call(self, fn: Callable[[], object]) -> None:
         """Schedule `fn` with the caller's context. Raise StoreUnavailable once closed."""
         try:

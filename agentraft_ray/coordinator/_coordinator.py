@@ -11,13 +11,19 @@ import concurrent.futures
 import contextlib
 import functools
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+)
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from agentraft_ray._engine.connection import ManagerConnection, Submitted
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
-from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
@@ -35,13 +41,11 @@ from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult, error_result
 
 __all__ = [
-    "BlockingRunHandle",
     "Coordinator",
     "Rewrap",
     "RunHandle",
     "background_result",
     "follow_item",
-    "window_of",
 ]
 
 T = TypeVar("T")
@@ -205,7 +209,7 @@ class Coordinator(DecisionVerbs):
                 await work
 
     async def map(
-        self, tasks: Iterable[Task], *, max_concurrency: int | None = None
+        self, tasks: Iterable[Task] | AsyncIterable[Task], *, max_concurrency: int | None = None
     ) -> AsyncIterator[RunResult]:
         """Run many tasks, and yield their results in the order in which the runs end.
 
@@ -218,16 +222,25 @@ class Coordinator(DecisionVerbs):
         results, and the others resume.
 
         Args:
-            tasks: The tasks. The next one is taken only when it can start.
+            tasks: The tasks. The next one is taken only when it can start. Use an async iterable if
+                that can block.
             max_concurrency: The maximum number of runs in progress. By default it is 1,000, and
                 reaching it logs a warning.
 
         Raises:
             InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.
         """
-        async with contextlib.aclosing(
-            window_of(self, max_concurrency).results(map(_checked, tasks))
-        ) as results:
+        window = RunWindow(
+            functools.partial(follow_item, self),
+            lambda run_ids: self.connection.call(undecided(self.client.store, run_ids)),
+            max_concurrency,
+        )
+        checked = (
+            (_checked(task) async for task in tasks)
+            if isinstance(tasks, AsyncIterable)
+            else map(_checked, tasks)
+        )
+        async with contextlib.aclosing(window.results(checked)) as results:
             async for result in results:
                 yield result
 
@@ -509,21 +522,6 @@ class Coordinator(DecisionVerbs):
         await self.close()
 
 
-def window_of(
-    coordinator: Coordinator,
-    max_concurrency: int | None,
-    on_change: Callable[[], None] = lambda: None,
-) -> RunWindow:
-    """Return a `RunWindow` that limits the number of this coordinator's concurrent runs."""
-    store, call = coordinator.client.store, coordinator.connection.call
-    return RunWindow(
-        functools.partial(follow_item, coordinator),
-        lambda run_ids: call(undecided(store, run_ids)),
-        max_concurrency,
-        on_change,
-    )
-
-
 async def follow_item(
     coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None
 ) -> RunResult:
@@ -623,49 +621,3 @@ class RunHandle:
     async def cancel(self, *, by: str = "") -> None:
         """Cancel the run. See `Coordinator.cancel`."""
         await self.coordinator.cancel(self.run_id, by=by)
-
-
-def _blocking(
-    method: Callable[Concatenate[RunHandle, Params], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[BlockingRunHandle, Params], T]:
-    def call(self: BlockingRunHandle, /, *args: Params.args, **kwargs: Params.kwargs) -> T:
-        return self.loop.run(method(self.handle, *args, **kwargs))
-
-    functools.update_wrapper(call, method)
-    return call
-
-
-class BlockingRunHandle:
-    """A `RunHandle` with blocking methods, as returned by `Cluster.submit`.
-
-    In a coroutine, ``await handle`` returns the result.
-
-    Args:
-        handle: The asynchronous handle.
-        loop: The thread whose event loop runs the handle's methods.
-    """
-
-    def __init__(self, handle: RunHandle, loop: EventLoopThread) -> None:
-        self.handle = handle
-        self.loop = loop
-        self.run_id = handle.run_id
-
-    def __repr__(self) -> str:
-        return f"BlockingRunHandle({self.run_id!r})"
-
-    def __await__(self) -> Generator[Any, None, RunResult]:
-        return self.loop.wait(self.handle.result()).__await__()
-
-    def result(self, timeout_s: float | None = None) -> RunResult:
-        """Wait until the run has finished, and return its result.
-
-        Raises:
-            TimeoutError: The run did not finish within `timeout_s` seconds. It keeps running.
-        """
-        return self.loop.run(self.handle.result(), timeout_s)
-
-    status = _blocking(RunHandle.status)
-    approve = _blocking(RunHandle.approve)
-    deny = _blocking(RunHandle.deny)
-    answer = _blocking(RunHandle.answer)
-    cancel = _blocking(RunHandle.cancel)

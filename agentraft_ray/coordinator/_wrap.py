@@ -10,7 +10,7 @@ import os
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypedDict
+from typing import TYPE_CHECKING, Any, Protocol
 
 from agentraft_ray._engine.definitions import DefinitionRecorder
 from agentraft_ray._engine.executor import LocalPipeline
@@ -66,7 +66,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ClusterPort",
-    "PolicyOptions",
     "coordinator_of",
     "default_verifier",
     "pipeline_factory",
@@ -100,30 +99,6 @@ class ClusterPort(Protocol):
 
         A pipeline that is given as an import path is registered under that path.
         """
-
-
-class PolicyOptions(TypedDict, total=False):
-    """The keyword arguments of `wrap` that `Cluster.map` and `Cluster.submit` accept."""
-
-    verifier: Verifier | str | None
-    max_retries: int
-    failure_threshold: int | None
-    cooldown_seconds: float
-    rollback_on_failure: bool
-    config: AgentRaftConfig | None
-    on_breaker_open: OnBreakerOpen
-    outage_timeout_s: float
-    budget: Budget | None
-    prices: Mapping[str, Price] | None
-    rate_limits: Mapping[str, RateLimit] | None
-    require_model: bool
-    require_calibration: FreshCalibration | None
-    max_rollback_depth: int
-    rollback_on_exhaustion: bool
-    keep_rejected: bool
-    on_undecided: OnUndecided | None
-    redact: Redact | str | None
-    limits: Limits | None
 
 
 def wrap(

@@ -34,7 +34,7 @@ from urllib.parse import unquote
 import msgspec
 import redis
 
-from agentraft_ray import RunResult, Task
+from agentraft_ray import RunResult, Task, wrap
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     Record,
@@ -67,6 +67,7 @@ from benchmarks.chaos.work import (
     inputs_of,
     read_all,
 )
+from benchmarks.harness.runs import map_blocking
 from benchmarks.harness.terminal import paragraph, table
 
 __all__ = [
@@ -484,13 +485,16 @@ class _Campaign:
         ) as cluster:
             striking = threading.Thread(target=self._strike_all, name="faults", daemon=True)
             striking.start()
-            results = cluster.map(
-                "benchmarks.chaos.work:PIPELINE",
+            results = map_blocking(
+                wrap(
+                    "benchmarks.chaos.work:PIPELINE",
+                    cluster=cluster,
+                    verifier="benchmarks.chaos.work:JUDGE",
+                    max_retries=MAX_RETRIES,
+                    failure_threshold=FAILURE_THRESHOLD,
+                ),
                 self.runs.tasks(),
                 max_concurrency=_CONCURRENCY,
-                verifier="benchmarks.chaos.work:JUDGE",
-                max_retries=MAX_RETRIES,
-                failure_threshold=FAILURE_THRESHOLD,
             )
             for result in results:
                 self.runs.take(result)

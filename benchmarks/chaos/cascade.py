@@ -33,6 +33,7 @@ from agentraft_ray import (
     VerificationResult,
     Verifier,
     VerifyInput,
+    wrap,
 )
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import Pong, decode
@@ -41,6 +42,7 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError
 from benchmarks.chaos.deployment import deployment
 from benchmarks.chaos.work import BEGAN, ENDED, Line, note, read_all
+from benchmarks.harness.runs import map_blocking
 from benchmarks.harness.terminal import table
 
 __all__ = [
@@ -193,14 +195,17 @@ def _inputs(tally: Path, flag: Path | None, spread_s: float) -> dict[str, object
 def _mapped(
     cluster: Cluster, pipeline: str, tasks: Iterator[Task] | list[Task], max_concurrency: int
 ) -> Iterator[RunResult]:
-    yield from cluster.map(
-        f"benchmarks.chaos.cascade:{pipeline}",
+    yield from map_blocking(
+        wrap(
+            f"benchmarks.chaos.cascade:{pipeline}",
+            cluster=cluster,
+            verifier="benchmarks.chaos.cascade:JUDGE",
+            max_retries=_MAX_RETRIES,
+            failure_threshold=THRESHOLD,
+            cooldown_seconds=COOLDOWN_S,
+        ),
         tasks,
         max_concurrency=max_concurrency,
-        verifier="benchmarks.chaos.cascade:JUDGE",
-        max_retries=_MAX_RETRIES,
-        failure_threshold=THRESHOLD,
-        cooldown_seconds=COOLDOWN_S,
     )
 
 

@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from agentraft_ray import wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 from benchmarks.faults.measure import Counts, Engine, added, count_of, result_of
 from benchmarks.faults.scenario import Scenario, TrialModel
 from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, policy_of, task_of
+from benchmarks.harness.runs import map_blocking
 
 __all__ = ["on_cluster", "through", "through_cluster"]
 
@@ -59,12 +61,8 @@ def through_cluster(cluster: Any) -> Engine:
     """Return an engine that uses a running deployment."""
 
     def map_runs(scenario: Scenario, tasks: Iterable[Task]) -> Iterable[RunResult]:
-        options = {
-            "max_concurrency": _MAX_CONCURRENCY,
-            "verifier": SimulatedPanel(),
-            **policy_of(scenario),
-        }
-        found: Iterable[RunResult] = cluster.map(pipeline_of(scenario.n_steps), tasks, **options)
-        return found
+        pipeline, policy = pipeline_of(scenario.n_steps), policy_of(scenario)
+        coordinator = wrap(pipeline, verifier=SimulatedPanel(), cluster=cluster, **policy)
+        return map_blocking(coordinator, tasks, _MAX_CONCURRENCY)
 
     return through(map_runs)

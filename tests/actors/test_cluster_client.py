@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 
 import pytest
@@ -15,7 +14,6 @@ from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray.actors.rpc.messages import EventNotification, Outcome, SubscriptionStarted
-from agentraft_ray.coordinator._coordinator import BlockingRunHandle
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from tests.actors.hosted import WAIT_S
 from tests.actors.test_coordinator_client import (
@@ -42,7 +40,7 @@ async def test_map_yields_results_while_task_source_is_blocked() -> None:
     seen = []
     with cluster_of(peer) as cluster:
         async with asyncio.timeout(WAIT_S):
-            async for result in cluster.map(coordinator_of(cluster), tasks()):
+            async for result in coordinator_of(cluster).map(tasks()):
                 seen.append(result.task_id)
                 one_has_come.set()
     assert seen == ["one", "two"]
@@ -56,28 +54,7 @@ async def test_map_propagates_error_from_task_source() -> None:
     with cluster_of(FakeCoordinator()) as cluster:
         async with asyncio.timeout(WAIT_S):
             with pytest.raises(LookupError, match="no more"):
-                assert [
-                    result async for result in cluster.map(coordinator_of(cluster), tasks())
-                ] == []
-
-
-def test_map_yields_results_before_slow_generator_continues() -> None:
-    peer, asked = FakeCoordinator(), []
-    peer.outcomes = [Outcome("one", "succeeded")]
-
-    def tasks() -> Iterator[Task]:
-        yield ONE
-        deadline = time.monotonic() + WAIT_S
-        while results._window._ended.empty() and time.monotonic() < deadline:
-            time.sleep(0.001)
-        yield TWO
-        asked.append("three")
-        yield THREE
-
-    with cluster_of(peer) as cluster:
-        results = cluster.map(coordinator_of(cluster), tasks())
-        assert next(iter(results)).task_id == "one"
-        assert asked == []
+                assert [result async for result in coordinator_of(cluster).map(tasks())] == []
 
 
 @dataclass
@@ -94,37 +71,25 @@ async def test_output_that_no_longer_matches_type_is_plain_data() -> None:
     peer.outcomes = [Outcome("one", "succeeded", encode_output({"words": "many"}))]
     changed = replace(COMPILED, pipeline=Pipeline([Step("a", report)]))
     with cluster_of(peer) as cluster:
-        results = cluster.map(cluster._coordinator(changed), [ONE])
+        results = cluster._coordinator(changed).map([ONE])
         async with asyncio.timeout(WAIT_S):
             (result,) = [result async for result in results]
     assert (result.status, result.output) == ("succeeded", {"words": "many"})
 
 
-def test_map_and_submit_reject_event_hook() -> None:
-    with cluster_of(FakeCoordinator()) as cluster:
-        coordinator = coordinator_of(cluster)
-        coordinator.on_event = print
-        for call in (
-            lambda: cluster.submit(coordinator, ONE),
-            lambda: cluster.map(coordinator, [ONE]),
-        ):
-            with pytest.raises(InvalidConfig, match="Omit on_event"):
-                call()
-
-
-def test_handle_follows_run_after_coordinator_recovers() -> None:
+async def test_handle_follows_run_after_coordinator_recovers() -> None:
     peer = FakeCoordinator()
     with cluster_of(peer) as cluster:
         cluster._coordinator_clients = [client_of(peer, max_lost_s=0.01)]
-        run = BlockingRunHandle(coordinator_of(cluster).handle("run"), cluster.background)
+        run = coordinator_of(cluster).handle("run")
         with pytest.raises(TimeoutError):
-            run.result(0.05)
+            await asyncio.wait_for(run.result(), 0.05)
         peer.is_gone = True
         cluster.background.call(peer.disconnect)
         with pytest.raises(StoreUnavailable, match="gone"):
-            run.result(WAIT_S)
+            await asyncio.wait_for(run.result(), WAIT_S)
         peer.is_gone, peer.outcomes = False, [Outcome("run", "succeeded")]
-        assert run.result(WAIT_S).status == "succeeded"
+        assert (await asyncio.wait_for(run.result(), WAIT_S)).status == "succeeded"
 
 
 def test_calls_after_close_report_closed_cluster() -> None:
@@ -133,7 +98,7 @@ def test_calls_after_close_report_closed_cluster() -> None:
     cluster.close()
     for call in (
         cluster.stats,
-        BlockingRunHandle(coordinator.handle("run"), cluster.background).result,
+        lambda: asyncio.run(coordinator.handle("run").result()),
         lambda: coordinator.run_sync(ONE),
     ):
         with pytest.raises(StoreUnavailable, match="closed"):
@@ -156,14 +121,6 @@ def test_blocking_call_on_cluster_loop_is_rejected() -> None:
         background.run(hook(), WAIT_S)
     assert background.run(patient_hook(), WAIT_S) == "seen"
     background.stop()
-
-
-def test_coordinator_of_another_cluster_is_rejected() -> None:
-    with cluster_of(FakeCoordinator()) as cluster, cluster_of(FakeCoordinator()) as other:
-        with pytest.raises(InvalidConfig, match="of another Cluster"):
-            cluster.map(coordinator_of(other), [ONE])
-        with pytest.raises(InvalidConfig, match="of another Cluster"):
-            cluster.submit(coordinator_of(other), ONE)
 
 
 def test_events_reach_hook_after_submitter_loop_ends(

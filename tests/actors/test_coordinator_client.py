@@ -261,17 +261,13 @@ async def test_map_ends_when_cluster_is_closed() -> None:
     peer.outcomes = [Outcome("one", "succeeded")]
     for max_concurrency in (3, 2, 1):
         cluster = cluster_of(peer)
-        results = aiter(
-            cluster.map(coordinator_of(cluster), tasks, max_concurrency=max_concurrency)
-        )
+        results = coordinator_of(cluster).map(tasks, max_concurrency=max_concurrency)
         async with asyncio.timeout(WAIT_S):
             assert (await anext(results)).status == "succeeded"
             cluster.close()
-            if max_concurrency == len(tasks):
-                assert [result.status async for result in results] == ["waiting"] * 2
-            else:
-                with pytest.raises(StoreUnavailable, match="closed"):
-                    assert [result async for result in results] == []
+            rest = [result async for result in results]
+        assert [result.status for result in rest] == ["waiting"] * 2
+        assert all("closed" in str(result.error) for result in rest)
 
 
 async def test_closing_cluster_notifies_callers_instead_of_cancelling_them() -> None:

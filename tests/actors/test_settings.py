@@ -56,7 +56,6 @@ from agentraft_ray.actors.worker import WorkerSettings
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._deployment import spec_of
-from agentraft_ray.coordinator._wrap import PolicyOptions
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
 from agentraft_ray.limits import DEPLOYMENT_LIMITS, ProviderLimits
 from agentraft_ray.pipeline import StepOptions
@@ -66,7 +65,6 @@ from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import WAIT_S, path_to, until
-from tests.actors.test_coordinator_client import FakeCoordinator, cluster_of, coordinator_of
 
 ROOT = Path(__file__).resolve().parents[2]
 REJECT = VerificationResult.fail(ErrorType.INCOMPLETE)
@@ -897,14 +895,6 @@ def test_external_asgi_server_rejects_the_port(monkeypatch: pytest.MonkeyPatch) 
         from_settings()
 
 
-def test_map_rejects_settings_when_given_a_coordinator() -> None:
-    with (
-        cluster_of(FakeCoordinator()) as cluster,
-        pytest.raises(InvalidConfig, match=r"Cannot apply settings \(max_retries\)"),
-    ):
-        cluster.map(coordinator_of(cluster), [], max_retries=0)
-
-
 def test_server_on_a_cluster_rejects_max_runs() -> None:
     with pytest.raises(InvalidConfig, match="max_runs must be left unset"):
         cluster_services(ServeSettings(max_runs=7), settings_of())
@@ -926,15 +916,6 @@ def test_invalid_limits_are_rejected_by_name(owner: Any) -> None:
 def test_typed_options_match_the_settings() -> None:
     assert set(ClusterOptions.__annotations__) == names_of(ClusterSettings)
     assert set(StepOptions.__annotations__) == names_of(Step)
-    assert set(PolicyOptions.__annotations__) == names_of(wrap) - {
-        "notify",
-        "store",
-        "durability",
-        "archive",
-        "encryption_key",
-        "cluster",
-        "on_event",
-    }
 
 
 def test_step_applies_options_when_called_with_a_function() -> None:

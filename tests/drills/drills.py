@@ -24,6 +24,7 @@ from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.cluster import Cluster
+from benchmarks.harness.runs import map_blocking
 from tests.checkpoint.servers import running
 from tests.drills import work
 from tests.drills.nodes import announce_drain, autoscaling_ray, until, worker_nodes
@@ -51,8 +52,10 @@ def load(
     stop = threading.Event()
     tasks = (Task("work", {"log": str(log)}) for _ in iter(stop.is_set, True))
     with ThreadPoolExecutor(1) as thread:
-        mapped = cluster.map(
-            Pipeline([Step("work", step)]), tasks, max_concurrency=runs, **settings
+        mapped = map_blocking(
+            wrap(Pipeline([Step("work", step)]), cluster=cluster, **settings),
+            tasks,
+            max_concurrency=runs,
         )
         results = thread.submit(list, mapped)
         try:
@@ -92,7 +95,7 @@ def test_cpu_bound_batch_grows_and_releases_nodes(step: Any, store: str, tmp_pat
             assert len(first) == 3
             print(f"released after {until(lambda: not worker_nodes()):.0f} s")
             again = Pipeline([Step("again", lambda ctx: "done")])
-            assert cluster.submit(again, Task("again")).result(240).success
+            assert wrap(again, cluster=cluster).run_sync(Task("again")).success
 
 
 def test_waiting_batch_adds_no_node(store: str, tmp_path: Path) -> None:
@@ -209,8 +212,10 @@ def test_coordinators_grow(store: str) -> None:
     with running_ray(RAY), Cluster.launch(store=store, workers=1) as cluster:
         deadline = time.monotonic() + 60
         rounds = iter(lambda: cluster.coordinators > 1 or time.monotonic() > deadline, True)
-        results = list(cluster.map(pipeline, (Task("reply") for _ in rounds)))
-        results += cluster.map(pipeline, [Task("reply") for _ in range(50)])
+        results = list(
+            map_blocking(wrap(pipeline, cluster=cluster), (Task("reply") for _ in rounds))
+        )
+        results += map_blocking(wrap(pipeline, cluster=cluster), [Task("reply") for _ in range(50)])
         assert all(result.success for result in results)
         assert cluster.stats()[f"{cluster.name}/coordinator/1"]["commits"]
 
@@ -218,14 +223,14 @@ def test_coordinators_grow(store: str) -> None:
 def test_verifier_starts_on_full_nodes(store: str, tmp_path: Path) -> None:
     with running_ray(RAY, num_cpus=1), Cluster.launch(store=store, verifier_cpus=2) as cluster:
         pipeline = Pipeline([Step("reply", work.reply)])
-        assert cluster.submit(pipeline, Task("reply"), verifier=work.COSTLY).result(240).success
+        assert wrap(pipeline, cluster=cluster, verifier=work.COSTLY).run_sync(Task("reply")).success
 
 
 def test_runtime_environments(store: str) -> None:
     def run(runtime_env: dict[str, Any]) -> Any:
         options = {"runtime_env": runtime_env, "memory": 10**7}
         step = Step("read", lambda ctx: os.environ["REGION"], ray_options=options)
-        return cluster.submit(Pipeline([step]), Task("read")).result(240)
+        return wrap(Pipeline([step]), cluster=cluster).run_sync(Task("read"))
 
     with (
         running_ray(RAY | lean_ray("runtime_env_agent")),

@@ -11,7 +11,7 @@ import pytest
 import ray
 from ray import serve
 
-from agentraft_ray import Pipeline, Step, Task
+from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._providers.connections import ProviderConnections
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.cluster import Cluster
@@ -48,7 +48,9 @@ def test_gpu_verifier_starts_and_releases_a_gpu_node(tmp_path: Path) -> None:
         assert not gpu_nodes()
         pipeline = Pipeline([Step("reply", work.reply)])
         for _ in range(2):
-            assert cluster.submit(pipeline, Task("reply"), verifier=verifier).result(240).success
+            assert (
+                wrap(pipeline, cluster=cluster, verifier=verifier).run_sync(Task("reply")).success
+            )
             assert any(gpu_nodes())
             print(f"GPU node released after {until(lambda: not any(gpu_nodes())):.0f} s")
         serve.shutdown()

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import ray
 
-from agentraft_ray import Task
+from agentraft_ray import Task, wrap
 from agentraft_ray.cluster import Cluster
 from benchmarks.chaos.campaign import FAILURE_THRESHOLD, MAX_RETRIES, Runs
+from benchmarks.harness.runs import map_blocking
 
 TALLY = Path("/tmp/tally")  # A directory on whichever host runs the step.
 
@@ -30,13 +31,16 @@ def main(max_concurrency: int, cpus: int) -> None:
         time.sleep(0.1)
     runs = Runs(TALLY, lambda _number: None, 0, "hosts")
     with Cluster.auto() as cluster:
-        results = cluster.map(
-            "benchmarks.chaos.work:PIPELINE",
+        results = map_blocking(
+            wrap(
+                "benchmarks.chaos.work:PIPELINE",
+                cluster=cluster,
+                verifier="benchmarks.chaos.work:JUDGE",
+                max_retries=MAX_RETRIES,
+                failure_threshold=FAILURE_THRESHOLD,
+            ),
             map(_long, runs.tasks()),
             max_concurrency=max_concurrency,
-            verifier="benchmarks.chaos.work:JUDGE",
-            max_retries=MAX_RETRIES,
-            failure_threshold=FAILURE_THRESHOLD,
         )
         for result in results:
             runs.take(result)

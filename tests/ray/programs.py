@@ -5,6 +5,7 @@ Run one with `python -m tests.ray.programs NAME ARGS...`.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import faulthandler
 import hashlib
@@ -23,6 +24,8 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import MockVerifier
+from benchmarks.harness.runs import map_blocking
+from tests.ray.runs import result_of, submit
 
 PROGRAM_S = 200
 
@@ -142,7 +145,7 @@ def busy(name: str, directory: str, tally: str, count: str, seconds: str) -> Non
         emit(pids=[os.getpid(), *descendants()])
         inputs = {"tally": tally, "seconds": float(seconds)}
         tasks = [Task("count", inputs, id=f"{name}-{number}") for number in range(int(count))]
-        for result in cluster.map("tests.ray.pipelines:COUNT_20", tasks):
+        for result in map_blocking(wrap("tests.ray.pipelines:COUNT_20", cluster=cluster), tasks):
             emit(done=result.task_id, status=result.status)
 
 
@@ -151,7 +154,8 @@ def leave_open(name: str, directory: str, tally: str, count: str, seconds: str) 
     cluster = Cluster.launch(directory=directory, workers=1, num_cpus=2, log_to_driver=False)
     emit(pids=[os.getpid(), *descendants()])
     for number in range(int(count)):
-        cluster.submit(
+        submit(
+            cluster,
             "tests.ray.pipelines:COUNT_20",
             Task("count", {"tally": tally, "seconds": float(seconds)}, id=f"{name}-{number}"),
         )
@@ -162,24 +166,22 @@ def visit(name: str, run_id: str, asking_id: str) -> None:
     # This pipeline has no import path, so it is pickled.
     own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")
     with Cluster.connect(name=name) as cluster:
-        emit(output=cluster.handle(run_id).result(150).output)
-        handle = cluster.handle(asking_id)
-        handle.approve("s01", by="the visitor")
-        emit(approved=handle.result(150).output)
+        emit(output=result_of(cluster, run_id).output)
+        asyncio.run(cluster.coordinator_of(asking_id).approve(asking_id, "s01", by="the visitor"))
+        emit(approved=result_of(cluster, asking_id).output)
         emit(
             mapped=sorted(
-                str(result.output) for result in cluster.map(own, [Task("one"), Task("two")])
+                str(result.output)
+                for result in map_blocking(wrap(own, cluster=cluster), [Task("one"), Task("two")])
             )
         )
         with Cluster.auto(name=name) as same:
             emit(auto=same.name)
-        run = cluster.submit(own, Task("three"))
-        run.result(150)
-        emit(left=run.run_id)
+        emit(left=wrap(own, cluster=cluster).run_sync(Task("three")).run_id)
         apart = Pipeline(
             [Step("apart", lambda ctx: "alone", num_cpus=0.25)], name="with workers of its own"
         )
-        emit(apart=cluster.submit(apart, Task("four")).result(150).output)
+        emit(apart=wrap(apart, cluster=cluster).run_sync(Task("four")).output)
 
 
 def in_reach(ctx: StepContext) -> dict[str, Any]:
@@ -233,20 +235,29 @@ def with_secrets() -> None:
         emit(
             isolated=[
                 result.output
-                for result in cluster.map(
-                    Pipeline(steps), [Task("look", inputs)], verifier=MockVerifier()
+                for result in map_blocking(
+                    wrap(Pipeline(steps), cluster=cluster, verifier=MockVerifier()),
+                    [Task("look", inputs)],
                 )
             ]
         )
         first = [
-            result.output for result in cluster.map(own, [Task("one")], verifier=MockVerifier())
+            result.output
+            for result in map_blocking(
+                wrap(own, cluster=cluster, verifier=MockVerifier()), [Task("one")]
+            )
         ]
         for name, statistics in cluster.stats().items():
             if "coordinator" in name:
                 os.kill(int(statistics["pid"]), signal.SIGKILL)
         emit(
             outputs=first
-            + [result.output for result in cluster.map(own, [Task("two")], verifier=MockVerifier())]
+            + [
+                result.output
+                for result in map_blocking(
+                    wrap(own, cluster=cluster, verifier=MockVerifier()), [Task("two")]
+                )
+            ]
         )
         sys.stdin.readline()
         pids, address = (

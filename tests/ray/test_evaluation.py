@@ -17,6 +17,7 @@ from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import Fault, evaluate
 from agentraft_ray.limits import RateLimit
+from benchmarks.harness.runs import map_blocking
 
 pytestmark = pytest.mark.ray
 
@@ -41,7 +42,9 @@ def test_trials_run_on_workers_and_perform_no_effect(cluster: Cluster, tmp_path:
         return "Paid."
 
     pipeline, asked = Pipeline([decide, pay], "evaluated"), list[str]()
-    [stored] = cluster.map(pipeline, [Task("Refund")], verifier=RulesVerifier())
+    [stored] = map_blocking(
+        wrap(pipeline, cluster=cluster, verifier=RulesVerifier()), [Task("Refund")]
+    )
     faults = [Fault("wrong", lambda value, _: value + 1 if value == 10 else "")]
     options = {
         "faults": faults,
@@ -66,10 +69,12 @@ def test_evaluated_step_cannot_submit_to_a_cluster(cluster: Cluster, tmp_path: P
     inner = Pipeline([Step("send", lambda ctx: ctx.once("send", send) or "sent")], "sending")
 
     def submits(_: object) -> object:
-        return cluster.submit(inner, Task("Send"), verifier=RulesVerifier()).result().output
+        return wrap(inner, cluster=cluster, verifier=RulesVerifier()).run_sync(Task("Send")).output
 
     def maps(_: object) -> object:
-        [result] = cluster.map(inner, [Task("Send")], verifier=RulesVerifier())
+        [result] = map_blocking(
+            wrap(inner, cluster=cluster, verifier=RulesVerifier()), [Task("Send")]
+        )
         result.raise_for_error()
         return result.output
 
@@ -123,5 +128,7 @@ def test_worker_performs_real_effects_beside_a_trial(cluster: Cluster) -> None:
         finally:
             job.run(mark.__exit__, None, None, None)
 
-    [result] = cluster.map(Pipeline([pay], "beside"), [Task("Pay")], verifier=RulesVerifier())
+    [result] = map_blocking(
+        wrap(Pipeline([pay], "beside"), cluster=cluster, verifier=RulesVerifier()), [Task("Pay")]
+    )
     assert result.output == "paid"

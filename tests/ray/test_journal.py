@@ -115,7 +115,7 @@ async def test_calls_are_redacted_and_verified_on_cluster(cluster: Cluster) -> N
     async with coordinator:
         true = await coordinator.run(Task("Reply", {"is_true": True}))
         [invented] = [
-            result async for result in cluster.map(coordinator, [Task("Reply", {"is_true": False})])
+            result async for result in coordinator.map([Task("Reply", {"is_true": False})])
         ]
     assert (true.status, invented.status) == ("succeeded", "failed")
     for result in (true, invented):

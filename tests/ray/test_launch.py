@@ -20,6 +20,7 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidConfig
 from tests.ray.pipelines import COUNT_3, COUNT_3_ASKING, QUICKSTART
 from tests.ray.programs import PROGRAM_S
+from tests.ray.runs import result_of, submit
 
 pytestmark = pytest.mark.ray
 
@@ -225,19 +226,19 @@ def test_another_process_can_join_follow_approve_and_map(
 ) -> None:
     inputs = {"tally": str(tmp_path / "tally"), "seconds": 0.3}
     run, asking = (
-        cluster.submit(COUNT_3, Task("count", inputs)),
-        cluster.submit(COUNT_3_ASKING, Task("count", inputs)),
+        submit(cluster, COUNT_3, Task("count", inputs)),
+        submit(cluster, COUNT_3_ASKING, Task("count", inputs)),
     )
-    reports = run_program("visit", cluster.name, run.run_id, asking.run_id, env=environment)
+    reports = run_program("visit", cluster.name, run, asking, env=environment)
     facts = {name: value for report in reports for name, value in report.items()}
     assert (facts["output"], facts["approved"], facts["auto"]) == ({"n": 3}, {"n": 3}, cluster.name)
     assert facts["mapped"] == ["ONE", "TWO"]
-    assert (run.result(150).output, asking.result(150).output) == ({"n": 3}, {"n": 3})
+    assert result_of(cluster, run).output == result_of(cluster, asking).output == {"n": 3}
     assert facts["apart"] == "alone", "the controller has started workers for it"
     with pytest.raises(
         FingerprintMismatch, match="has no import path.*a program that has the pipeline"
     ):
-        cluster.handle(facts["left"])
+        cluster.coordinator_of(facts["left"])
 
 
 def test_exception_in_an_actor_arrives_with_its_traceback(cluster: Cluster) -> None:

@@ -1,7 +1,9 @@
-"""Tests for `Cluster.map`: results, progress, invalid tasks and early exit."""
+"""Tests of `Coordinator.map` on a cluster: results, invalid tasks and early exit."""
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -10,39 +12,30 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, VerificationResult, wrap
-from agentraft_ray.cluster import Cluster, Progress
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.errors import RunNotFound
 from agentraft_ray.verifier import CallableVerifier
+from benchmarks.harness.runs import map_blocking
 from tests.ray.pipelines import QUICKSTART
 
 pytestmark = pytest.mark.ray
 
 
 @pytest.mark.smoke
-def test_map_yields_each_result_once_and_reports_progress(cluster: Cluster) -> None:
+def test_map_yields_each_result_once(cluster: Cluster) -> None:
     tasks = [Task(f"task {number}") for number in range(300)]
-    updates: list[Progress] = []
-    results = list(cluster.map(QUICKSTART, tasks, progress=updates.append))
+    results = list(map_blocking(wrap(QUICKSTART, cluster=cluster), tasks))
     assert sorted(result.task_id for result in results) == sorted(task.id for task in tasks)
     assert all(result.success for result in results)
-    last = updates[-1]
-    assert (last.done, last.failed, last.in_flight, last.total, last.steps) == (300, 0, 0, 300, 900)
 
 
-async def test_map_supports_async_iteration(cluster: Cluster) -> None:
+async def test_map_accepts_an_async_iterable(cluster: Cluster) -> None:
     async def tasks() -> AsyncIterator[Task]:
         for number in range(40):
             yield Task(f"task {number}")
 
-    outputs = [
-        result.output async for result in cluster.map(QUICKSTART, tasks(), max_concurrency=7)
-    ]
-    assert len(outputs) == 40
-    assert [
-        result.success async for result in cluster.map(QUICKSTART, [Task("one"), Task("two")])
-    ] == [True, True]
-    with pytest.raises(InvalidConfig, match="async for"):
-        list(cluster.map(QUICKSTART, tasks()))
+    results = wrap(QUICKSTART, cluster=cluster).map(tasks(), max_concurrency=7)
+    assert [result.success async for result in results] == [True] * 40
 
 
 def test_invalid_task_yields_failed_result_and_blocks_no_other(cluster: Cluster) -> None:
@@ -56,7 +49,7 @@ def test_invalid_task_yields_failed_result_and_blocks_no_other(cluster: Cluster)
         twice,
         Task("good as well"),
     ]
-    results = list(cluster.map(QUICKSTART, tasks))
+    results = list(map_blocking(wrap(QUICKSTART, cluster=cluster), tasks))
     assert len(results) == len(tasks)
     failed = {result.error_kind for result in results if not result.success}
     assert sum(result.success for result in results) == 4, [
@@ -75,7 +68,7 @@ def test_map_consumes_tasks_lazily(cluster: Cluster) -> None:
             yield Task(f"task {number}")
 
     seen = 0
-    for _ in cluster.map(QUICKSTART, tasks(), max_concurrency=5):
+    for _ in map_blocking(wrap(QUICKSTART, cluster=cluster), tasks(), max_concurrency=5):
         seen += 1
         assert produced <= seen + 5
     assert (seen, produced) == (30, 30)
@@ -83,9 +76,9 @@ def test_map_consumes_tasks_lazily(cluster: Cluster) -> None:
 
 def test_runs_continue_after_early_exit_and_can_be_remapped(cluster: Cluster) -> None:
     tasks = [Task(f"task {number}") for number in range(50)]
-    first = next(iter(cluster.map(QUICKSTART, tasks)))
+    first = next(iter(map_blocking(wrap(QUICKSTART, cluster=cluster), tasks)))
     assert first.success
-    again = list(cluster.map(QUICKSTART, tasks))
+    again = list(map_blocking(wrap(QUICKSTART, cluster=cluster), tasks))
     assert sorted(result.task_id for result in again) == sorted(task.id for task in tasks)
     assert all(result.success for result in again)
 
@@ -96,8 +89,8 @@ def test_map_propagates_error_from_task_generator(cluster: Cluster) -> None:
         raise LookupError("no more")
 
     with pytest.raises(LookupError, match="no more"):
-        list(cluster.map(QUICKSTART, tasks()))
-    assert list(cluster.map(QUICKSTART, [])) == []
+        list(map_blocking(wrap(QUICKSTART, cluster=cluster), tasks()))
+    assert list(map_blocking(wrap(QUICKSTART, cluster=cluster), [])) == []
 
 
 # --- Runs that wait for a human ---
@@ -127,11 +120,8 @@ def invoices(name: str, *amounts: int, **inputs: str) -> list[Task]:
 
 
 def test_map_ends_when_remaining_runs_wait_for_humans(cluster: Cluster) -> None:
-    updates: list[Progress] = []
     tasks = invoices("left", 2_000, 10, 3_000, 20)
-    results = list(
-        cluster.map(**payments("left"), tasks=tasks, max_concurrency=1, progress=updates.append)
-    )
+    results = list(map_blocking(wrap(**payments("left"), cluster=cluster), tasks, 1))
     assert [result.status for result in results] == [
         "succeeded",
         "succeeded",
@@ -139,8 +129,6 @@ def test_map_ends_when_remaining_runs_wait_for_humans(cluster: Cluster) -> None:
         "waiting",
     ], "waiting runs are yielded last and hold no concurrency slot"
     assert all(result.waiting_for[0].startswith("rejected:pay") for result in results[2:])
-    last = updates[-1]
-    assert (last.done, last.failed, last.waiting, last.in_flight, last.total) == (2, 0, 2, 0, 4)
 
 
 async def test_run_approved_during_map_yields_final_result(
@@ -149,21 +137,24 @@ async def test_run_approved_during_map_yields_final_result(
     coordinator = wrap(**payments("decided"), cluster=cluster)
     go = tmp_path / "go"
     tasks = [*invoices("decided", 2_000, 3_000), *invoices("decided", 10, after=str(go))]
-    updates: list[Progress] = []
 
-    def decide(progress: Progress) -> None:
-        if progress.waiting == 2 and not updates:
-            updates.append(progress)
-            cluster.handle("decided-2000").approve("pay", by="ann", overrule=True)
-            go.touch()
+    async def decide() -> None:
+        for run_id in ("decided-2000", "decided-3000"):
+            while not await is_waiting(run_id):
+                await asyncio.sleep(0.02)
+        await coordinator.approve("decided-2000", "pay", by="ann", overrule=True)
+        go.touch()
 
-    found = {
-        result.run_id: result.status
-        async for result in cluster.map(coordinator, tasks, progress=decide)
-    }
+    async def is_waiting(run_id: str) -> bool:
+        with contextlib.suppress(RunNotFound):
+            return (await coordinator.result(run_id)).status == "waiting"
+        return False
+
+    deciding = asyncio.create_task(decide())
+    found = {result.run_id: result.status async for result in coordinator.map(tasks)}
+    await deciding
     assert found == {
         "decided-2000": "succeeded",
         "decided-10": "succeeded",
         "decided-3000": "waiting",
     }
-    assert updates[0].in_flight == 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import time
@@ -17,6 +18,7 @@ from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.errors import InvalidConfig
+from benchmarks.harness.runs import map_blocking
 from tests.drills.nodes import announce_drain, until
 from tests.ray.conftest import named
 from tests.ray.pipelines import (
@@ -27,6 +29,7 @@ from tests.ray.pipelines import (
     executions,
 )
 from tests.ray.programs import has_ended
+from tests.ray.runs import result_of, submit
 
 pytestmark = pytest.mark.ray
 
@@ -64,7 +67,10 @@ def test_steps_follow_their_resources_when_node_is_lost(
     first = add_node(resources={"accelerator": 1})
     inputs = {"tally": str(tmp_path / "tally")}
     results = list(
-        cluster.map(ON_ACCELERATOR, [Task(f"task {number}", inputs) for number in range(5)])
+        map_blocking(
+            wrap(ON_ACCELERATOR, cluster=cluster),
+            [Task(f"task {number}", inputs) for number in range(5)],
+        )
     )
     assert {result.output for result in results} == nodes_with("accelerator")
     assert all(result.steps[0].output not in nodes_with("accelerator") for result in results)
@@ -79,13 +85,13 @@ def test_steps_follow_their_resources_when_node_is_lost(
     while not has_ended(pid):  # The worker briefly outlives its raylet.
         assert time.monotonic() < deadline, "the removed node's worker did not exit"
         time.sleep(0.05)
-    waiting = cluster.submit(ON_ACCELERATOR, Task("later", inputs))
+    waiting = submit(cluster, ON_ACCELERATOR, Task("later", inputs))
     with pytest.raises(TimeoutError):
-        waiting.result(3)
-    assert waiting.status().status == "running"
+        result_of(cluster, waiting, 3)
+    assert asyncio.run(cluster.coordinator_of(waiting).result(waiting)).status == "running"
     began = time.monotonic()
     add_node(resources={"accelerator": 1})
-    assert {waiting.result(150).output} == nodes_with("accelerator")
+    assert {result_of(cluster, waiting).output} == nodes_with("accelerator")
     print(f"\nthe step ran {time.monotonic() - began:.1f} s after its resource was back")
 
 
@@ -112,9 +118,9 @@ def test_workers_are_spread_and_control_plane_is_colocated(
             places[name.split("/")[1]][
                 [here.node_id, there.node_id].index(node_of[statistics["pid"]])
             ] += 1
-        assert [result.output for result in cluster.map(ON_GPU, [Task("train")])] == [
-            *nodes_with("GPU")
-        ]
+        assert [
+            result.output for result in map_blocking(wrap(ON_GPU, cluster=cluster), [Task("train")])
+        ] == [*nodes_with("GPU")]
     assert places == {
         "controller": {0: 1},
         "store": {0: 1},
@@ -137,7 +143,11 @@ def test_worker_group_scales_up_and_down_with_demand(
         max_group_workers=3,
         group_idle_s=1.0,
     ) as cluster:
-        results = list(cluster.map(LINGERING, [Task(f"task {number}") for number in range(18)]))
+        results = list(
+            map_blocking(
+                wrap(LINGERING, cluster=cluster), [Task(f"task {number}") for number in range(18)]
+            )
+        )
         assert len({result.output for result in results}) == 3
         deadline = time.monotonic() + 1000
         while any("seat" in name for name in actor_names("scaled")):
@@ -163,11 +173,11 @@ def test_steps_follow_labels_and_leave_a_draining_node(
         wrap(Pipeline([Step("move", move, ray_options={"memory": -1})]), cluster=cluster)
     spot = add_node(num_cpus=1, labels={"market": "spot"})
     step = Step("move", move, ray_options={"label_selector": {"market": "spot"}})
-    run = cluster.submit(Pipeline([step]), Task("move"))
+    run = submit(cluster, Pipeline([step]), Task("move"))
     until((tmp_path / "started").exists)
     announce_drain(spot.node_id, 600)
     other = add_node(num_cpus=1, labels={"market": "spot"})
-    result = run.result(150)
+    result = result_of(cluster, run)
     assert result.success, result.error
     assert (result.output, result.steps[0].attempts) == ([spot.node_id, other.node_id], 1)
 
@@ -176,16 +186,22 @@ def test_restarted_coordinator_knows_added_groups(
     add_node: Callable[..., Any], cluster: Cluster, short_directory: Path
 ) -> None:
     add_node(resources={"accelerator": 1})
-    assert next(iter(cluster.map(ON_ACCELERATOR, [Task("before")]))).success
+    assert next(iter(map_blocking(wrap(ON_ACCELERATOR, cluster=cluster), [Task("before")]))).success
     for index in range(2):
         os.kill(int(cluster.stats()[f"{cluster.name}/coordinator/{index}"]["pid"]), signal.SIGKILL)
-    results = list(cluster.map(ON_ACCELERATOR, [Task(f"after {number}") for number in range(6)]))
+    results = list(
+        map_blocking(
+            wrap(ON_ACCELERATOR, cluster=cluster), [Task(f"after {number}") for number in range(6)]
+        )
+    )
     assert {result.output for result in results} == nodes_with("accelerator")
 
 
 def test_hung_isolated_step_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     tally = tmp_path / "tally"
-    result = next(iter(cluster.map(HANGING, [Task("hang", {"tally": str(tally)})])))
+    result = next(
+        iter(map_blocking(wrap(HANGING, cluster=cluster), [Task("hang", {"tally": str(tally)})]))
+    )
     assert (result.output, result.steps[0].attempts) == ("done", 2)
     deadline = time.monotonic() + 100
     while True:  # The worker is killed after its grace period.

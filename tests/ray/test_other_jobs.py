@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -35,11 +36,11 @@ pipeline = Pipeline([Step("divide", lambda ctx: 1 / {0}, max_retries=0)], "divis
 """
 LAUNCHER = f"""
 import sys
-from agentraft_ray import Task
+from agentraft_ray import Task, wrap
 from agentraft_ray.cluster import Cluster
 
 with Cluster.launch(name={NAME!r}, directory=sys.argv[1]) as cluster:
-    cluster.submit("job_edited:pipeline", Task("divide", id="failed")).result()
+    wrap("job_edited:pipeline", cluster=cluster).run_sync(Task("divide", id="failed"))
 """
 DEPLOYER = f"""
 import job_added, job_edited, json, os
@@ -101,16 +102,17 @@ ROUTES = {
 
 
 @pytest.mark.parametrize("route", ROUTES)
-def test_coordinator_of_a_handle_rejects_edited_code(joined: Cluster, route: str) -> None:
-    handle = joined.handle("failed")
+def test_coordinator_of_a_run_rejects_edited_code(joined: Cluster, route: str) -> None:
+    coordinator = joined.coordinator_of("failed")
     with pytest.raises(InvalidConfig, match="runs other code for job_edited"):
-        joined.background.run(ROUTES[route](handle.handle.coordinator))
-    assert handle.status().status == handle.result(150).status == "failed"
+        joined.background.run(ROUTES[route](coordinator))
+    handle = coordinator.handle("failed")
+    assert asyncio.run(handle.status()).status == asyncio.run(handle.result()).status == "failed"
 
 
 def echo(cluster: Cluster, **options: Any) -> bool:
     pipeline = Pipeline([Step("echo", lambda ctx: ctx.task.goal)], "echo")
-    return cluster.submit(wrap(pipeline, cluster=cluster, **options), Task("x")).result(150).success
+    return wrap(pipeline, cluster=cluster, **options).run_sync(Task("x")).success
 
 
 def test_fleet_rejects_other_code_and_environment(joined: Cluster) -> None:

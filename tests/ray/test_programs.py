@@ -19,9 +19,11 @@ import pytest
 
 from agentraft_ray import Task, wrap
 from agentraft_ray.cluster import Cluster
+from benchmarks.harness.runs import map_blocking
 from tests.ray.conftest import named
 from tests.ray.pipelines import COUNT_20, executions
 from tests.ray.programs import has_ended, servers
+from tests.ray.runs import result_of
 
 pytestmark = pytest.mark.ray
 
@@ -156,8 +158,9 @@ def states(cluster: Cluster, run_ids: list[str]) -> set[tuple[str, tuple[str, ..
 
 
 def check_all_end(cluster: Cluster, program: Busy) -> None:
-    handles = [cluster.handle(run_id) for run_id in program.run_ids]
-    assert [handle.result(150).output for handle in handles] == [{"n": STEPS}] * RUNS
+    assert [result_of(cluster, run_id).output for run_id in program.run_ids] == [
+        {"n": STEPS}
+    ] * RUNS
     assert (
         len({(execution.run_id, execution.step) for execution in executions(program.tally)})
         == RUNS * STEPS
@@ -225,5 +228,7 @@ def test_another_cluster_recovers_runs_of_killed_program(
             Task("count", {"tally": str(lost.tally), "seconds": STEP_S}, id=run_id)
             for run_id in lost.run_ids
         ]
-        assert [result.output for result in cluster.map(COUNT_20, tasks)] == [{"n": STEPS}] * RUNS
+        assert [
+            result.output for result in map_blocking(wrap(COUNT_20, cluster=cluster), tasks)
+        ] == [{"n": STEPS}] * RUNS
     assert len(executions(lost.tally)) <= RUNS * (STEPS + 2)

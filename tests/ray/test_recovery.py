@@ -16,6 +16,7 @@ import pytest
 from agentraft_ray import EventType, RunResult, Task, wrap
 from agentraft_ray.actors.rpc.names import shard_of
 from agentraft_ray.cluster import Cluster
+from benchmarks.harness.runs import map_blocking
 from tests.ray.conftest import named
 from tests.ray.pipelines import AGENT, COUNT_20, FAN_OUT, QUICKSTART, executions
 
@@ -57,7 +58,7 @@ class Mapping(threading.Thread):
         self.start()
 
     def run(self) -> None:
-        self.results.extend(self.cluster.map(COUNT_20, self.tasks))
+        self.results.extend(map_blocking(wrap(COUNT_20, cluster=self.cluster), self.tasks))
 
     def wait_for_steps(self, count: int, timeout_s: float = 150.0) -> None:
         deadline = time.monotonic() + timeout_s

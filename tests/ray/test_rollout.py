@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Task
+from agentraft_ray import wrap
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.cluster import Cluster, _deployment
 from agentraft_ray.errors import InvalidConfig
 from tests.drills.nodes import until
+from tests.ray.runs import result_of
 
 pytestmark = pytest.mark.ray
 
@@ -36,13 +37,14 @@ def refund(ctx):
 pipeline = Pipeline([Step("refund", refund)], "refunds")
 """
 LAUNCHER = """
-import sys
-from agentraft_ray import Task
+import asyncio, sys
+from agentraft_ray import Task, wrap
 from agentraft_ray.cluster import Cluster
 
 name, directory, file = sys.argv[1:]
 with Cluster.auto(name=name, directory=directory) as cluster:
-    cluster.submit("rollout_refunds:pipeline", Task("refund", {"file": file}, id=name))
+    coordinator = wrap("rollout_refunds:pipeline", cluster=cluster)
+    asyncio.run(coordinator.submit(Task("refund", {"file": file}, id=name)))
 """
 
 
@@ -65,11 +67,11 @@ def test_rollout_moves_runs_in_flight_to_the_new_code(
     monkeypatch.syspath_prepend(tmp_path / "v2")
     with Cluster.connect(name="v1") as old, Cluster.connect(name="v2") as new:
         with pytest.raises(InvalidConfig, match="'v1' runs other code for rollout_rules. Launch"):
-            old.submit("rollout_refunds:pipeline", Task("refund"))
+            wrap("rollout_refunds:pipeline", cluster=old)
         assert new.resume_all() == 0
         old.shutdown(wait_s=0.1)
         assert actor_names("v1") == []
         assert new.resume_all() == 1
-        assert new.handle("v1").result(150).output == ["v1", "v2"]
-        assert new.handle("v2").result(150).output == ["v2", "v2"]
+        assert result_of(new, "v1").output == ["v1", "v2"]
+        assert result_of(new, "v2").output == ["v2", "v2"]
     assert (tmp_path / "v1/paid").read_text() == "v1"

@@ -95,14 +95,13 @@ def test_child_pipeline_can_use_its_parents_worker(cluster: Cluster) -> None:
     async def report(ctx: StepContext) -> str:
         async with await asyncio.to_thread(Cluster.connect) as here:
             inner = Pipeline([Step("section", section, num_cpus=0.3)], name="chapter")
-            return ", ".join(
-                [result.output async for result in here.map(inner, [Task("tides"), Task("tides")])]
-            )
+            results = wrap(inner, cluster=here).map([Task("tides"), Task("tides")])
+            return ", ".join([result.output async for result in results])
 
-    result = cluster.submit(
+    result = wrap(
         Pipeline([Step("report", report, num_cpus=0.3, max_retries=0)], name="reports"),
-        Task("the sea"),
-    ).result(150)
+        cluster=cluster,
+    ).run_sync(Task("the sea"))
     assert result.output == "text on tides, text on tides", result.error
 
 
@@ -248,7 +247,7 @@ async def test_run_continues_after_stream_is_abandoned(cluster: Cluster, tmp_pat
     async for event in coordinator.stream(task):
         if event.type is EventType.STEP_COMMITTED:
             break
-    assert cluster.handle(task.id).result(150).output == {"n": 3}
+    assert (await coordinator.handle(task.id).result()).output == {"n": 3}
     assert [event.type async for event in coordinator.events(task.id)][-1] is EventType.RUN_SUCCESS
 
 
@@ -276,10 +275,10 @@ async def test_waiting_run_continues_after_approval(cluster: Cluster, tmp_path: 
 
 async def test_denied_run_fails_without_retries(cluster: Cluster, tmp_path: Path) -> None:
     task = counting(tmp_path / "tally")
-    handle = cluster.submit(COUNT_3_ASKING, task, max_retries=0)
-    await eventually(lambda: handle.status().status == "waiting")
-    handle.deny("s01", by="ann", note="no")
-    assert handle.result(150).status == "failed"
+    handle = await wrap(COUNT_3_ASKING, cluster=cluster, max_retries=0).submit(task)
+    await eventually(lambda: asyncio.run(handle.status()).status == "waiting")
+    await handle.deny("s01", by="ann", note="no")
+    assert (await handle.result()).status == "failed"
 
 
 async def test_run_can_be_cancelled_during_step(cluster: Cluster, tmp_path: Path) -> None:
@@ -371,20 +370,15 @@ async def test_conflicting_and_unknown_run_ids_raise(cluster: Cluster, tmp_path:
     with pytest.raises(RunIdConflict):
         await coordinator.run(Task("another", {"tally": str(tmp_path / "tally")}, id=task.id))
     with pytest.raises(RunNotFound):
-        cluster.handle("no-such-run")
+        cluster.coordinator_of("no-such-run")
 
 
-def test_handle_works_from_threads_and_coroutines(cluster: Cluster, tmp_path: Path) -> None:
-    handle = cluster.submit(COUNT_3, counting(tmp_path / "tally", 0.1))
+def test_handle_works_from_several_event_loops(cluster: Cluster, tmp_path: Path) -> None:
+    handle = asyncio.run(wrap(COUNT_3, cluster=cluster).submit(counting(tmp_path / "tally", 0.1)))
     with pytest.raises(TimeoutError):
-        handle.result(0.01)
-    assert handle.result(150).output == {"n": 3}
-    assert handle.status().status == "succeeded"
-
-    async def awaited() -> object:
-        return (await cluster.handle(handle.run_id)).output
-
-    assert asyncio.run(awaited()) == {"n": 3}
+        asyncio.run(asyncio.wait_for(handle.result(), 0.01))
+    assert asyncio.run(handle.result()).output == {"n": 3}
+    assert asyncio.run(handle.status()).status == "succeeded"
 
 
 async def test_cluster_works_inside_running_event_loop(cluster: Cluster, tmp_path: Path) -> None:

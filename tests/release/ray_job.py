@@ -22,18 +22,15 @@ def on_worker() -> dict[str, object]:
 
 def on_cluster(directory: str) -> list[object]:
     """Run pipelines by import path and by value on a cluster, and return their outputs."""
-    from agentraft_ray import Pipeline, Step, Task
+    from agentraft_ray import Pipeline, Step, Task, wrap
     from agentraft_ray.cluster import Cluster
 
     by_value = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())])
     with Cluster.auto(directory=directory, workers=1, worker_cpus=0.5) as cluster:
-        results = list(
-            cluster.map(
-                "tests.ray.pipelines:QUICKSTART", [Task(f"agents {number}") for number in range(5)]
-            )
-        )
+        coordinator = wrap("tests.ray.pipelines:QUICKSTART", cluster=cluster)
+        results = [coordinator.run_sync(Task(f"agents {number}")) for number in range(5)]
         with Cluster.auto() as joined:  # joins the running cluster
-            results += joined.map(by_value, [Task("joined")])
+            results.append(wrap(by_value, cluster=joined).run_sync(Task("joined")))
     assert all(result.success for result in results), [result.error for result in results]
     return sorted({result.output for result in results})
 

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import io
+import os
+import pty
+import re
+import subprocess
 import sys
 
 import pytest
@@ -67,3 +71,43 @@ def test_abandoned_bar_keeps_cursor_and_streams(monkeypatch: pytest.MonkeyPatch)
     ProgressLine().update("rows", 1, 2)
     assert output.getvalue().rfind("\x1b[?25h") > output.getvalue().rfind("\x1b[?25l")
     assert (sys.stdout, sys.stderr) == (stdout, output)
+
+
+LAST = "3/6 runs, 1 did not succeed"
+SHOW = f"""
+from agentraft_ray._util.terminal import ProgressLine
+line = ProgressLine()
+line.update("1/6 runs", 1, 6)
+line.end({LAST!r}, 3, 6)
+"""
+
+
+def shown(**env: str) -> str:
+    """Run the progress script on a pseudo-terminal, and return its output."""
+    ours, theirs = pty.openpty()
+    subprocess.run(
+        [sys.executable, "-c", SHOW], stderr=theirs, env={**os.environ, **env}, check=True
+    )
+    os.close(theirs)
+    text = os.read(ours, 10_000).decode()
+    os.close(ours)
+    return text
+
+
+@pytest.mark.slow
+def test_progress_line_is_redrawn_only_on_terminal() -> None:
+    changing = shown(TERM="xterm", NO_COLOR="", COLUMNS="100")
+    assert re.match(r".*━.* 1/6 runs.*\r.*━.* 3/6 runs", changing), "both are on the first line"
+    assert LAST in changing
+    for plain in (shown(TERM="xterm", NO_COLOR="1"), shown(TERM="dumb", NO_COLOR="")):
+        assert plain == f"{LAST}\r\n", (
+            "only the final line is printed, and the terminal ends it with CRLF"
+        )
+    piped = subprocess.run(
+        [sys.executable, "-c", SHOW],
+        capture_output=True,
+        text=True,
+        env={**os.environ, "TERM": "xterm"},
+        check=True,
+    )
+    assert piped.stderr == f"{LAST}\n"

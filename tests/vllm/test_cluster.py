@@ -20,6 +20,7 @@ from agentraft_ray import Limits, RunResult, Task, Verifier, wrap
 from agentraft_ray._cli.cluster import fleet as fleet_command
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMPairClassifier, VLLMVerifier
+from benchmarks.harness.runs import map_blocking
 from tests.fake_vllm import alive
 from tests.lean_ray import lean_ray
 from tests.ray.conftest import running_ray
@@ -73,7 +74,7 @@ def run_until(
     tasks = (Task("the sea") for _ in iter(lambda: bool(stop), True))
     limits = Limits(verifier_timeout_s=DEADLINE_S)
     coordinator = wrap(PIPELINE, verifier=verifier, limits=limits, cluster=cluster)
-    for result in cluster.map(coordinator, tasks, max_concurrency=concurrency):
+    for result in map_blocking(coordinator, tasks, max_concurrency=concurrency):
         assert result.success, result.error
         results.append(result)
         if not stop and is_done(results):

@@ -23,6 +23,7 @@ from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.processes import descendants, rss_bytes
 from benchmarks.harness.results import Results
+from benchmarks.harness.runs import map_blocking
 from benchmarks.harness.terminal import table
 
 _MAX_RETENTION_S = 300  # the shortest retention with which the default archive is used
@@ -145,7 +146,7 @@ def _soak(seconds: float, runs_per_s: float, retention_s: int) -> Iterator[Sampl
         # A busy machine gets fewer runs and samples, not a longer soak.
         while elapsed_s < seconds or samples < _QUARTERS:
             due = min(max(round((elapsed_s + 1) * runs_per_s) - runs, 1), _MAX_RUNS_PER_BATCH)
-            for result in cluster.map(coordinator, map(task, range(runs, runs + due))):
+            for result in map_blocking(coordinator, map(task, range(runs, runs + due))):
                 if not result.success:
                     raise RuntimeError(f"run {result.run_id} did not succeed: {result.error}")
             runs += due

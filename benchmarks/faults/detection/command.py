@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import click
 
-from agentraft_ray import RulesVerifier, Verifier
+from agentraft_ray import RulesVerifier, Verifier, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.verifier import GroundingVerifier
@@ -19,6 +19,7 @@ from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.processes import CpuMeter
 from benchmarks.harness.results import Results
+from benchmarks.harness.runs import map_blocking
 from benchmarks.harness.terminal import table
 
 _FAULTS = (
@@ -98,7 +99,9 @@ def _measure(
     """
     meter = CpuMeter({"driver": [os.getpid()]}, rest="cluster")
     started = sum(meter.read().values())
-    results = list(cluster.map(pipeline, map(task_of, numbers), verifier=verifier))
+    results = list(
+        map_blocking(wrap(pipeline, cluster=cluster, verifier=verifier), map(task_of, numbers))
+    )
     for result in results:
         result.raise_for_error()
     recorded = sum(meter.read().values())

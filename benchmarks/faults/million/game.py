@@ -120,10 +120,10 @@ def play(
         stack.callback(cluster.shutdown)
         coordinator = wrap(game.pipeline, verifier=game.verifier, cluster=cluster)
         watch, started = _Watch(cluster, server), time.monotonic()
-        run = cluster.submit(coordinator, game.task())
+        run = asyncio.run(coordinator.submit(game.task()))
         while True:
             try:
-                run.result(timeout_s=poll_s)
+                asyncio.run(asyncio.wait_for(run.result(), poll_s))
                 break
             except TimeoutError:
                 progress(watch.sample(), game.steps)

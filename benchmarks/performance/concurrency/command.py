@@ -22,6 +22,7 @@ from agentraft_ray._util.extras import require_extra
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
+from benchmarks.harness.runs import map_blocking
 from benchmarks.harness.terminal import table
 from benchmarks.performance.concurrency import gate
 
@@ -94,7 +95,9 @@ def _measure_cluster(loads: list[tuple[Pipeline, int]]) -> list[Measurement]:
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - `--host process` works without Ray
 
     def run(cluster: Cluster, pipeline: Pipeline, tasks: list[Task]) -> list[RunResult]:
-        return list(cluster.map(pipeline, tasks, max_concurrency=max(1, len(tasks))))
+        return list(
+            map_blocking(wrap(pipeline, cluster=cluster), tasks, max_concurrency=max(1, len(tasks)))
+        )
 
     with tempfile.TemporaryDirectory() as directory, Cluster.launch(directory=directory) as cluster:
         return [_measure("cluster", partial(run, cluster), *load) for load in loads]

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import ray
 
-from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task
+from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.cluster import Cluster
 from benchmarks.harness.probes import serve_measurements
@@ -65,11 +65,10 @@ def idle_cluster() -> Iterator[CpuMeter]:
         tempfile.TemporaryDirectory(prefix="idle-") as work,
         Cluster.launch(directory=Path(work), log_to_driver=False) as cluster,
     ):
-        for result in cluster.map(
-            Pipeline([Step("greet", _greet)]), [Task("world")], verifier=RulesVerifier()
-        ):
-            if not result.success:
-                raise RuntimeError(f"the warm-up run failed: {result.error}")
+        pipeline = Pipeline([Step("greet", _greet)])
+        result = wrap(pipeline, verifier=RulesVerifier(), cluster=cluster).run_sync(Task("world"))
+        if not result.success:
+            raise RuntimeError(f"the warm-up run failed: {result.error}")
         pids: dict[str, list[int]] = {}
         for name, stats in cluster.stats().items():
             pids.setdefault(f"{name.split('/')[1]} actors", []).append(int(stats["pid"]))
