@@ -17,10 +17,7 @@ CONDA := micromamba create --yes --quiet --channel conda-forge --prefix
 # Native tracebacks avoid ast.parse, which can raise SystemError in Python 3.11 beside Ray's threads.
 PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p xdist.plugin \
 	-W ignore::pytest.PytestAssertRewriteWarning $(if $(CI),--tb=native)
-# These tests have targets of their own. `test-release` runs the cluster commands.
-SEPARATE := agents/apart cli/test_cluster_commands.py cluster/kubernetes/live model_servers release \
-	evaluation/training/with_torch vllm
-TIER := $(PYTEST) $(addprefix --ignore=tests/,$(SEPARATE)) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
+TIER := $(PYTEST) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 FRAMEWORKS := langchain langchain-anthropic langchain-aws langchain-openai langgraph \
 	openai-agents pydantic-ai-slim 'strands-agents[openai]'
 CORE_TESTS := --ignore=tests/coordinator/notify $(addprefix tests/,breaker client coordinator engine guard protocol util values worker)
@@ -37,8 +34,8 @@ $(VENV)/.ready-to-run: PACKAGES := --editable '.[cluster,grounding,serve]'
 $(VENV)/.ready-for-model: PACKAGES := --editable '.[openai]' --group addresses --group local-model
 $(VENV)/.ready-for-providers: PACKAGES := --editable '.[anthropic,bedrock,google,openai]' --group addresses
 $(VENV)/.ready-for-core: PACKAGES := --editable '.[anthropic,cluster,grounding,openai,serve]' --group core-test
-$(VENV)/.ready-to-test: PACKAGES := --editable . --group test
-$(DEV): PACKAGES := --editable . --group dev
+$(VENV)/.ready-to-test: PACKAGES := --editable '.[dev]'
+$(DEV): PACKAGES := --editable . --group contributor
 $(DEV) $(addprefix $(VENV)/.ready-,to-run to-test for-core for-model for-providers): pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.version_info < (3, 11) and sys.exit("Python must be 3.11 or newer. Use make PYTHON=...")'
 	@test -x $(VENV)/bin/python || $(PYTHON) -m venv $(VENV)
@@ -64,7 +61,7 @@ test: $(VENV)/.ready-to-test ## Run the fast tests, and a sample on real Valkey 
 test-slow: $(DEV) ## Run the slow tests, including browsers and cluster drills
 	@$(TIER) -m slow $(ARGS)
 
-test-all: test test-slow test-agents test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
+test-all: test test-slow test-newest-python test-agents test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
 
 test-core: $(VENV)/.ready-for-core ## Run the tests of the in-process library
 	@$(PYTEST) $(CORE_TESTS) $(ARGS)
@@ -75,7 +72,7 @@ test-newest-python: ## Run test-core on Python 3.14
 test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a Ray job
 	@$(PYTEST) tests/release $(ARGS)
 
-programs: kubernetes-programs ## Install the optional programs of the tests (needs apt and micromamba)
+programs: ## Install the optional programs of the tests (needs apt and micromamba)
 	@.ci/programs
 
 test-agents: $(DEV) ## Test the CrewAI, Google ADK and LlamaIndex recipes in .venv-agents

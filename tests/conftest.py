@@ -63,6 +63,17 @@ SLOW_PATHS = (
     "tests/typing/test_type_checkers.py",
 )
 
+# These tests need environments of their own, so they run only if they are named. See the Makefile.
+SEPARATE_PATHS = (
+    "tests/agents/apart",
+    "tests/cli/test_cluster_commands.py",
+    "tests/cluster/kubernetes/live",
+    "tests/evaluation/training/with_torch",
+    "tests/model_servers",
+    "tests/release",
+    "tests/vllm",
+)
+
 
 @pytest.fixture
 def fast_polling(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -121,9 +132,15 @@ def pytest_make_collect_report(collector: pytest.Collector) -> Iterator[None]:
         return (yield)
 
 
+def pytest_configure(config: pytest.Config) -> None:
+    """Select the fast tier if neither paths nor markers are given."""
+    if config.args_source is pytest.Config.ArgsSource.TESTPATHS and not config.option.markexpr:
+        config.option.markexpr = "not slow"
+
+
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    is_slow = any(collection_path == config.rootpath / path for path in SLOW_PATHS)
-    return (is_slow and config.getoption("markexpr") == "not slow") or None
+    ignored = SEPARATE_PATHS + (SLOW_PATHS if config.option.markexpr == "not slow" else ())
+    return any(collection_path == config.rootpath / path for path in ignored) or None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -24,13 +24,6 @@ jobs:
           - lint lint-lua types docs
           - test
           - test-slow
-          - test-newest-python
-          - test-agents
-          - test-release
-          - test-kubernetes
-          - test-vllm
-          - chaos-quick
-          - sim FROM=200 SEEDS=500
     env:
       RAY_worker_niceness: 5
     steps:
@@ -43,9 +36,4 @@ jobs:
       - uses: astral-sh/setup-uv@v6
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/programs
-      - name: Select the CPU build of torch
-        if: matrix.target == 'test-vllm'
-        env:
-          INDEX: ${{ vars.TORCH_CPU_INDEX }} # see docs/how-to/vllm.md
-        run: echo PIP_EXTRA_INDEX_URL="$INDEX" >> "$GITHUB_ENV"
       - run: PATH="$PATH:$PWD/build/programs/bin" make ${{ matrix.target }}

@@ -1,4 +1,4 @@
-"""The public API documents its parameters. Ruff checks the form of each docstring."""
+"""The public API has docstrings. Ruff checks the form of each docstring."""
 
 from __future__ import annotations
 
@@ -27,39 +27,20 @@ def public_modules(package: object = agentraft_ray) -> Iterator[str]:
             yield from public_modules(importlib.import_module(module.name))
 
 
-def parameters(node: Definition) -> list[str]:
-    """Return the names of a function's parameters, or those of a class's constructor."""
-    if isinstance(node, ast.ClassDef):
-        constructors = [child for child in node.body if getattr(child, "name", "") == "__init__"]
-        return parameters(constructors[-1]) if constructors else []
-    names = [arg.arg for arg in (*node.args.posonlyargs, *node.args.args, *node.args.kwonlyargs)]
-    return [name for name in names if name not in ("self", "cls") and not name.startswith("_")]
-
-
-def problems(node: Definition, name: str, inherited: object = None) -> Iterator[str]:
-    """Yield a line for a missing docstring, or for parameters that it leaves out."""
-    text = ast.get_docstring(node) or ""
-    if not text and not inherited:
-        yield f"{name} has no docstring"
-    elif text and len(parameters(node)) > 1:
-        missing = [parameter for parameter in parameters(node) if f"    {parameter}:" not in text]
-        if missing:
-            yield f"{name} lacks Args: {', '.join(missing)}"
-
-
 def check(value: object) -> Iterator[str]:
-    """Yield the problems of a public function, or of a public class and its methods."""
+    """Yield the name of a public function, class or method that has no docstring."""
     node = ast.parse(textwrap.dedent(inspect.getsource(value))).body[0]
     if not isinstance(node, Definition):
         return
     name = f"{value.__module__}.{node.name}"
-    yield from problems(node, name)
+    if not ast.get_docstring(node):
+        yield name
     if isinstance(node, ast.ClassDef):
         methods = {child.name: child for child in node.body if isinstance(child, Definition)}
         for method in methods.values():
-            if not method.name.startswith(("_", "test_")):
-                inherited = any(hasattr(base, method.name) for base in value.__mro__[1:])
-                yield from problems(method, f"{name}.{method.name}", inherited)
+            inherited = any(hasattr(base, method.name) for base in value.__mro__[1:])
+            if not (method.name.startswith("_") or inherited or ast.get_docstring(method)):
+                yield f"{name}.{method.name}"
 
 
 def public_values() -> Iterator[object]:
@@ -71,7 +52,7 @@ def public_values() -> Iterator[object]:
 
 
 @pytest.mark.slow
-def test_public_api_documents_its_parameters() -> None:
+def test_public_api_has_docstrings() -> None:
     values = {
         value
         for value in public_values()

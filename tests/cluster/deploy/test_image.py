@@ -116,7 +116,9 @@ def test_uncommon_packages_are_documented() -> None:
     """.split()
     )
     required = {
-        item.name for extra in PROJECT["optional-dependencies"] for item in requirements_of(extra)
+        item.name
+        for extra in PROJECT["optional-dependencies"].keys() - {"dev"}
+        for item in requirements_of(extra)
     }
     required |= {Requirement(item).name for item in PROJECT["dependencies"]}
     section = (

@@ -1,0 +1,49 @@
+name: Scheduled
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  make:
+    name: make ${{ matrix.target }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 40
+    strategy:
+      fail-fast: false
+      matrix:
+        target: # the rest of `make test-all`, and two short campaigns
+          - test-newest-python
+          - test-agents
+          - test-release
+          - test-kubernetes
+          - test-vllm
+          - test-servers
+          - chaos-quick
+          - sim FROM=200 SEEDS=500
+    env:
+      RAY_worker_niceness: 5
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: astral-sh/setup-uv@v6
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .ci/programs
+      - name: Select the CPU build of torch
+        if: matrix.target == 'test-vllm'
+        env:
+          INDEX: ${{ vars.TORCH_CPU_INDEX }} # see docs/how-to/vllm.md
+        run: echo PIP_EXTRA_INDEX_URL="$INDEX" >> "$GITHUB_ENV"
+      - run: PATH="$PATH:$PWD/build/programs/bin" make ${{ matrix.target }}
