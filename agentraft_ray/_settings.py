@@ -52,7 +52,6 @@ S = TypeVar("S", bound="LayeredSettings")
 class Setting(NamedTuple):
     """The value, source and description of one setting. Secrets are masked."""
 
-    name: str
     value: Any
     source: str
     meaning: str
@@ -112,24 +111,21 @@ def load_settings(settings: type[S], **arguments: Any) -> S:
         ) from None
 
 
-def explain(settings: type[LayeredSettings], **arguments: Any) -> list[Setting]:
+def explain(settings: type[LayeredSettings], **arguments: Any) -> dict[str, Setting]:
     """Return every setting with its value and source, or raise `InvalidConfig`."""
-    values = load_settings(settings, **arguments)
+    values = load_settings(settings, **arguments).model_dump(mode="json")
     found = read_settings(settings.model_fields, settings.table, arguments)
-    return [
-        Setting(
-            name,
-            _shown(getattr(values, name)),
+    return {
+        name: Setting(
+            _shown(values[name]),
             found[name].source if name in found else "default",
             field.description or "",
         )
         for name, field in settings.model_fields.items()
-    ]
+    }
 
 
 def _shown(value: Any) -> Any:
-    if isinstance(value, SecretStr):
-        return "********"
     return redact(value) if isinstance(value, str) and ("://" in value or "@" in value) else value
 
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
-import os
 import signal
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, TypedDict, TypeVar
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
@@ -20,13 +18,17 @@ from agentraft_ray._cli.options import (
     Command,
     RunOptions,
     by_option,
-    client_of,
+    cluster_option,
+    fresh_option,
     input_options,
     json_option,
-    overrule_option,
     pair,
+    pipeline_option,
+    quiet_option,
     run_options,
     store_options,
+    verifier_option,
+    with_client,
 )
 from agentraft_ray._cli.output import (
     APPROVAL,
@@ -42,6 +44,7 @@ from agentraft_ray._cli.output import (
     only_results_on_stdout,
 )
 from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
+from agentraft_ray._cli.row_options import filter_options
 from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
@@ -57,7 +60,6 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
-from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
@@ -69,7 +71,6 @@ if TYPE_CHECKING:
 
 __all__ = ["batch"]
 
-T = TypeVar("T")
 _Summary = tuple[BatchStatus, dict[str, int], BatchReport]
 
 _MAX_CAUSES = 10
@@ -97,7 +98,14 @@ class _Options(TypedDict):
     progress: Callable[[BatchStatus], None]
 
 
-@click.group(epilog=_EXIT_CODES)
+class _OrderedGroup(click.Group):
+    """A group that lists its commands in the order of their definition."""
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self.commands)
+
+
+@click.group(cls=_OrderedGroup, epilog=_EXIT_CODES)
 def batch() -> None:
     """Run a pipeline once for each row of a table, and export the verified results.
 
@@ -109,61 +117,6 @@ def batch() -> None:
       agentraft batch retry november
       agentraft batch export november results.parquet
     """  # noqa: D301
-
-
-batch.add_command(audit_command)
-
-
-def _filter_options(command: Command) -> Command:
-    """Add the options that select rows, and pass them to the command as `filters`."""
-
-    @click.option(
-        "--status",
-        "statuses",
-        multiple=True,
-        type=click.Choice(ROW_STATUSES),
-        help="Select rows by status. May be repeated.",
-    )
-    @click.option("--cause", help="Select the rows with this cause, as `batch status` lists it.")
-    @click.option(
-        "--id", "ids", multiple=True, help="Select the row with this id. May be repeated."
-    )
-    @click.option(
-        "--outcome",
-        type=click.Choice(ROW_OUTCOMES),
-        metavar="OUTCOME",
-        help="Select the rows with this outcome, such as failed_after_effect.",
-    )
-    @click.option("--blocked", is_flag=True, help="Select the rows with a blocked action.")
-    @click.option("--changed", is_flag=True, help="Select the rows whose input has changed.")
-    @click.option("--stale", is_flag=True, help="Select the rows of other pipeline versions.")
-    @functools.wraps(command)
-    def with_filters(
-        *args: Any,
-        statuses: tuple[Any, ...],
-        cause: str | None,
-        ids: tuple[str, ...],
-        outcome: RowOutcome | None,
-        blocked: bool,
-        changed: bool,
-        stale: bool,
-        **kwargs: Any,
-    ) -> Any:
-        return command(
-            *args,
-            filters=RowFilter(
-                status=statuses or None,
-                cause=cause,
-                ids=ids or None,
-                outcome=outcome,
-                blocked=blocked or None,
-                changed=changed or None,
-                stale=stale or None,
-            ),
-            **kwargs,
-        )
-
-    return with_filters
 
 
 def _execution_options(command: Command) -> Command:
@@ -205,20 +158,8 @@ def _execution_options(command: Command) -> Command:
                 "--max-failure-rate."
             ),
         ),
-        click.option(
-            "--verifier",
-            default="",
-            metavar="MODULE:VERIFIER",
-            help=(
-                "The verifier (default: the verifier of the batch's last run, or the default of "
-                "`wrap`)."
-            ),
-        ),
-        click.option(
-            "--cluster/--no-cluster",
-            default=None,
-            help="Run on Ray (default if RAY_ADDRESS is set) or in this process.",
-        ),
+        verifier_option,
+        cluster_option,
         click.option("--dry-run", is_flag=True, help="Print the plan, and change nothing."),
         click.option(
             "--allow",
@@ -227,7 +168,7 @@ def _execution_options(command: Command) -> Command:
             metavar="RISK",
             help=f"Accept a risk that stops the plan: {', '.join(RISKS)}. May be repeated.",
         ),
-        click.option("--quiet", is_flag=True, help="Do not show progress."),
+        quiet_option,
     )
     command = prompt_options(command)
     command = run_options(json_option(store_options(command)), budget_flag="--row-budget")
@@ -287,19 +228,10 @@ def run(
 @batch.command(epilog=_EXIT_CODES)
 @click.argument("name")
 @click.argument("rows", metavar="[INPUT]", required=False)
-@_filter_options
-@click.option(
-    "--pipeline",
-    default="",
-    metavar="MODULE:PIPELINE",
-    help="The pipeline (default: the pipeline of the batch's last run).",
-)
+@filter_options
+@pipeline_option
 @click.option("--step", help="Also run this committed step again, and the steps that depend on it.")
-@click.option(
-    "--fresh",
-    is_flag=True,
-    help="Do not replay the failed step's recorded calls. Its effects still do not run again.",
-)
+@fresh_option
 @by_option
 @_execution_options
 def retry(
@@ -350,7 +282,7 @@ class _Job:
         output: str | None,
         total: tuple[str, ...],
         verifier: str,
-        cluster: bool | None,
+        on_cluster: bool,
         quiet: bool,
         dry_run: bool,
         allow: tuple[Risk, ...],
@@ -369,7 +301,7 @@ class _Job:
             deployment,
         )
         self.allow, self._is_dry = allow, dry_run
-        self._on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
+        self._on_cluster = on_cluster
         self._line = None if quiet else ProgressLine()
         self._limits = {**limits, "budget": budget_of(dict(map(pair, total)))}
 
@@ -517,7 +449,7 @@ class _Job:
         if pipeline and self._prompt:
             raise click.UsageError("Pass either a pipeline or --prompt.")
         try:
-            last = _with_client(
+            last = with_client(
                 self._deployment, lambda client: last_definition(client, self._name), follows=True
             )
         except BatchNotFound:
@@ -578,17 +510,8 @@ def _sigterm_as_ctrl_c() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous)
 
 
-@batch.command("list")
-@json_option
-@store_options
-def list_command(printer: Printer, deployment: ClusterSettings) -> int:
-    """List the batches, newest first.
-
-    \b
-    Examples:
-      agentraft batch list --json
-    """  # noqa: D301
-    found = _with_client(deployment, list_batches)
+def _list_batches(printer: Printer, deployment: ClusterSettings) -> int:
+    found = with_client(deployment, list_batches)
     if printer.as_json:
         printer.document({"batches": [status.to_dict() for status in found]})
     elif not found:
@@ -625,7 +548,7 @@ def list_command(printer: Printer, deployment: ClusterSettings) -> int:
 
 
 @batch.command("status", epilog=_EXIT_CODES)
-@click.argument("name")
+@click.argument("name", required=False)
 @click.option(
     "--wait",
     is_flag=True,
@@ -633,14 +556,23 @@ def list_command(printer: Printer, deployment: ClusterSettings) -> int:
 )
 @json_option
 @store_options
-def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterSettings) -> int:
+def status_command(
+    name: str | None, wait: bool, printer: Printer, deployment: ClusterSettings
+) -> int:
     """Show the progress and cost of a batch, and why rows have failed or are waiting.
+
+    Without NAME, list the batches, newest first.
 
     \b
     Examples:
+      agentraft batch status
       agentraft batch status november
       agentraft batch status november --wait --json
     """  # noqa: D301
+    if name is None:
+        if wait:
+            raise click.UsageError("--wait requires NAME.")
+        return _list_batches(printer, deployment)
 
     async def read(client: Client) -> _Summary:
         opened, line = AsyncBatch(client, name), ProgressLine()
@@ -651,7 +583,7 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
             line.end(progress_text(status), status.done, status.total)
         return await _summary(opened)
 
-    status, causes, report = _with_client(deployment, read, follows=wait)
+    status, causes, report = with_client(deployment, read, follows=wait)
     _print_status(printer, status, causes, report)
     for note in leftovers(status):
         printer.note(note)
@@ -660,7 +592,7 @@ def status_command(name: str, wait: bool, printer: Printer, deployment: ClusterS
 
 @batch.command("rows")
 @click.argument("name")
-@_filter_options
+@filter_options
 @click.option(
     "--start", type=click.IntRange(0), default=0, help="The position of the first row to list."
 )
@@ -690,7 +622,7 @@ def rows_command(
       agentraft batch rows november --status failed
       agentraft batch rows november --id "ZD #4411" --json
     """  # noqa: D301
-    rows = _with_client(
+    rows = with_client(
         deployment,
         lambda client: AsyncBatch(client, name).rows(
             start=start, limit=limit, with_inputs=printer.as_json, **filters
@@ -733,7 +665,7 @@ def rows_command(
     default=True,
     help="Put an apostrophe before CSV text that a spreadsheet would evaluate (the default).",
 )
-@_filter_options
+@filter_options
 @json_option
 @store_options
 def export(
@@ -765,173 +697,16 @@ def export(
         return written, await opened.status(refresh=False)
 
     with file_errors():
-        written, status = _with_client(deployment, write)
+        written, status = with_client(deployment, write)
     if status.state != "finished":
         printer.note(f"The batch has not finished: {progress_text(status)}")
     for note in leftovers(status):
         printer.note(note)
-    return _print_count(printer, "Exported", written)
+    printer.result({"rows": written}, f"Exported {count(written, 'row')}.")
+    return OK
 
 
-@batch.command()
-@click.argument("name")
-@_filter_options
-@click.option(
-    "--all",
-    "everything",
-    is_flag=True,
-    help="Select every waiting row. Required if no filter is given.",
-)
-@click.option("--step", help="Approve only this step.")
-@click.option("--note", default="", help="A note for the logs.")
-@overrule_option
-@by_option
-@json_option
-@store_options
-def approve(
-    name: str,
-    filters: RowFilter,
-    everything: bool,
-    step: str | None,
-    note: str,
-    overrule: bool,
-    by: str,
-    printer: Printer,
-    deployment: ClusterSettings,
-) -> int:
-    """Approve the outputs and step starts that rows are waiting on.
-
-    Rejected outputs, disagreements and questions are left for `agentraft review`. The rows continue
-    automatically on a cluster or while the batch is running, and otherwise with the next
-    `batch run`.
-
-    \b
-    Examples:
-      agentraft batch approve november --cause approval:publish
-      agentraft batch approve november --all --note "Checked a sample"
-    """  # noqa: D301
-    _require_selection(filters, everything or step is not None)
-    return _print_count(
-        printer,
-        "Approved",
-        _with_client(
-            deployment,
-            lambda client: AsyncBatch(client, name).approve(
-                step, by=by, note=note, overrule=overrule, **filters
-            ),
-        ),
-    )
-
-
-@batch.command()
-@click.argument("name")
-@_filter_options
-@click.option(
-    "--all",
-    "everything",
-    is_flag=True,
-    help="Deny every waiting row. Required if no filter is given.",
-)
-@click.option("--step", help="Deny only this step.")
-@click.option("--note", default="", help="The reason, which each retry receives as its hint.")
-@by_option
-@json_option
-@store_options
-def deny(
-    name: str,
-    filters: RowFilter,
-    everything: bool,
-    step: str | None,
-    note: str,
-    by: str,
-    printer: Printer,
-    deployment: ClusterSettings,
-) -> int:
-    """Deny the outputs and step starts that rows are waiting on.
-
-    A denied output is retried if its step has retries left. Denying a step start fails the row.
-
-    \b
-    Examples:
-      agentraft batch deny november --cause rejected:reply --note "Offer no vouchers"
-    """  # noqa: D301
-    _require_selection(filters, everything or step is not None)
-    return _print_count(
-        printer,
-        "Denied",
-        _with_client(
-            deployment,
-            lambda client: AsyncBatch(client, name).deny(step, by=by, note=note, **filters),
-        ),
-    )
-
-
-@batch.command()
-@click.argument("name")
-@_filter_options
-@click.option(
-    "--all",
-    "everything",
-    is_flag=True,
-    help="Cancel every unfinished row and pause the batch. Required without a filter.",
-)
-@by_option
-@json_option
-@store_options
-def cancel(
-    name: str,
-    filters: RowFilter,
-    everything: bool,
-    by: str,
-    printer: Printer,
-    deployment: ClusterSettings,
-) -> int:
-    """Cancel rows that have not ended. `batch retry --status cancelled` runs them again.
-
-    \b
-    Examples:
-      agentraft batch cancel november --status waiting
-      agentraft batch cancel november --all
-    """  # noqa: D301
-    _require_selection(filters, everything)
-    return _print_count(
-        printer,
-        "Cancelled",
-        _with_client(deployment, lambda client: AsyncBatch(client, name).cancel(by=by, **filters)),
-    )
-
-
-@batch.command()
-@click.argument("name")
-@json_option
-@store_options
-def pause(name: str, printer: Printer, deployment: ClusterSettings) -> None:
-    """Stop starting rows in all processes. `batch run` continues the batch.
-
-    \b
-    Examples:
-      agentraft batch pause november
-    """  # noqa: D301
-    _with_client(deployment, lambda client: AsyncBatch(client, name).pause())
-    if printer.as_json:
-        printer.document({"paused": name})
-    else:
-        printer.line(f"Batch {name} starts no further row. Rows in progress finish.")
-
-
-def _require_selection(filters: RowFilter, everything: bool) -> None:
-    if not everything and all(value is None for value in filters.values()):
-        raise click.UsageError("Select rows with --status, --cause or --id, or pass --all.")
-
-
-def _with_client(
-    deployment: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False
-) -> T:
-    async def call() -> T:
-        async with client_of(deployment, follows=follows) as client:
-            return await work(client)
-
-    return asyncio.run(call())
+batch.add_command(audit_command)
 
 
 async def _summary(opened: AsyncBatch) -> _Summary:
@@ -946,14 +721,6 @@ def _exit_code(status: BatchStatus) -> int:
     if status.failed or status.cancelled:
         return FAILED
     return APPROVAL if status.waiting or status.input_changed else OK
-
-
-def _print_count(printer: Printer, verb: str, rows: int) -> int:
-    if printer.as_json:
-        printer.document({"rows": rows})
-    else:
-        printer.line(f"{verb} {count(rows, 'row')}.")
-    return OK
 
 
 def _print_status(
@@ -997,7 +764,5 @@ def _advice(status: BatchStatus) -> Iterator[str]:
         yield f"To run them again: agentraft batch retry {status.name}"
     if status.waiting:
         yield f"To see the waiting rows: agentraft batch rows {status.name} --status waiting"
-        yield (
-            "After `agentraft batch approve` or `agentraft answer`: agentraft batch run PIPELINE "
-            f"--name {status.name}"
-        )
+        yield f"To decide them: agentraft review --batch {status.name}"
+        yield f"To continue afterwards: agentraft batch run PIPELINE --name {status.name}"

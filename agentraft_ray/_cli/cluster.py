@@ -1,4 +1,4 @@
-"""The commands that manage a cluster on Ray: up, down, status and fleet."""
+"""The commands that manage a cluster on Ray: up, down and status."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
-import msgspec
 
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
@@ -192,7 +191,7 @@ def down(name: str | None, wait_s: float, printer: Printer, deployment: ClusterS
 def status(
     name: str | None, address: str | None, printer: Printer, deployment: ClusterSettings
 ) -> None:
-    """Show the actors of a running deployment, with their metrics.
+    """Show the actors of a running deployment, its model servers and its verifier versions.
 
     \b
     Examples:
@@ -205,9 +204,9 @@ def status(
     from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
 
     with Cluster.connect(address, name) as found:
-        name, stats = found.name, found.stats()
+        name, stats, fleet = found.name, found.stats(), found.fleet.status()
     if printer.as_json:
-        printer.document({"name": name, "actors": stats})
+        printer.document({"name": name, "actors": stats, "fleet": fleet})
         return
     printer.line(f"cluster {name!r}: {count(len(stats), 'actor')}")
     rows = []
@@ -219,35 +218,7 @@ def status(
         )
         rows.append((actor, text))
     printer.table(("actor", "metrics"), rows)
-
-
-@cluster.command()
-@click.option("--name", help="The name of the deployment (default: as configured).")
-@click.option("--address", help="The address of the Ray cluster, as for `cluster status`.")
-@json_option
-@store_options
-def fleet(
-    name: str | None, address: str | None, printer: Printer, deployment: ClusterSettings
-) -> None:
-    """Show the replicas of each model, and the live and shadow versions of deployed verifiers.
-
-    \b
-    Examples:
-      agentraft cluster fleet
-      agentraft cluster fleet --json | jq '.verifiers'
-    """  # noqa: D301
-    name = name or deployment.name
-    if address is None:
-        use_local_ray(deployment, name)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
-
-    with Cluster.connect(address, name) as found:
-        current = found.fleet.status()
-    if printer.as_json:
-        printer.document(msgspec.to_builtins(current))
-        return
-    for line in str(current).splitlines():
-        printer.line(line)
+    printer.line(str(fleet))
 
 
 def use_local_ray(deployment: ClusterSettings, name: str | None = None) -> ClusterSettings:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shlex
 import tempfile
 import time
@@ -17,12 +16,17 @@ import click
 
 from agentraft_ray._cli.options import (
     RunOptions,
+    applicable_options,
     check_outputs,
     client_of,
+    cluster_option,
+    given_store_options,
     input_options,
     json_option,
     pair,
+    quiet_option,
     store_options,
+    verifier_option,
 )
 from agentraft_ray._cli.output import (
     FAILED,
@@ -34,7 +38,7 @@ from agentraft_ray._cli.output import (
     file_errors,
     only_results_on_stdout,
 )
-from agentraft_ray._cli.run import resolve_invocation
+from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._util.display import price_text
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
@@ -75,6 +79,11 @@ _PROGRESS_S = 2.0
     help="A file, directory or URL with one task per row, as for `batch run`.",
 )
 @input_options
+@click.option(
+    "--chats",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Only report what a guard would block in these conversations (OpenAI's format, JSONL).",
+)
 @click.option(
     "--run",
     "run_ids",
@@ -183,18 +192,9 @@ _PROGRESS_S = 2.0
     is_flag=True,
     help="Resume even if the application's source has changed.",
 )
-@click.option(
-    "--verifier",
-    default="",
-    metavar="MODULE:VERIFIER",
-    help="The verifier (default: as for `run`).",
-)
+@verifier_option
 @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2).")
-@click.option(
-    "--cluster/--no-cluster",
-    default=None,
-    help="Run on Ray (default: if RAY_ADDRESS is set) or in this process.",
-)
+@cluster_option
 @click.option(
     "--concurrency",
     type=click.IntRange(1),
@@ -217,13 +217,13 @@ _PROGRESS_S = 2.0
     type=click.FloatRange(0, 1),
     help="Exit with code 1 if a larger share of the faults at any place is silent or unmeasured.",
 )
-@click.option("--quiet", is_flag=True, help="Do not show progress.")
+@quiet_option
 @json_option
 @store_options
 def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) -> int:
     """Inject faults into a pipeline, and report which ones its verifiers and guards catch.
 
-    PIPELINE is the same as for `agentraft run`.
+    PIPELINE is the same as for `agentraft run`. With --chats, it is the MODULE:NAME of a guard.
 
     Each task runs once without a fault. For each fault, that run is replayed up to the fault and
     continued from there, with and without verification. Declared effects never run. Other tools,
@@ -236,11 +236,17 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
       agentraft eval support:pipeline --recent 200 --detect
       agentraft eval support:pipeline --tasks tickets.jsonl --yes \\
           --budget usd=5 --max-silent-rate 0.05
+      agentraft eval support:guard --chats chats.jsonl
     """  # noqa: D301
     from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
     from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415
     from agentraft_ray.evaluation._faults.engine import Campaign, new_name, run_campaign  # noqa: PLC0415
+    from agentraft_ray.evaluation._training.guard_replay import replay_chats  # noqa: PLC0415
 
+    if options["chats"] is not None:
+        applicable_options(options, ("pipeline", "chats"), "--chats")
+        with file_errors():
+            return replay_chats(options["pipeline"], options["chats"], as_json=printer.as_json)
     if not (options["tasks"] or options["run_ids"] or options["recent"]):
         raise click.UsageError("No tasks were given. Pass --tasks INPUT, --run ID or --recent N.")
     _check_reports(options["reports"])
@@ -257,9 +263,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
         options["pipeline"], options["verifier"], RunOptions(retries), deployment, None
     )
     compile_pipeline = partial(_compiled, work.pipeline, work.verifier, work.settings)
-    on_cluster = bool(
-        os.environ.get("RAY_ADDRESS") if options["cluster"] is None else options["cluster"]
-    )
+    on_cluster = options["on_cluster"]
     with only_results_on_stdout(), file_errors():
         recent = (
             asyncio.run(_recent(deployment, compile_pipeline().pipeline.name, options["recent"]))
@@ -370,6 +374,7 @@ def _command(name: str) -> str:
         key = option.name or ""
         if (
             key in _NOT_REPRODUCED
+            or not option.expose_value
             or ctx.get_parameter_source(key) is not click.core.ParameterSource.COMMANDLINE
         ):
             continue
@@ -382,6 +387,7 @@ def _command(name: str) -> str:
                 for item in (value if isinstance(value, tuple) else [value])
                 for word in (option.opts[0], str(item))
             ]
+    parts += [word for key, value in given_store_options().items() for word in (f"--{key}", value)]
     return shlex.join([*parts, "--name", name])
 
 
@@ -416,18 +422,7 @@ def _configured_wrap(
 
         yield partial(wrap, store=store_of(deployment))
         return
-    from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
-
-    deployment = use_local_ray(deployment)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
-
-    with Cluster.auto(
-        **{
-            name: value
-            for name in deployment.model_fields_set
-            if (value := getattr(deployment, name)) is not None
-        }
-    ) as cluster:
+    with cluster_of(deployment) as cluster:
         yield partial(wrap, cluster=cluster)
 
 

@@ -1,4 +1,4 @@
-"""The commands that the Jobs of a batch run: `agentraft kubernetes run-job` and `cancel-job`."""
+"""The program in the containers of a batch's Jobs. Only the operator's manifests start it."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from agentraft_ray._cli.main import main
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import INTERRUPTED
 from agentraft_ray._util.extras import require_extra
@@ -21,12 +22,17 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import Client
 
-__all__ = ["cancel_job", "run_job", "run_until_signal"]
+__all__ = ["job", "run_until_signal"]
 
 _ray_option = click.option("--ray-url", required=True, help="The address of Ray's dashboard.")
 
 
-@click.command("run-job", hidden=True)
+@click.group()
+def job() -> None:
+    """Run or cancel a batch from a Kubernetes Job."""
+
+
+@job.command("run-job")
 @click.option("--name", required=True, help="The name of the batch.")
 @_ray_option
 @click.option("--wait-for-decisions", is_flag=True, help="Do not exit while rows wait.")
@@ -42,13 +48,13 @@ def run_job(
     """Run `agentraft batch run ARGUMENTS` as a Ray job, and print its progress."""
 
     async def run(client: Client) -> int:
-        async with _job(client, name, ray_url) as job:
-            return await job.run(arguments, wait_for_decisions=wait_for_decisions)
+        async with _job(client, name, ray_url) as found:
+            return await found.run(arguments, wait_for_decisions=wait_for_decisions)
 
     return _execute(deployment, run)
 
 
-@click.command("cancel-job", hidden=True)
+@job.command("cancel-job")
 @click.option("--name", "names", multiple=True, help="The name of a batch. May be repeated.")
 @_ray_option
 @click.option(
@@ -69,8 +75,8 @@ def cancel_job(
     async def cancel(client: Client) -> None:
         earlier = await unfinished_executions(client, ScheduledBatch(*schedule)) if schedule else []
         for name in dict.fromkeys([*names, *earlier]):
-            async with _job(client, name, ray_url) as job:
-                await job.cancel()
+            async with _job(client, name, ray_url) as found:
+                await found.cancel()
 
     return _execute(deployment, cancel)
 
@@ -99,7 +105,7 @@ def run_until_signal(work: Callable[[], Awaitable[int | None]], on_signal: int) 
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     logging.getLogger("agentraft_ray").setLevel(logging.INFO)
 
-    async def main() -> int | None:
+    async def until_signal() -> int | None:
         task = asyncio.ensure_future(work())
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         try:
@@ -107,4 +113,8 @@ def run_until_signal(work: Callable[[], Awaitable[int | None]], on_signal: int) 
         except asyncio.CancelledError:
             return on_signal
 
-    return asyncio.run(main())
+    return asyncio.run(until_signal())
+
+
+if __name__ == "__main__":
+    main(command=job)

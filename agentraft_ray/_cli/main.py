@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 import click
 
 from agentraft_ray import __version__
+from agentraft_ray._cli.options import store_parameters
 from agentraft_ray._cli.output import EXIT_CODES, FAILED, OK, USAGE
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, InvalidPipeline, VerifierUnavailable
 
@@ -29,61 +30,43 @@ class _Command(NamedTuple):
 
 
 _COMMANDS: dict[str, dict[str, _Command]] = {
-    "Run": {
-        "init": _Command("config", "init", "Create an example project."),
-        "run": _Command("run", "run", "Run a pipeline on a task."),
+    "Process a table": {
         "batch": _Command(
-            "batch", "batch", "Run a pipeline on each row of a table, and export the results."
+            "batch", "batch", "Run a pipeline on each row; show, export and audit the results."
         ),
+        "review": _Command(
+            "review", "review", "Decide what waits for a human, in the terminal or a browser."
+        ),
+    },
+    "Work with single runs": {
+        "init": _Command("init", "init", "Create an example project."),
+        "run": _Command("run", "run", "Run a pipeline on a task."),
+        "show": _Command("show", "show", "List runs, or show or follow one run."),
         "resume": _Command("run", "resume", "Resume a run from its log."),
-        "retry": _Command("run", "retry", "Retry a failed or cancelled run."),
+        "retry": _Command("run", "retry", "Retry a failed run, or repeat a run from a step."),
+        "cancel": _Command("cancel", "cancel", "Cancel a run or rows, or pause a batch."),
+    },
+    "Measure the checks": {
         "eval": _Command(
             "eval",
             "eval_command",
             "Inject faults into a pipeline, and measure how many are caught.",
         ),
-    },
-    "Inspect": {
-        "ls": _Command("show", "ls", "List runs, newest first."),
-        "show": _Command("show", "show", "Show a run's steps, verdicts and log."),
-        "tail": _Command("show", "tail", "Follow the events of a run."),
-        "monitor": _Command("serve", "monitor", "Show runs in a browser."),
-    },
-    "Review": {
-        "review": _Command("review", "review", "Review the waiting items of all runs and batches."),
-        "approve": _Command(
-            "approve", "approve", "Approve an output or step that is waiting for review."
-        ),
-        "deny": _Command("approve", "deny", "Deny an output or step that is waiting for review."),
-        "answer": _Command("approve", "answer", "Answer a question from a run."),
-        "pick": _Command("approve", "pick", "List the candidates of a vote, or pick one."),
-        "release": _Command(
-            "approve", "release", "Release an entity that an unknown effect holds."
-        ),
-        "cancel": _Command("approve", "cancel", "Cancel a run."),
-        "fork": _Command(
-            "approve", "fork", "Create a copy of a run that restarts at a given step."
-        ),
-    },
-    "Maintenance": {
-        "audit": _Command("audit", "audit", "Check the hash chain, verdicts and outputs of logs."),
-        "archive": _Command("audit", "archive", "Move finished runs to the archive."),
-        "prune": _Command("audit", "prune", "Remove the logs of finished runs."),
-        "erase": _Command("erase", "erase", "Erase a run, row, batch or evaluation permanently."),
-        "doctor": _Command("doctor", "doctor", "Check the environment and suggest fixes."),
-        "bench": _Command("doctor", "bench", "Measure the speed of the store and the runtime."),
-        "config": _Command("config", "config", "Show the settings and where they come from."),
-    },
-    "Train": {
         "verifier": _Command(
-            "verifier", "verifier_group", "Train and evaluate your own small verifier."
+            "verifier", "verifier_group", "Label outputs, and calibrate or train a verifier."
         ),
     },
-    "Serve": {
+    "Deploy": {
         "serve": _Command("serve", "serve", "Serve the HTTP API and the monitor."),
         "cluster": _Command("cluster", "cluster", "Start, inspect and stop a cluster on Ray."),
         "kubernetes": _Command("kubernetes", "kubernetes", "Deploy on Kubernetes."),
-        "completion": _Command("config", "completion", "Print the completion script for a shell."),
+    },
+    "Maintain": {
+        "doctor": _Command(
+            "doctor", "doctor", "Check the settings, the store or the logs of runs."
+        ),
+        "prune": _Command("prune", "prune", "Remove finished runs, or move them to the archive."),
+        "erase": _Command("erase", "erase", "Erase a run, row, batch or evaluation permanently."),
     },
 }
 
@@ -107,13 +90,16 @@ class _Group(click.Group):
         try:
             return super().invoke(ctx)
         except BrokenPipeError:
-            # The reader of `agentraft tail` has closed the pipe, which click would report as a
-            # failure.
+            # The reader has closed the pipe, which click would report as a failure.
             null_fd = os.open(os.devnull, os.O_WRONLY)
             # Discard any output that is still buffered when the process exits.
             for stream in (sys.stdout, sys.stderr):
                 os.dup2(null_fd, stream.fileno())
             return OK
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        self.format_commands(ctx, formatter)  # The commands matter more than the options.
+        click.Command.format_options(self, ctx, formatter)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, family in _COMMANDS.items():
@@ -123,6 +109,7 @@ class _Group(click.Group):
 
 @click.group(
     cls=_Group,
+    params=store_parameters(hidden=False),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
     epilog=EXIT_CODES,
 )
@@ -131,23 +118,23 @@ def cli() -> None:
     """Run agent pipelines in which every step is verified before it is committed.
 
     \b
-    Getting started:
-      agentraft init demo && cd demo
-      agentraft run memo --goal "rollbacks"
-      agentraft ls
-      agentraft monitor
+    A batch over a table:
+      agentraft batch run app:pipeline tickets.csv --name november
+      agentraft batch status november
+      agentraft review --batch november
+      agentraft batch export november results.csv
+      agentraft batch audit november
 
-    Runs are kept in a store. By default this is an embedded server with its data in .agentraft.
-    Select another with --store, AGENTRAFT_STORE, agentraft.toml or REDIS_URL. All commands except
-    `verifier`, `kubernetes` and `completion` accept --json.
+    For an example project, run `agentraft init demo`. The options below may stand before or after a
+    command, and override AGENTRAFT_STORE, agentraft.toml and REDIS_URL.
     """  # noqa: D301
 
 
-def main(arguments: Sequence[str] | None = None) -> Any:
+def main(arguments: Sequence[str] | None = None, command: click.Command = cli) -> Any:
     """Run the command line, and exit with one of the documented exit codes."""
     try:
         sys.exit(
-            cli.main(
+            command.main(
                 args=None if arguments is None else list(arguments),
                 prog_name="agentraft",
                 standalone_mode=False,

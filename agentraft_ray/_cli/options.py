@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import MISSING, asdict, dataclass, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -25,59 +26,89 @@ __all__ = [
     "Command",
     "Duration",
     "RunOptions",
-    "budget_option",
+    "applicable_options",
     "by_option",
     "check_outputs",
     "client_of",
+    "cluster_option",
+    "fresh_option",
+    "given_store_options",
     "impatient",
     "input_options",
     "json_option",
-    "overrule_option",
     "pair",
+    "pipeline_option",
+    "quiet_option",
     "run_options",
     "store_options",
+    "store_parameters",
+    "verifier_option",
+    "with_client",
 ]
 
+T = TypeVar("T")
 Command = Callable[..., Any]
 
 _UNITS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 _READ_WAIT_S = 3.0
-_STORE_OPTIONS = ("store", "directory", "prefix", "durability")
+_GIVEN = "agentraft.store_options"
+_STORE_OPTIONS = {
+    "store": ("URL", "A Redis or Valkey server, or 'embedded' for a local server (the default)."),
+    "directory": ("PATH", "The data directory of the embedded store (default .agentraft)."),
+    "prefix": ("TEXT", "The prefix of the store's keys (default agentraft)."),
+    "durability": ("LEVEL", "fsync (the default), replicated(n), memory or trust-server."),
+    "config": ("FILE", "A settings file to use instead of agentraft.toml."),
+}
+_SETTABLE = (
+    "failure_threshold",
+    "cooldown_seconds",
+    "on_breaker_open",
+    "outage_timeout_s",
+    "on_undecided",
+    "require_model",
+    "keep_rejected",
+)
+
+
+def store_parameters(*, hidden: bool) -> list[click.Parameter]:
+    """Return the options that select the store. `given_store_options` returns their values."""
+
+    def keep(ctx: click.Context, option: click.Parameter, value: str | None) -> None:
+        if value is not None:
+            ctx.meta.setdefault(_GIVEN, {})[option.name] = value
+
+    return [
+        click.Option(
+            [f"--{name}"],
+            metavar=metavar,
+            help=text,
+            hidden=hidden,
+            callback=keep,
+            expose_value=False,
+        )
+        for name, (metavar, text) in _STORE_OPTIONS.items()
+    ]
+
+
+def given_store_options() -> dict[str, str]:
+    """Return the store's options from before and after the current command."""
+    return dict(click.get_current_context().meta.get(_GIVEN, {}))
 
 
 def store_options(command: Command) -> Command:
-    """Add the options that select the store, and pass the resulting settings as `deployment`."""
+    """Also accept the store's options after a command, and pass the settings as `deployment`."""
 
-    @click.option(
-        "--store",
-        metavar="URL",
-        help="The URL of a Redis or Valkey server, or 'embedded' for a local server.",
-    )
-    @click.option(
-        "--directory",
-        type=click.Path(path_type=Path),
-        help="The data directory of the embedded store (default .agentraft).",
-    )
-    @click.option("--prefix", help="The prefix of the store's keys (default agentraft).")
-    @click.option(
-        "--durability",
-        help="The required durability: fsync, replicated(n), memory or trust-server.",
-    )
-    @click.option(
-        "--config",
-        type=click.Path(exists=True, dir_okay=False),
-        help="A configuration file to use instead of agentraft.toml.",
-    )
     @functools.wraps(command)
-    def with_deployment(*args: Any, config: str | None, **kwargs: Any) -> Any:
+    def with_deployment(*args: Any, **kwargs: Any) -> Any:
         from agentraft_ray._settings import settings_of  # noqa: PLC0415 - slow import
 
-        if config is not None:
-            os.environ["AGENTRAFT_CONFIG"] = config
-        given = {name: value for name in _STORE_OPTIONS if (value := kwargs.pop(name)) is not None}
+        given = given_store_options()
+        if "config" in given:
+            os.environ["AGENTRAFT_CONFIG"] = given.pop("config")
         _reject_password(given.get("store", ""))
         return command(*args, deployment=settings_of(**given), **kwargs)
 
+    vars(with_deployment).setdefault("__click_params__", []).extend(store_parameters(hidden=True))
     return with_deployment
 
 
@@ -103,8 +134,29 @@ def json_option(command: Command) -> Command:
     return with_printer
 
 
-overrule_option = click.option(
-    "--overrule", is_flag=True, help="Approve even an output that has not passed verification."
+cluster_option = click.option(
+    "--cluster/--no-cluster",
+    "on_cluster",
+    default=lambda: bool(os.environ.get("RAY_ADDRESS")),
+    help="Run on Ray (default if RAY_ADDRESS is set) or in this process.",
+)
+quiet_option = click.option("--quiet", is_flag=True, help="Do not show progress.")
+pipeline_option = click.option(
+    "--pipeline",
+    default="",
+    metavar="PIPELINE",
+    help="The pipeline, as for `run` (default: the one that the store has recorded).",
+)
+verifier_option = click.option(
+    "--verifier",
+    default="",
+    metavar="MODULE:VERIFIER",
+    help="The verifier (default: as recorded or configured, else the default of `wrap`).",
+)
+fresh_option = click.option(
+    "--fresh",
+    is_flag=True,
+    help="Do not replay the failed step's recorded calls. Its effects still do not run again.",
 )
 
 
@@ -168,21 +220,6 @@ def _with_fields(
     return {name: kind(**entry) for name, entry in entries.items()}
 
 
-def budget_option(command: Command, flag: str = "--budget") -> Command:
-    """Add the budget option, and pass its limits to the command as the dict `budget`."""
-    return click.option(
-        flag,
-        "budget",
-        multiple=True,
-        metavar="NAME=N",
-        callback=lambda _, __, given: dict(map(pair, given)),
-        help=(
-            "A limit for each run: attempts, tokens, usd, seconds, reserve_tokens or reserve_usd. "
-            "May be repeated."
-        ),
-    )(command)
-
-
 def run_options(command: Command, budget_flag: str = "--budget") -> Command:
     """Add the options for run settings, and pass them as `settings`, a `RunOptions`."""
 
@@ -192,28 +229,16 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
         help="Retries per step (default 2; more than 3 is not recommended).",
     )
     @click.option(
-        "--failure-threshold",
-        type=click.IntRange(1),
-        help="Consecutive rejections that open a step's breaker (default: nearly all of 60 runs).",
+        budget_flag,
+        "budget",
+        multiple=True,
+        metavar="NAME=N",
+        callback=lambda _, __, given: dict(map(pair, given)),
+        help=(
+            "A limit for each run: attempts, tokens, usd, seconds, reserve_tokens or reserve_usd. "
+            "May be repeated."
+        ),
     )
-    @click.option(
-        "--cooldown",
-        "cooldown_seconds",
-        type=float,
-        help="Seconds that a breaker stays open (default 30).",
-    )
-    @click.option(
-        "--on-breaker-open",
-        type=click.Choice(["fail", "park"]),
-        help="Whether a run waits (park, the default) or fails when a breaker is open.",
-    )
-    @click.option(
-        "--outage-timeout",
-        "outage_timeout_s",
-        type=click.FloatRange(0),
-        help="Seconds to keep retrying when a service is unavailable (default 900).",
-    )
-    @functools.partial(budget_option, flag=budget_flag)
     @click.option(
         "--rate-limit",
         "rate_limits",
@@ -235,29 +260,19 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
         ),
     )
     @click.option(
-        "--require-model",
-        is_flag=True,
-        default=None,
-        help="Fail if only rules would verify a HIGH step.",
-    )
-    @click.option(
-        "--keep-rejected",
-        is_flag=True,
-        default=None,
-        help="Store rejected outputs, for `agentraft verifier logs`.",
+        "--set",
+        "others",
+        multiple=True,
+        metavar="NAME=VALUE",
+        help=f"Another argument of `wrap`: {', '.join(_SETTABLE)}. May be repeated.",
     )
     @functools.wraps(command)
-    def with_settings(*args: Any, **kwargs: Any) -> Any:
-        names = (
-            "max_retries",
-            "failure_threshold",
-            "cooldown_seconds",
-            "on_breaker_open",
-            "outage_timeout_s",
-            "require_model",
-            "keep_rejected",
-        )
-        given = {name: value for name in names if (value := kwargs.pop(name)) is not None}
+    def with_settings(
+        *args: Any, max_retries: int | None, others: tuple[str, ...], **kwargs: Any
+    ) -> Any:
+        given = {name: _setting(name, text) for name, text in map(pair, others)}
+        if max_retries is not None:
+            given["max_retries"] = max_retries
         given |= {
             name: value
             for name in ("budget", "prices", "rate_limits")
@@ -266,6 +281,20 @@ def run_options(command: Command, budget_flag: str = "--budget") -> Command:
         return command(*args, settings=RunOptions(given), **kwargs)
 
     return with_settings
+
+
+def _setting(name: str, text: str) -> Any:
+    """Convert the value of a `--set` option, as in a pipeline's entry in agentraft.toml."""
+    from pydantic import ValidationError  # noqa: PLC0415 - slow import
+
+    from agentraft_ray.serve.settings import PipelineSettings  # noqa: PLC0415
+
+    if name not in _SETTABLE:
+        raise click.UsageError(f"--set must name one of {', '.join(_SETTABLE)}, got {name!r}.")
+    try:
+        return getattr(PipelineSettings.model_validate({"path": "", name: text}), name)
+    except ValidationError as error:
+        raise click.UsageError(f"--set {name}: {error.errors()[0]['msg']}, got {text!r}.") from None
 
 
 def impatient(deployment: ClusterSettings) -> ClusterSettings:
@@ -306,6 +335,18 @@ async def client_of(deployment: ClusterSettings, *, follows: bool = False) -> As
         await store.close()
 
 
+def with_client(
+    deployment: ClusterSettings, work: Callable[[Client], Awaitable[T]], *, follows: bool = False
+) -> T:
+    """Return the result of `work` with an open client. See `client_of`."""
+
+    async def call() -> T:
+        async with client_of(deployment, follows=follows) as client:
+            return await work(client)
+
+    return asyncio.run(call())
+
+
 class Duration(click.ParamType[float]):
     """A duration such as ``90s``, ``15m``, ``12h`` or ``7d``, converted to seconds."""
 
@@ -320,6 +361,19 @@ class Duration(click.ParamType[float]):
         if match is None:
             self.fail(f"must be a duration such as 90s, 15m, 12h or 7d, got {value!r}.", param, ctx)
         return float(match[1]) * _UNITS[match[2]]
+
+
+def applicable_options(
+    options: Mapping[str, Any], names: Iterable[str], subject: str
+) -> dict[str, Any]:
+    """Return the named options, or raise UsageError if another of `options` was passed."""
+    ctx, selected = click.get_current_context(), {name: options[name] for name in names}
+    for option in ctx.command.params:
+        name = option.name or ""
+        is_passed = ctx.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
+        if is_passed and name in options.keys() - selected.keys():
+            raise click.UsageError(f"{option.opts[0]} does not apply to {subject}.")
+    return selected
 
 
 def pair(text: str) -> tuple[str, str]:

@@ -8,7 +8,7 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, redirect_stdout
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 import msgspec
@@ -19,6 +19,9 @@ from agentraft_ray._util.untrusted_text import coded, written_out
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.result import RunResult
 from agentraft_ray.trace import Action, BlockedAction
+
+if TYPE_CHECKING:
+    from agentraft_ray.client import WaitView
 
 __all__ = [
     "APPROVAL",
@@ -37,6 +40,7 @@ __all__ = [
     "echo",
     "exit_of",
     "file_errors",
+    "item_id",
     "only_results_on_stdout",
     "worst",
 ]
@@ -52,7 +56,7 @@ INTERRUPTED = 130
 EXIT_CODES = """\b
 Exit codes:
   0    success
-  1    a run failed or was cancelled, or an audit or check found a problem
+  1    a run failed or was cancelled, or a check found a problem
   2    invalid arguments or configuration
   3    a run is waiting for an approval or an answer
   4    an open breaker or an exhausted budget stopped a run
@@ -112,6 +116,13 @@ class Printer:
         """Print a value as one JSON document."""
         plain = msgspec.to_builtins(value, builtin_types=(bytes,), enc_hook=str)
         echo(as_json(plain, indent=2 if sys.stdout.isatty() else None))
+
+    def result(self, document: Any, text: str) -> None:
+        """Print a command's result, either as `document` or as `text`."""
+        if self.as_json:
+            self.document(document)
+        else:
+            self.line(text)
 
     def line(self, text: str = "") -> None:
         """Print a line of text to standard output."""
@@ -196,6 +207,11 @@ def ago(at: float) -> str:
 def count(number: int, noun: str) -> str:
     """Format a count with a singular or plural noun, such as "1 run" or "2 runs"."""
     return f"{number:,} {noun}" + ("" if number == 1 else "s")
+
+
+def item_id(wait: WaitView) -> str:
+    """Return the text that identifies a wait among all runs."""
+    return f"{wait.run_id}:{wait.id}"
 
 
 def describe_action(action: Action, run_id: str) -> str:

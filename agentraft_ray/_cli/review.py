@@ -1,4 +1,4 @@
-"""The `review` command: the review inbox in a terminal."""
+"""The `review` command: all decisions of reviewers, singly or in bulk."""
 
 from __future__ import annotations
 
@@ -7,23 +7,34 @@ import sys
 import uuid
 from functools import partial
 from pathlib import Path
+from typing import cast
 
 import click
 
-from agentraft_ray._cli.options import by_option, client_of, json_option, store_options
-from agentraft_ray._cli.output import Printer, as_json, clean, describe_action, echo, file_errors
+from agentraft_ray._cli.options import by_option, client_of, json_option, store_options, with_client
+from agentraft_ray._cli.output import (
+    Printer,
+    as_json,
+    clean,
+    count,
+    describe_action,
+    echo,
+    file_errors,
+    item_id,
+)
 from agentraft_ray._cli.review_csv import (
     choices,
     decision_of,
     export_items,
     import_decisions,
-    item_id,
 )
+from agentraft_ray._cli.serve import run_monitor
 from agentraft_ray._cli.transcript import highlighted
 from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.periodic import repeat
+from agentraft_ray.batch import AsyncBatch, RowFilter
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
 from agentraft_ray.client._review_inbox import CAUSES, CLAIM_S, MAX_PAGE_ENTRIES
@@ -49,11 +60,24 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
     "choice", required=False, metavar="[DECISION]", type=click.Choice([*_KEYS.values()])
 )
 @click.argument("value", default="")
+@click.option("--step", help="The step of ITEM or --all, if several are waiting.")
 @click.option(
-    "--cause", multiple=True, type=click.Choice(CAUSES), help="Only items with this cause."
+    "--cause",
+    multiple=True,
+    help=f"Only items with this cause: {', '.join(CAUSES)}. For --all, a cause of `batch status`.",
 )
 @click.option("--batch", default="", help="Only the items of this batch.")
 @click.option("--pipeline", multiple=True, help="Only the items of the pipeline with this name.")
+@click.option(
+    "--all",
+    "bulk",
+    type=click.Choice(["approve", "overrule", "deny"]),
+    help="Decide all waiting outputs and step starts of --batch, without showing them.",
+)
+@click.option("--row", "rows", multiple=True, metavar="ID", help="Restrict --all to these rows.")
+@click.option("--web", is_flag=True, help="Review in the monitor, which also shows runs.")
+@click.option("--port", type=click.IntRange(0, 65_535), help="The monitor's port (default: any).")
+@click.option("--no-open", is_flag=True, help="Only print the monitor's link.")
 @click.option("--list", "lists", is_flag=True, help="List the first 100 items.")
 @click.option("--export", "target", type=_FILE, help="Write the items to a new CSV file.")
 @click.option("--import", "source", type=_FILE, help="Apply the decisions in such a file.")
@@ -65,9 +89,15 @@ def review(
     item: str | None,
     choice: str | None,
     value: str,
-    cause: tuple[WaitCause, ...],
+    step: str | None,
+    cause: tuple[str, ...],
     batch: str,
     pipeline: tuple[str, ...],
+    bulk: str | None,
+    rows: tuple[str, ...],
+    web: bool,
+    port: int | None,
+    no_open: bool,
     lists: bool,
     target: Path | None,
     source: Path | None,
@@ -79,22 +109,36 @@ def review(
     """Review the waiting items of all runs and batches, with one key per decision.
 
     Without a terminal, the items are listed. With ITEM, that item is shown, or decided with
-    approve, overrule, deny, release, or pick, answer or edit and a VALUE.
+    approve, overrule, deny, release, or pick, answer or edit and a VALUE. ITEM is RUN:WAIT from
+    --list, or the id of a run that waits for one decision.
+
+    A running coordinator applies a decision immediately. If none is running, use `agentraft resume`
+    or `agentraft batch run`.
 
     \b
     Examples:
       agentraft review --batch november --cause rejected
-      agentraft review --list
+      agentraft review --web
+      agentraft review memo-17 deny --note "Name the quarter."
       agentraft review ITEM edit "We refund 20 EUR."
+      agentraft review --batch november --all approve --cause approval:reply
       agentraft review --export items.csv
       agentraft review --import items.csv
     """  # noqa: D301
-    wanted = ReviewFilter(cause, batch, pipeline)
-    if sum(map(bool, (item, lists, target, source))) > 1:
-        raise click.UsageError("Pass only one of ITEM, --list, --export and --import.")
-    if (item or source) and wanted != ReviewFilter():
-        raise click.UsageError("Filters do not apply to ITEM or --import.")
-    _check_decision(choice, value, note)
+    _check_usage(**click.get_current_context().params)
+    if web:
+        run_monitor(printer, deployment, port or 0, opens=not no_open)
+        return
+    if bulk:
+        filters = RowFilter(cause=cause[0] if cause else None, ids=rows or None)
+        number = with_client(
+            deployment,
+            lambda client: _decide_rows(AsyncBatch(client, batch), bulk, step, by, note, filters),
+        )
+        verb = "Denied" if bulk == "deny" else "Approved"
+        printer.result({"rows": number}, f"{verb} {count(number, 'row')}.")
+        return
+    wanted = ReviewFilter(cast("tuple[WaitCause, ...]", cause), batch, pipeline)
 
     async def run() -> None:
         async with client_of(deployment) as client:
@@ -102,20 +146,21 @@ def review(
                 await BatchTable(client.logs, batch).head()
             decided: list[str] = []
             if item and choice:
-                await client.decide(decision_of(item, choice, value, by, note))
-                decided = [item]
-                _report(printer, {"decided": decided}, f"Recorded: {choice}")
+                decided = [await _item_named(client, item, step, choice)]
+                await client.decide(decision_of(decided[0], choice, value, by, note))
+                printer.result({"decided": decided}, f"Recorded: {choice}")
             elif item:
-                found = await client.reviews.item(*item.partition(":")[::2])
+                named = await _item_named(client, item, step, None)
+                found = await client.reviews.item(*named.partition(":")[::2])
                 (printer.document if printer.as_json else _print_item)(found)
             elif target:
-                count = await export_items(client, wanted, target)
-                _report(printer, {"exported": count}, f"Exported to {target}: {count:,}")
+                exported = await export_items(client, wanted, target)
+                printer.result({"exported": exported}, f"Exported to {target}: {exported:,}")
             elif source:
                 report = await import_decisions(client, source, by)
                 decided = report.decided
                 counts = ", ".join(f"{len(ids):,} {name}" for name, ids in vars(report).items())
-                _report(printer, report, "\nstale: ".join([counts, *report.stale]))
+                printer.result(report, "\nstale: ".join([counts, *report.stale]))
             elif lists or printer.as_json or not (sys.stdin.isatty() and sys.stdout.isatty()):
                 await _list(client, printer, wanted)
             else:
@@ -128,18 +173,93 @@ def review(
         asyncio.run(run())
 
 
-def _check_decision(choice: str | None, value: str, note: str) -> None:
-    if choice in ("edit", "pick", "answer") and not value:
-        raise click.UsageError(f"{choice} requires a VALUE.")
-    if note and not choice:
-        raise click.UsageError("--note requires ITEM and DECISION.")
+def _check_usage(
+    *,
+    item: str | None,
+    choice: str | None,
+    value: str,
+    step: str | None,
+    cause: tuple[str, ...],
+    batch: str,
+    pipeline: tuple[str, ...],
+    bulk: str | None,
+    rows: tuple[str, ...],
+    web: bool,
+    port: int | None,
+    no_open: bool,
+    lists: bool,
+    target: Path | None,
+    source: Path | None,
+    note: str,
+    **_: object,
+) -> None:
+    """Reject arguments that would have no effect."""
+    for is_wrong, message in (
+        (
+            sum(map(bool, (item, bulk, web, lists, target, source))) > 1,
+            "Pass only one of ITEM, --all, --web, --list, --export and --import.",
+        ),
+        (
+            (item or source or web) and (cause or batch or pipeline),
+            "Filters do not apply to ITEM, --web or --import.",
+        ),
+        (choice in ("edit", "pick", "answer") and not value, f"{choice} requires a VALUE."),
+        (
+            choice not in ("edit", "pick", "answer") and value,
+            f"{choice} takes no VALUE. Use --step for a step, and --note for a comment.",
+        ),
+        (note and not (choice or bulk), "--note requires ITEM and DECISION, or --all."),
+        (step and not (item or bulk), "--step requires ITEM or --all."),
+        (rows and not bulk, "--row requires --all."),
+        ((port is not None or no_open) and not web, "--port and --no-open require --web."),
+        (
+            bulk and (not batch or pipeline or len(cause) > 1),
+            "--all requires --batch, with at most one --cause and without --pipeline.",
+        ),
+        (
+            not bulk and set(cause) - set(CAUSES),
+            f"--cause must be one of {', '.join(CAUSES)}, got {', '.join(cause)}.",
+        ),
+        (
+            bulk and cause and ":" not in cause[0],
+            "With --all, --cause must be a cause of `batch status`, such as approval:reply.",
+        ),
+    ):
+        if is_wrong:
+            raise click.UsageError(message)
 
 
-def _report(printer: Printer, document: object, text: str) -> None:
-    if printer.as_json:
-        printer.document(document)
-    else:
-        printer.line(text)
+async def _item_named(client: Client, item: str, step: str | None, choice: str | None) -> str:
+    """Return the id of the item RUN:WAIT, or of the only wait of RUN that the choice fits."""
+    if ":" in item:
+        if step is not None:
+            raise click.UsageError("--step requires the id of a run, because RUN:WAIT has a step.")
+        return item
+    waits = [wait for wait in await client.waits(item) if step in (None, wait.step)]
+    if not waits:
+        subject = f"run {item}" if step is None else f"step {step!r} of run {item}"
+        raise click.UsageError(f"{subject} is not waiting for a decision.")
+    kind = "approve" if choice == "overrule" else choice
+    # If no wait fits, `Client.decide` reports the decisions that do.
+    waits = [wait for wait in waits if kind in wait.decisions] or waits
+    waits = [wait for wait in waits if wait.run_id == item] or waits
+    first = waits[0]
+    # The parent does not show the outputs of its child runs, so they are approved by their own id.
+    if len(waits) == 1 and (first.run_id == item or choice in (None, "answer", "release")):
+        return item_id(first)
+    listed = "".join(f"\n  {item_id(wait)}  {wait.cause}:{wait.step}" for wait in waits)
+    raise click.UsageError(
+        f"run {item} waits for several decisions, or in a child run. Pass one of these items:"
+        + clean(listed)
+    )
+
+
+async def _decide_rows(
+    batch: AsyncBatch, choice: str, step: str | None, by: str, note: str, filters: RowFilter
+) -> int:
+    if choice == "deny":
+        return await batch.deny(step, by=by, note=note, **filters)
+    return await batch.approve(step, by=by, note=note, overrule=choice == "overrule", **filters)
 
 
 async def _list(client: Client, printer: Printer, wanted: ReviewFilter) -> None:
@@ -153,7 +273,7 @@ async def _list(client: Client, printer: Printer, wanted: ReviewFilter) -> None:
         wait, row = entry.wait, f"  row {entry.row_id}" if entry.row_id else ""
         about = abbreviated(entry.finding or wait.question or entry.goal, 100)
         printer.line(f"{item_id(wait)}  {wait.cause}:{wait.step}{row}  {about}".replace("\n", " "))
-    counts = ", ".join(f"{cause}: {count:,}" for cause, count in page.counts.items() if count)
+    counts = ", ".join(f"{cause}: {total:,}" for cause, total in page.counts.items() if total)
     printer.note(counts or "Nothing waits for review.")
 
 

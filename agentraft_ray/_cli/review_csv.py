@@ -10,7 +10,7 @@ from itertools import chain
 from pathlib import Path
 from typing import cast
 
-from agentraft_ray._cli.output import clean, describe_action
+from agentraft_ray._cli.output import clean, describe_action, item_id
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.private_files import open_private
@@ -44,11 +44,6 @@ class ImportReport:
     decided: list[str] = field(default_factory=list)
     repeated: list[str] = field(default_factory=list)
     stale: list[str] = field(default_factory=list)
-
-
-def item_id(wait: WaitView) -> str:
-    """Return the text that identifies a wait among all runs."""
-    return f"{wait.run_id}:{wait.id}"
 
 
 def choices(wait: WaitView) -> list[str]:

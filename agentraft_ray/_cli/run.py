@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from agentraft_ray._cli.options import (
     RunOptions,
-    budget_option,
     by_option,
+    cluster_option,
+    fresh_option,
     json_option,
     pair,
+    pipeline_option,
+    quiet_option,
     run_options,
     store_options,
+    verifier_option,
+    with_client,
 )
 from agentraft_ray._cli.output import (
     APPROVAL,
@@ -43,12 +47,23 @@ from agentraft_ray.result import RunResult
 
 if TYPE_CHECKING:
     from agentraft_ray._cli.local_runs import RetryOptions
+    from agentraft_ray._protocol.plan import Plan
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray._worker.compiled_pipeline import RunSettings
+    from agentraft_ray.client import Client
     from agentraft_ray.cluster import Cluster
     from agentraft_ray.events import Event
 
 __all__ = ["cluster_of", "resolve_invocation", "resume", "retry", "run"]
+
+_DECISIONS = {
+    "approval": "agentraft show {0} --outputs; agentraft review {0} approve",
+    "rejected": "agentraft review",
+    "disagreement": "agentraft review",
+    "entity": "answer the other run's question, or check its effect and use agentraft review {0} "
+    "release",
+    "answer": "agentraft show {0}; agentraft review {0} answer ANSWER",
+}
 
 
 @click.command()
@@ -69,18 +84,9 @@ __all__ = ["cluster_of", "resolve_invocation", "resume", "retry", "run"]
         "its stored result."
     ),
 )
-@click.option(
-    "--verifier",
-    default="",
-    metavar="MODULE:VERIFIER",
-    help="The verifier (default: the default of `wrap`).",
-)
-@click.option(
-    "--cluster/--no-cluster",
-    default=None,
-    help="Run on Ray (default if RAY_ADDRESS is set) or in this process.",
-)
-@click.option("--quiet", is_flag=True, help="Do not show events during the run.")
+@verifier_option
+@cluster_option
+@quiet_option
 @run_options
 @json_option
 @store_options
@@ -90,7 +96,7 @@ def run(
     inputs: tuple[str, ...],
     run_id: str | None,
     verifier: str,
-    cluster: bool | None,
+    on_cluster: bool,
     quiet: bool,
     settings: RunOptions,
     printer: Printer,
@@ -101,7 +107,7 @@ def run(
     PIPELINE is an import path (module:variable) or a name under [serve.pipelines] in
     agentraft.toml. In both cases, the verifier and settings in that file apply.
 
-    The run is stored from its first step, so `ls`, `show` and `tail` can see it, and `resume`
+    The run is stored from its first step, so `show` can see it, and `resume`
     continues it after a crash or Ctrl-C. To run a file of tasks, use `agentraft batch run`.
 
     \b
@@ -115,7 +121,6 @@ def run(
             "--goal is required. For a file of tasks, use `agentraft batch run`."
         )
     add_project_to_path()
-    on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     work = resolve_invocation(
         pipeline, verifier, settings, deployment, None if quiet or printer.as_json else _print_event
     )
@@ -125,24 +130,10 @@ def run(
 
 @click.command()
 @click.argument("run_ids", nargs=-1, required=True)
-@click.option(
-    "--pipeline",
-    default="",
-    metavar="MODULE:PIPELINE",
-    help="The import path of the pipeline, if the store has not recorded it.",
-)
-@click.option(
-    "--verifier",
-    default="",
-    metavar="MODULE:VERIFIER",
-    help="The verifier. Requires --pipeline.",
-)
-@click.option(
-    "--cluster/--no-cluster",
-    default=None,
-    help="Resume on Ray (default if RAY_ADDRESS is set) or in this process.",
-)
-@click.option("--quiet", is_flag=True, help="Do not show events during the run.")
+@pipeline_option
+@verifier_option
+@cluster_option
+@quiet_option
 @run_options
 @json_option
 @store_options
@@ -150,13 +141,13 @@ def resume(
     run_ids: tuple[str, ...],
     pipeline: str,
     verifier: str,
-    cluster: bool | None,
+    on_cluster: bool,
     quiet: bool,
     settings: RunOptions,
     printer: Printer,
     deployment: ClusterSettings,
 ) -> int:
-    """Resume runs after a crash, an approval, a breaker's cooldown or a fork.
+    """Resume runs after a crash, a decision or a breaker's cooldown.
 
     Committed steps do not run again. The store records the import path and the settings of each
     run's pipeline.
@@ -167,13 +158,8 @@ def resume(
       agentraft resume memo-17 memo-18 --json
       agentraft resume old-run --pipeline pipeline:pipeline
     """  # noqa: D301
-    if not pipeline and (verifier or settings.given):
-        raise click.UsageError(
-            "--verifier and run settings require --pipeline. Without it, a run keeps the settings "
-            "that it started with."
-        )
+    _require_pipeline(pipeline, verifier, settings.given)
     add_project_to_path()
-    on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
     hook = None if quiet or printer.as_json else _print_event
     work = resolve_invocation(pipeline, verifier, settings, deployment, hook)
     results, interrupted = _execute(work, run_ids, on_cluster=on_cluster)
@@ -182,77 +168,95 @@ def resume(
 
 @click.command()
 @click.argument("run_id")
+@click.option("--step", help="Start a copy of the run that repeats this step and its dependents.")
+@click.option("--id", "new_id", help="The id of the copy (default: random).")
 @click.option(
-    "--pipeline",
-    default="",
-    metavar="MODULE:PIPELINE",
-    help="The import path of the pipeline, if the store has not recorded it.",
-)
-@click.option(
-    "--verifier",
-    default="",
-    metavar="MODULE:VERIFIER",
-    help="The verifier. Requires --pipeline.",
-)
-@budget_option
-@click.option(
-    "--fresh",
+    "--new-keys",
     is_flag=True,
-    help="Do not replay the failed step's recorded calls. Its effects still do not run again.",
+    help="Give the copy new idempotency keys, so that external effects happen again.",
 )
+@fresh_option
+@pipeline_option
+@verifier_option
 @by_option
-@click.option(
-    "--cluster/--no-cluster",
-    default=None,
-    help="Retry on Ray (default if RAY_ADDRESS is set) or in this process.",
-)
-@click.option("--quiet", is_flag=True, help="Do not show events during the run.")
+@cluster_option
+@quiet_option
+@run_options
 @json_option
 @store_options
 def retry(
     run_id: str,
+    step: str | None,
+    new_id: str | None,
+    new_keys: bool,
+    fresh: bool,
     pipeline: str,
     verifier: str,
-    budget: dict[str, str],
-    fresh: bool,
     by: str,
-    cluster: bool | None,
+    on_cluster: bool,
     quiet: bool,
+    settings: RunOptions,
     printer: Printer,
     deployment: ClusterSettings,
 ) -> int:
-    """Retry a failed or cancelled run, with the same id and idempotency keys.
+    """Retry a failed or cancelled run, or repeat any run from a step.
 
     Committed steps do not run again, and the failed step's retry count is reset. Earlier spending
     still counts against the budget. Use --budget to raise it.
 
+    With --step, the original run is unchanged, and a copy (a fork) runs. With --pipeline, the copy
+    uses the current code, and unchanged steps keep their outputs. In both cases, steps keep their
+    idempotency keys unless you pass --new-keys, so a payment is not made twice.
+
     \b
     Examples:
       agentraft retry memo-17
-      agentraft retry memo-17 --fresh
       agentraft retry memo-17 --budget tokens=200000
-      agentraft retry old-run --pipeline pipeline:pipeline
+      agentraft retry memo-17 --step draft --id memo-17b
+      agentraft retry memo-17 --step check --pipeline memos:pipeline
     """  # noqa: D301
     from agentraft_ray._cli.local_runs import RetryOptions  # noqa: PLC0415 - slow import
     from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415
 
-    if verifier and not pipeline:
-        raise click.UsageError(
-            "--verifier requires --pipeline. Without it, a run keeps the verifier that it started "
-            "with."
-        )
+    if fresh if step is not None else new_id or new_keys:
+        raise click.UsageError("--id and --new-keys require --step, and --fresh excludes it.")
+    given, retry_options = dict(settings.given), None
+    if step is None:  # The budget belongs to this run, and not to its pipeline.
+        retry_options = RetryOptions(budget_of(given.pop("budget", {})), by, fresh)
+    _require_pipeline(pipeline, verifier, given)
     add_project_to_path()
-    on_cluster = bool(os.environ.get("RAY_ADDRESS")) if cluster is None else cluster
-    work = resolve_invocation(
-        pipeline,
-        verifier,
-        RunOptions({}),
-        deployment,
-        None if quiet or printer.as_json else _print_event,
-    )
-    work.retry_options = RetryOptions(budget_of(budget), by, fresh)
-    results, interrupted = _execute(work, [run_id], on_cluster=on_cluster)
+    hook = None if quiet or printer.as_json else _print_event
+    work = resolve_invocation(pipeline, verifier, RunOptions(given), deployment, hook)
+    work.retry_options = retry_options
+
+    async def fork(client: Client, step: str) -> str:
+        plan = await _current_plan(client, work) if pipeline else None
+        return await client.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys, by=by)
+
+    started = run_id
+    if step is not None:
+        with only_results_on_stdout():
+            started = with_client(deployment, lambda client: fork(client, step))
+        printer.note(f"{started} is a copy of {run_id}")
+    results, interrupted = _execute(work, [started], on_cluster=on_cluster)
     return _report(printer, results, is_single=True, interrupted=interrupted)
+
+
+def _require_pipeline(pipeline: str, verifier: str, settings: Mapping[str, Any]) -> None:
+    if not pipeline and (verifier or settings):
+        raise click.UsageError(
+            "--verifier and run settings require --pipeline. Without it, a run keeps the settings "
+            "that it started with."
+        )
+
+
+async def _current_plan(client: Client, work: _Invocation) -> Plan:
+    """Return the plan of a pipeline's current code, and record its import path in the store."""
+    from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
+
+    found = load_reference(work.pipeline, work.verifier, work.settings)
+    await keep(client.store, found)
+    return found.compiled.plan
 
 
 class _Invocation:
@@ -487,21 +491,5 @@ def _print_result(printer: Printer, result: RunResult) -> None:
     if result.status in ("failed", "cancelled"):
         printer.note(f"To retry from the failed step: agentraft retry {result.run_id}")
     name = result.run_id
-    for kind in sorted({wait.cause or wait.kind for wait in result.waits}):
-        if kind == "approval":
-            printer.note(
-                f"to resume: agentraft show {name} --outputs; agentraft approve {name}; agentraft "
-                f"resume {name}"
-            )
-        elif kind in ("rejected", "disagreement"):
-            printer.note(f"to resume: agentraft review; agentraft resume {name}")
-        elif kind == "entity":
-            printer.note(
-                "to resume: answer the other run's question, or check its effect and use agentraft "
-                f"release {name}; agentraft resume {name}"
-            )
-        elif kind == "answer":
-            printer.note(
-                f"to resume: agentraft show {name}; agentraft answer {name} ANSWER; agentraft "
-                f"resume {name}"
-            )
+    for kind in sorted({wait.cause or wait.kind for wait in result.waits} & _DECISIONS.keys()):
+        printer.note(f"to resume: {_DECISIONS[kind].format(name)}; agentraft resume {name}")

@@ -1,4 +1,4 @@
-"""The `serve` command for the HTTP API and the monitor, and `monitor` for the monitor alone."""
+"""The `serve` command, and the monitor of `review --web`."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.serve._server import ListenAddress
 
-__all__ = ["monitor", "serve"]
+__all__ = ["run_monitor", "serve"]
 
 
 @click.command()
@@ -146,32 +146,8 @@ def serve(
     run(settings, opening, lambda address: _print_address(printer, address))
 
 
-@click.command()
-@click.option(
-    "--port",
-    type=click.IntRange(0, 65_535),
-    default=0,
-    help="The port (default: a free port).",
-)
-@click.option(
-    "--open/--no-open",
-    "opens",
-    default=True,
-    help="Open the monitor in a browser, if one is available.",
-)
-@json_option
-@store_options
-def monitor(port: int, opens: bool, printer: Printer, deployment: ClusterSettings) -> None:
-    """Inspect and review the runs of a store in a browser.
-
-    This command does not execute runs. An approval stays in the run's inbox until a coordinator
-    reads it.
-
-    \b
-    Examples:
-      agentraft monitor
-      agentraft monitor --store redis://localhost:6379/0 --port 8701 --no-open
-    """  # noqa: D301
+def run_monitor(printer: Printer, deployment: ClusterSettings, port: int, *, opens: bool) -> None:
+    """Serve the monitor on loopback until Ctrl-C, without executing runs."""
     require_extra("The monitor", "serve")
     from agentraft_ray._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve._server import run  # noqa: PLC0415

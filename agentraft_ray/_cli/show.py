@@ -1,4 +1,4 @@
-"""The read-only commands: ls, show and tail."""
+"""The `show` command, which lists, shows and follows runs."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from agentraft_ray._cli.options import client_of, json_option, store_options
+from agentraft_ray._cli.options import applicable_options, client_of, json_option, store_options
 from agentraft_ray._cli.output import (
     Printer,
     ago,
@@ -22,6 +22,7 @@ from agentraft_ray._cli.output import (
     describe_action,
     describe_block,
     echo,
+    item_id,
 )
 from agentraft_ray._cli.transcript import highlighted, print_transcript, print_value
 from agentraft_ray._protocol.records import abbreviated, describe_waits
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
     )
     from agentraft_ray.events import Event
 
-__all__ = ["event_line", "ls", "show", "tail"]
+__all__ = ["event_line", "show"]
 
 _STATUSES = ("running", "waiting", "succeeded", "failed", "cancelled")
 _PAGE = 500
@@ -67,44 +68,17 @@ _MARKS = {
 }
 
 
-@click.command()
-@click.option(
-    "--status",
-    multiple=True,
-    type=click.Choice(_STATUSES),
-    help="List only runs with this status. May be repeated.",
-)
-@click.option("--pipeline", default="", help="List only runs of this pipeline.")
-@click.option("--text", default="", help="List only runs with this text in their id or goal.")
-@click.option(
-    "--limit",
-    type=click.IntRange(1, 500),
-    default=50,
-    show_default=True,
-    help="The maximum number of runs to list.",
-)
-@click.option("--after", help="Continue from this cursor, the 'next' value of the previous page.")
-@click.option("--all", "is_all", is_flag=True, help="List all runs, ignoring --limit.")
-@json_option
-@store_options
-def ls(
+def _list_runs(
+    printer: Printer,
+    deployment: ClusterSettings,
+    *,
     status: tuple[str, ...],
     pipeline: str,
     text: str,
     limit: int,
     after: str | None,
     is_all: bool,
-    printer: Printer,
-    deployment: ClusterSettings,
 ) -> None:
-    """List unfinished runs and then finished runs, newest first.
-
-    \b
-    Examples:
-      agentraft ls
-      agentraft ls --status waiting --pipeline memo
-      agentraft ls --all --json | jq '.runs[].run_id'
-    """  # noqa: D301
     from agentraft_ray.client import RunFilter, statuses_of  # noqa: PLC0415
 
     wanted = RunFilter(statuses_of(status), pipeline, text)
@@ -139,7 +113,7 @@ def ls(
 
 
 @click.command()
-@click.argument("run_id")
+@click.argument("run_id", required=False)
 @click.option(
     "--log/--no-log",
     default=None,
@@ -162,29 +136,64 @@ def ls(
     help="Show the transcript of this attempt, starting at 0. Requires --step.",
 )
 @click.option("--full", is_flag=True, help="Do not shorten long values.")
+@click.option("--events", is_flag=True, help="Print the run's events so far.")
+@click.option("--follow", "-f", is_flag=True, help="Print the run's events until it ends.")
+@click.option(
+    "--status",
+    multiple=True,
+    type=click.Choice(_STATUSES),
+    help="List only runs with this status. May be repeated.",
+)
+@click.option("--pipeline", default="", help="List only runs of this pipeline.")
+@click.option("--text", default="", help="List only runs with this text in their id or goal.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, 500),
+    default=50,
+    show_default=True,
+    help="The maximum number of runs to list.",
+)
+@click.option("--after", help="Continue after this cursor of a list, or after this event.")
+@click.option("--all", "is_all", is_flag=True, help="List all runs, ignoring --limit.")
 @json_option
 @store_options
-def show(
+def show(run_id: str | None, printer: Printer, deployment: ClusterSettings, **options: Any) -> None:
+    """List the runs, or show a run's status, input, output, effects and steps.
+
+    The list has unfinished runs and then finished runs, newest first. --events and --follow default
+    to the newest run. Ctrl-C stops this command, but not the run.
+
+    \b
+    Examples:
+      agentraft show --status waiting --pipeline memo
+      agentraft show memo-17 --outputs --log
+      agentraft show memo-17 --step draft --attempt 0 --full
+      agentraft show memo-17 --json | jq .waits
+      agentraft show memo-17 --follow
+    """  # noqa: D301
+    if options["events"] or options["follow"]:
+        only = applicable_options(options, ("events", "follow", "after"), "events")
+        _print_events(printer, deployment, run_id, follow=only["follow"], after=only["after"])
+    elif run_id is None:
+        names = ("status", "pipeline", "text", "limit", "after", "is_all")
+        _list_runs(printer, deployment, **applicable_options(options, names, "a list of runs"))
+    else:
+        names = ("log", "outputs", "transcript", "step", "attempt", "full")
+        _show_run(printer, deployment, run_id, **applicable_options(options, names, "one run"))
+
+
+def _show_run(
+    printer: Printer,
+    deployment: ClusterSettings,
     run_id: str,
+    *,
     log: bool | None,
     outputs: bool,
     transcript: bool,
     step: str | None,
     attempt: int | None,
     full: bool,
-    printer: Printer,
-    deployment: ClusterSettings,
 ) -> None:
-    """Show a run's status, input, output, effects and steps, and optionally its log.
-
-    \b
-    Examples:
-      agentraft show memo-17
-      agentraft show memo-17 --outputs --log
-      agentraft show memo-17 --transcript
-      agentraft show memo-17 --step draft --attempt 0 --full
-      agentraft show memo-17 --json | jq .waits
-    """  # noqa: D301
     if attempt is not None and step is None:
         raise click.UsageError("--attempt requires --step.")
     transcript = transcript or step is not None
@@ -302,32 +311,14 @@ def _print_report(printer: Printer, report: _Report, *, full: bool) -> None:
         )
 
 
-@click.command()
-@click.argument("run_id", required=False)
-@click.option(
-    "--follow/--no-follow", default=True, help="Wait for further events until the run ends."
-)
-@click.option("--after", metavar="EVENT", help="Show only the events after the event with this id.")
-@json_option
-@store_options
-def tail(
-    run_id: str | None,
-    follow: bool,
-    after: str | None,
+def _print_events(
     printer: Printer,
     deployment: ClusterSettings,
+    run_id: str | None,
+    *,
+    follow: bool,
+    after: str | None,
 ) -> None:
-    """Follow the events of a run, by default the newest run.
-
-    Each event is printed once. Ctrl-C stops this command, but not the run.
-
-    \b
-    Examples:
-      agentraft tail
-      agentraft tail memo-17 --no-follow
-      agentraft tail memo-17 --json --after memo-17:12:0
-    """  # noqa: D301
-
     async def read() -> None:
         async with client_of(deployment, follows=follow) as client:
             wanted = run_id or await _newest(client, deployment)
@@ -520,12 +511,12 @@ def _print_waits(printer: Printer, view: RunView) -> None:
             _print_question(printer, wait)
             continue
         if wait.about == "entity":
-            printer.line(f"          agentraft release {wait.run_id}")
+            printer.line(f"          agentraft review {item_id(wait)} release")
             continue
         if (edit := wait.invalid_edit) is not None:
             printer.line(f"          invalid edit by {edit.by}: {edit.problem}".replace("\n", " "))
         if wait.cause == "disagreement":
-            printer.line(f"          agentraft pick {wait.run_id} --step {wait.step}   (or deny)")
+            printer.line(f"          agentraft review {item_id(wait)}   (then pick or deny)")
             continue
         if wait.run_id != view.run_id:
             printer.line(f"          agentraft show {wait.run_id} --outputs")
@@ -540,7 +531,7 @@ def _print_question(printer: Printer, wait: WaitView) -> None:
         printer.line(f"          the answer must be {_describe_schema(wait.form)}")
     first, *others = map(shlex.quote, wait.options or ("ANSWER",))
     more = f"   (or {', '.join(others)})" if others else ""
-    printer.line(f"          agentraft answer {wait.run_id} {first} --question {wait.id}{more}")
+    printer.line(f"          agentraft review {item_id(wait)} answer {first}{more}")
 
 
 def _describe_schema(form: dict[str, Any]) -> str:
@@ -590,8 +581,8 @@ def _print_output(printer: Printer, view: RunView, output: OutputView) -> None:
 
 
 def _approval(wait: WaitView) -> str:
-    overrule = " --overrule" if wait.cause == "rejected" else ""
-    return f"agentraft approve {wait.run_id} {wait.step} --wait-id {wait.id}{overrule}"
+    choice = "overrule" if wait.cause == "rejected" else "approve"
+    return f"agentraft review {item_id(wait)} {choice}"
 
 
 def _verdict(verdict: VerdictView) -> str:

@@ -107,7 +107,7 @@ def _print_outcome(
     elif transcript.status == "rejected":
         printer.line(
             "    The rejected output was not kept. To keep it in new runs, use "
-            "wrap(keep_rejected=True) or --keep-rejected."
+            "wrap(keep_rejected=True) or --set keep_rejected=true."
         )
     parts = [("error", transcript.traceback or transcript.error)]
     if verdict := transcript.verdict:

@@ -8,13 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray._cli.options import client_of, store_options
+from agentraft_ray._cli.options import client_of, given_store_options, store_options
 from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.calibrate import calibrate, check_writable
-from agentraft_ray.evaluation._training.cases import label_case, replay, review, show_cases
+from agentraft_ray.evaluation._training.cases import label_case, review, show_cases
 from agentraft_ray.evaluation._training.finetune import Settings
-from agentraft_ray.evaluation._training.guard_replay import replay_chats
 from agentraft_ray.evaluation._training.train import train
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases, save_cases
@@ -25,10 +24,6 @@ if TYPE_CHECKING:
 _PATH = click.Path(path_type=Path)
 _DEFAULTS = Settings()
 _VERIFIER_HELP = "The verifier, or a function that returns it."
-_KEY_HELP = (
-    "Encrypted logs are read with the configured key (AGENTRAFT_ENCRYPTION_KEY). Run `agentraft "
-    "config` to see the settings."
-)
 _runs_option = click.option("--runs", help="Comma-separated run IDs (default: all finished runs).")
 
 
@@ -37,128 +32,70 @@ def verifier_group() -> None:
     """Label step outputs, and use the labels to measure, calibrate or train a verifier."""
 
 
-@verifier_group.command("logs", epilog=_KEY_HELP)
-@click.option("--out", type=_PATH, required=True, help="The file of cases (JSONL) to write.")
-@_runs_option
-@store_options
-@file_errors()
-def logs_command(out: Path, runs: str | None, deployment: ClusterSettings) -> None:
-    """Export the outputs in run logs as labelled cases.
-
-    Labels that reviewers have already saved in the file are kept.
-
-    \b
-    Examples:
-      agentraft verifier logs --out cases.jsonl
-    """  # noqa: D301
-    count = save_cases(out, asyncio.run(_logged_cases(deployment, runs)))
-    echo(f"{count} labelled cases written to {out}")
-
-
-@verifier_group.command("replay", epilog=_KEY_HELP)
-@click.option("--verifier", metavar="MODULE:NAME", help=_VERIFIER_HELP)
-@click.option(
-    "--guard",
-    metavar="MODULE:NAME",
-    help="The guard, or a function that returns it. Requires --chats.",
-)
-@click.option(
-    "--chats", type=_PATH, help="Conversations in OpenAI's format, one per line (JSONL, or .gz)."
-)
-@click.option("--json", "as_json", is_flag=True, help="Print the result for --guard as JSON.")
-@_runs_option
-@store_options
-@file_errors()
-def replay_command(
-    verifier: str | None,
-    guard: str | None,
-    chats: Path | None,
-    as_json: bool,
-    runs: str | None,
-    deployment: ClusterSettings,
-) -> int:
-    """Try another verifier on old runs, or a guard on chat logs.
-
-    \b
-    Examples:
-      agentraft verifier replay --verifier app:verifier
-      agentraft verifier replay --chats chats.jsonl --guard app:guard
-    """  # noqa: D301
-    if guard and chats and not verifier:
-        return replay_chats(guard, chats, as_json=as_json)
-    if verifier and not (guard or chats or as_json):
-        replay(asyncio.run(_logged_cases(deployment, runs)), verifier)
-        return OK
-    raise InvalidConfig(
-        "replay requires either --verifier MODULE:NAME, or both --chats FILE and --guard "
-        "MODULE:NAME."
-    )
-
-
-@verifier_group.command("review")
+@verifier_group.command("cases", epilog=f"Error types: {', '.join(LABELS[1:])}.")
 @click.argument("cases", type=_PATH)
 @click.option(
-    "--all",
-    "is_all",
+    "--collect",
     is_flag=True,
-    help="Review every case without a human label, not only the doubtful ones.",
+    help="Write the outputs in the run logs to the file. The labels of reviewers are kept.",
 )
-@file_errors()
-def review_command(cases: Path, is_all: bool) -> None:
-    """Interactively label the outputs whose verdicts are doubtful.
-
-    CASES is a file of cases (JSONL) written by `logs`.
-
-    \b
-    Examples:
-      agentraft verifier review cases.jsonl
-    """  # noqa: D301
-    review(cases, is_all=is_all)
-
-
-@verifier_group.command("cases")
-@click.argument("cases", type=_PATH)
+@_runs_option
+@click.option(
+    "--label",
+    "labels",
+    multiple=True,
+    type=(str, str, str),
+    metavar="RUN STEP LABEL",
+    help="Label an output as NONE (correct) or with an error type. May be repeated.",
+)
+@click.option("--attempt", type=int, help="The attempt for --label (default: the last attempt).")
+@click.option(
+    "--review",
+    "reviewed",
+    type=click.Choice(["doubtful", "all"]),
+    help="Prompt for the labels of the doubtful cases, or of all cases without a human label.",
+)
 @click.option(
     "--verifier",
     metavar="MODULE:NAME",
-    help="Show only the cases on which this verifier disagrees with the label.",
+    help="List the cases on which this verifier disagrees with the label.",
 )
+@store_options
 @file_errors()
-def cases_command(cases: Path, verifier: str | None) -> None:
-    """List labelled cases, or a verifier's disagreements with them.
+def cases_command(
+    cases: Path,
+    collect: bool,
+    runs: str | None,
+    labels: tuple[tuple[str, str, str], ...],
+    attempt: int | None,
+    reviewed: str | None,
+    verifier: str | None,
+    deployment: ClusterSettings,
+) -> None:
+    """Collect, label and list the outputs in a file of cases (JSONL).
 
-    CASES is a file of cases (JSONL) written by `logs`.
+    The options apply in the order below. Without options, all cases are listed.
 
     \b
     Examples:
+      agentraft verifier cases cases.jsonl --collect --review doubtful
+      agentraft verifier cases cases.jsonl --label invoice-5 letter HALLUCINATION
       agentraft verifier cases cases.jsonl --verifier app:verifier
     """  # noqa: D301
-    show_cases(read_cases(cases), verifier)
+    if (runs and not collect) or (attempt is not None and not labels):
+        raise click.UsageError("--runs requires --collect, and --attempt requires --label.")
+    if collect:
+        count = save_cases(cases, asyncio.run(_logged_cases(deployment, runs)))
+        echo(f"{count} labelled cases written to {cases}")
+    for run, step, label in labels:
+        label_case(cases, run, step, label, attempt)
+    if reviewed:
+        review(cases, is_all=reviewed == "all")
+    if verifier or not (collect or labels or reviewed):
+        show_cases(read_cases(cases), verifier)
 
 
-@verifier_group.command("label", epilog=f"Error types: {', '.join(LABELS[1:])}.")
-@click.argument("cases", type=_PATH)
-@click.argument("run")
-@click.argument("step")
-@click.argument("label")
-@click.option(
-    "--attempt", type=int, help="The attempt that produced the output (default: the last attempt)."
-)
-@file_errors()
-def label_command(cases: Path, run: str, step: str, label: str, attempt: int | None) -> None:
-    """Label an output as correct or wrong, overriding its verdict.
-
-    CASES is the file of cases (JSONL) to change. RUN and STEP identify the output. LABEL is NONE
-    for a correct output, or else an error type.
-
-    \b
-    Examples:
-      agentraft verifier label cases.jsonl invoice-5 letter HALLUCINATION
-    """  # noqa: D301
-    label_case(cases, run, step, label, attempt)
-
-
-@verifier_group.command("calibrate", epilog=_KEY_HELP)
+@verifier_group.command("calibrate")
 @click.argument("files", type=_PATH, nargs=-1)
 @click.option("--verifier", "reference", metavar="MODULE:NAME", help=_VERIFIER_HELP)
 @click.option(
@@ -223,7 +160,7 @@ def calibrate_command(
         return asyncio.run(_certify(deployment, options["out"], **bound))
     if options["reference"] is None:
         raise click.UsageError("Pass --verifier, or --batch and --max-error-rate.")
-    if files and (runs or given["store"] or given["directory"]):
+    if files and (runs or given_store_options().keys() & {"store", "directory"}):
         raise InvalidConfig(
             "calibrate reads either files of cases or a store, got both. Remove --runs, --store "
             "and --directory."
@@ -293,7 +230,7 @@ async def _certify(
 def train_command(files: tuple[Path, ...], **options: Any) -> None:
     """Fine-tune a model for FaithfulnessVerifier on labelled outputs.
 
-    FILES contain labelled outputs (JSONL, or .gz), such as the file that `logs` writes.
+    FILES contain labelled outputs (JSONL, or .gz), such as the file that `cases --collect` writes.
 
     \b
     Examples:

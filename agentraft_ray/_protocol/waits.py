@@ -100,14 +100,14 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
     if kind == "approve" and wait.cause == "disagreement":
         return (
             f"the voters of step {step!r} did not agree, so there is no output to approve. "
-            f"Pick a candidate: agentraft pick {state.run_id}"
+            f"Pick a candidate: agentraft review {state.run_id}"
         )
     if kind not in wait.decisions:
         return f"the decision must be one of {', '.join(wait.decisions)}, got {kind!r:.100}."
     if kind == "approve" and wait.cause != "approval" and not command.overrule:
         return (
             f"the output of step {step!r} has not passed verification. Edit or deny it, or "
-            "overrule the verifier (overrule=True, --overrule)."
+            "overrule the verifier (overrule=True, or the decision overrule)."
         )
     if kind == "approve" and command.is_bulk and wait.step in state.invalid_edits:
         return f"a reviewer has tried to correct the output of step {step!r}. Review it singly."

@@ -144,7 +144,7 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
     """Audit an exported log, without a store.
 
     Args:
-        text: The output of `Client.export` or `agentraft audit --export`.
+        text: The output of `Client.export` or `agentraft doctor RUN --export`.
         cipher: The cipher with which the log was encrypted, if any.
 
     Returns:
@@ -170,7 +170,7 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
         }
     except (KeyError, TypeError, ValueError) as error:
         raise InvalidConfig(
-            f"The file is not an exported log ({error}). Create one with `agentraft audit RUN "
+            f"The file is not an exported log ({error}). Create one with `agentraft doctor RUN "
             "--export FILE`."
         ) from None
     if not is_supported:

@@ -330,7 +330,7 @@ async def payload_data(logs: RunLogs, run_id: str, payload: Payload, position: i
     if data is None:
         raise LogCorrupted(
             f"run {run_id}: the output at position {position} is missing from the store. Run "
-            "`agentraft audit` on this run.",
+            "`agentraft doctor RUN` on this run.",
             run_id=run_id,
             index=position,
         )

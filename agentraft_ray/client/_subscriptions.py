@@ -202,7 +202,7 @@ async def require_run(logs: RunLogs, run_id: str) -> RunMeta:
     meta = await logs.store.meta(run_id)
     if meta is None:
         raise RunNotFound(
-            f"no run {run_id!r} in this store. Use `agentraft ls` to list the runs.",
+            f"no run {run_id!r} in this store. Use `agentraft show` to list the runs.",
             run_id=run_id,
         )
     if meta.expired:

@@ -381,7 +381,7 @@ class StepContext(BaseContext):
         """Ask a human a question and return the answer.
 
         The step is suspended when its other calls have finished, and holds no worker while it
-        waits. Answer with `Coordinator.answer`, `agentraft answer`, the HTTP API or the monitor.
+        waits. Answer with `Coordinator.answer`, `agentraft review`, the HTTP API or the monitor.
         After a rejection the question is asked again, unless an effect followed it.
 
         Args:

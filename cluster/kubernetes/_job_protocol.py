@@ -123,4 +123,13 @@ def cancel_command(
 
 def _command(verb: str, names: Sequence[str], ray_url: str) -> list[str]:
     options = [word for name in names for word in ("--name", name)]
-    return ["agentraft", "kubernetes", verb, *options, "--ray-url", ray_url]
+    return [
+        "python",
+        "-P",
+        "-m",
+        "agentraft_ray._cli.kubernetes_job",
+        verb,
+        *options,
+        "--ray-url",
+        ray_url,
+    ]

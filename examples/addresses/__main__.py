@@ -71,7 +71,7 @@ async def run(start: int, count: int) -> bool:
     if status.state == "paused":
         print(f"The batch is paused: {status.reason}")
     print(f"List the rows:    {CLI} batch rows {name}")
-    print(f"Review held rows: {CLI} monitor, or {CLI} pick RUN if the models disagree")
+    print(f"Review held rows: {CLI} review, or {CLI} review --web")
     print("Then run this again to apply your decisions. The code is in examples/addresses/job.py.")
     return not report.outcomes["unfinished"] and report.outcomes["failed"] < report.rows
 

@@ -104,7 +104,7 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
         json.loads(line)["output"] for line in (project / "a.jsonl").read_text().splitlines()
     ]
     assert [output.strip('"') for output in outputs] == ["by air", "shipped a1", "by air"]
-    assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "list").out)
+    assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "status").out)
 
 
 def test_edited_input_is_planned_first(agentraft: Agentraft, project: Path) -> None:
@@ -269,11 +269,11 @@ def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
 
 def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
-    assert "--all" in agentraft("batch", "approve", "c", code=2).err
-    assert agentraft("batch", "cancel", "c", "--id", "c0").out == "Cancelled 1 row.\n"
-    assert agentraft("batch", "approve", "c", "--id", "c1", "--id", "c2", "--json").document == {
-        "rows": 2
-    }
+    assert "--all" in agentraft("cancel", "--batch", "c", code=2).err
+    assert agentraft("cancel", "--batch", "c", "--id", "c0").out == "Cancelled 1 row.\n"
+    approve = ("review", "--batch", "c", "--all", "approve")
+    assert agentraft(*approve, "--cause", "approval:other", "--json").document == {"rows": 0}
+    assert agentraft(*approve, "--row", "c1", "--row", "c2", "--json").document == {"rows": 2}
     agentraft("batch", "run", "more:gated", "--name", "c", code=1)
     rows = agentraft("batch", "rows", "c", "--json").document["rows"]
     assert [(row["inputs"]["order"], row["status"]) for row in rows] == [
@@ -332,7 +332,7 @@ def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> Non
 def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "live", 30), "--concurrency", "1", "--json"]
     with held_at("live1", command, project) as process:
-        agentraft("batch", "pause", "live")
+        agentraft("cancel", "--batch", "live", "--pause")
         (project / "slow-live1").unlink()
         out, err = process.communicate(timeout=120)
     assert (json.loads(out)["state"], json.loads(out)["succeeded"]) == ("paused", 2), err
@@ -342,9 +342,11 @@ def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> Non
 def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "halt", 2, "more:gated")
     agentraft(*command, code=3)
-    assert agentraft("batch", "pause", "halt", "--json").document == {"paused": "halt"}
+    assert agentraft("cancel", "--batch", "halt", "--pause", "--json").document == {
+        "paused": "halt"
+    }
     status = agentraft("batch", "status", "halt", "--json").document
     assert (status["state"], status["waiting"]) == ("paused", 2)
     agentraft(*command, code=3)
-    agentraft("batch", "cancel", "halt", "--all")
-    assert "BatchNotFound" in agentraft("batch", "pause", "typo", code=1).err
+    agentraft("cancel", "--batch", "halt", "--all")
+    assert "BatchNotFound" in agentraft("cancel", "--batch", "typo", "--pause", code=1).err

@@ -182,4 +182,4 @@ def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) 
             )
     finally:
         assert call(directory, "cluster", "down")["is_down"]
-    assert "one" in [run["run_id"] for run in call(directory, "ls")["runs"]]
+    assert "one" in [run["run_id"] for run in call(directory, "show")["runs"]]

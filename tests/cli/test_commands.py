@@ -86,12 +86,12 @@ def test_new_project_runs_and_can_be_inspected(agentraft: Agentraft, project: Pa
         outcome.out[:-1],
     )
     assert [entry["kind"] for entry in document["log"]][:3] == ["admitted", "claimed", "committed"]
-    tail = agentraft("tail", "memo-1", "--json").out.splitlines()
+    tail = agentraft("show", "memo-1", "--follow", "--json").out.splitlines()
     events = [json.loads(line) for line in tail]
     assert (events[0]["type"], events[-1]["type"]) == ("run_start", "run_success")
-    rest = agentraft("tail", "memo-1", "--no-follow", "--after", events[-2]["id"], "--json")
+    rest = agentraft("show", "memo-1", "--events", "--after", events[-2]["id"], "--json")
     assert [json.loads(line) for line in rest.out.splitlines()] == events[-1:]
-    listed = agentraft("ls", "--pipeline", "memo")
+    listed = agentraft("show", "--pipeline", "memo")
     assert re.search(r"memo-1 +memo +succeeded +3/3", listed.out)
     # The installed pytest plugins take seconds to load.
     settings = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -151,8 +151,8 @@ def test_control_characters_are_escaped(agentraft: Agentraft) -> None:
     for outcome in (
         agentraft("run", "more:hostile", "--goal", "\x1b]0;title\x07", "--id", "hostile"),
         agentraft("show", "hostile", "--outputs", "--log"),
-        agentraft("ls"),
-        agentraft("tail", "hostile"),
+        agentraft("show"),
+        agentraft("show", "hostile", "--follow"),
     ):
         assert not re.search(r"[\x00-\x08\x0b-\x1f\x7f\x9b]", outcome.out + outcome.err)
 
@@ -163,7 +163,7 @@ def test_exit_code_reflects_run_outcome(agentraft: Agentraft) -> None:
         in agentraft("run", "more:broken", "--goal", "g", "--id", "broken", code=1).err
     )
     waiting = agentraft("run", "more:gated", "--goal", "g", "--id", "gated", code=3)
-    assert "agentraft approve gated" in waiting.err
+    assert "agentraft review gated approve" in waiting.err
     assert (
         "BudgetExhausted"
         in agentraft(
@@ -179,45 +179,45 @@ def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
     agentraft("run", "more:gated", "--goal", "g", "--id", "asks", code=3)
     assert [
         run["run_id"]
-        for run in agentraft("ls", "--status", "waiting", "--text", "asks", "--json").document[
+        for run in agentraft("show", "--status", "waiting", "--text", "asks", "--json").document[
             "runs"
         ]
     ] == ["asks"]
     wait_id = agentraft("show", "asks", "--json").document["waits"][0]["id"]
-    assert "has ended" in agentraft("approve", "asks", "--wait-id", "0" * 64, code=1).err
-    denied = agentraft("deny", "asks", "--note", "too long", "--by", "ann")
+    assert "has ended" in agentraft("review", f"asks:{'0' * 32}", "approve", code=1).err
+    denied = agentraft("review", "asks", "deny", "--note", "too long", "--by", "ann")
     assert "agentraft resume asks" in denied.err
     assert "decision  recorded; to resume: agentraft resume asks" in agentraft("show", "asks").out
     agentraft("resume", "asks", "--quiet", code=3)
     assert "decided" not in agentraft("show", "asks").out
-    approved = agentraft("approve", "asks", "publish", "--json", "--by", "ann").document
-    assert approved == {"run_id": "asks", "step": "publish", "decision": "approve"}
+    assert "takes no VALUE" in agentraft("review", "asks", "approve", "publish", code=2).err
+    assert "'draft' of" in agentraft("review", "asks", "approve", "--step", "draft", code=2).err
+    assert "has ended" in agentraft("review", f"asks:{wait_id}", "approve", code=1).err
+    approved = agentraft("review", "asks", "approve", "--step", "publish", "--json", "--by", "ann")
+    assert [item.partition(":")[0] for item in approved.document["decided"]] == ["asks"]
     assert agentraft("resume", "asks").out == "out 1\n"
     log = agentraft("show", "asks", "--json").document["log"]
     assert [entry["detail"] for entry in log if entry["kind"] == "command"] == [
         "deny by ann: too long",
         "approve by ann",
     ]
-    assert wait_id
-    assert "is not waiting for an approval" in agentraft("approve", "asks", code=2).err
+    assert "is not waiting for a decision" in agentraft("review", "asks", "approve", code=2).err
 
 
 def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     assert (
-        "agentraft answer question ANSWER"
+        "agentraft review question answer ANSWER"
         in agentraft("run", "more:asking", "--goal", "g", "--id", "question", code=3).err
     )
     command, _, others = next(
-        line
-        for line in agentraft("show", "question").out.splitlines()
-        if "answer question yes" in line
+        line for line in agentraft("show", "question").out.splitlines() if " answer yes" in line
     ).partition("   (or ")
     assert others == "no)"
     assert re.search(r"waits for .*, for \d", agentraft("show", "question").out), (
         "the output must show how long the run has been waiting"
     )
-    assert "agentraft answer question ANSWER" in agentraft("approve", "question", code=2).err
-    assert "one of 'yes', 'no'" in agentraft("answer", "question", "maybe", code=1).err
+    assert "must be one of answer" in agentraft("review", "question", "approve", code=1).err
+    assert "one of 'yes', 'no'" in agentraft("review", "question", "answer", "maybe", code=1).err
     assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
         "the suggested command must work exactly as printed"
     )
@@ -228,9 +228,9 @@ def test_answer_command_answers_question(agentraft: Agentraft) -> None:
 def test_show_describes_answer_schema(agentraft: Agentraft) -> None:
     agentraft("run", "more:dating", "--goal", "g", "--id", "date", code=3)
     assert 'the answer must be {"due": date}' in agentraft("show", "date").out
-    agentraft("answer", "date", "tomorrow")
+    agentraft("review", "date", "answer", "tomorrow")
     assert "'tomorrow' is not valid" in agentraft("resume", "date", code=3).err
-    agentraft("answer", "date", '{"due": "2026-03-01"}')
+    agentraft("review", "date", "answer", '{"due": "2026-03-01"}')
     assert agentraft("resume", "date").out == "due in 2026\n"
 
 
@@ -273,11 +273,10 @@ def test_step_prints_go_to_stderr(project: Path) -> None:
 
 def test_fork_reuses_earlier_steps_and_resumes(agentraft: Agentraft) -> None:
     agentraft("run", "memo", "--goal", "g", "--id", "trunk", "--quiet")
-    forked = agentraft("fork", "trunk", "--step", "draft", "--id", "branch")
-    assert forked.out == "branch\n"
-    assert agentraft("resume", "branch", "--json").document["verified"] == "3/3"
+    forked = agentraft("retry", "trunk", "--step", "draft", "--id", "branch", "--json").document
+    assert (forked["run_id"], forked["verified"]) == ("branch", "3/3")
     assert agentraft("show", "branch", "--json").document["forked_from"] == "trunk"
-    assert "no step 'x'" in agentraft("fork", "trunk", "--step", "x", code=1).err
+    assert "no step 'x'" in agentraft("retry", "trunk", "--step", "x", code=1).err
 
 
 def test_retry_with_larger_budget_completes_exhausted_run(agentraft: Agentraft) -> None:
@@ -365,7 +364,7 @@ def test_resume_finds_the_pipeline_of_a_script(
     run_script(project, name, arguments)
     agentraft("cancel", name)
     agentraft("retry", name, code=3)
-    agentraft("approve", name)
+    agentraft("review", name, "approve")
     assert agentraft("resume", name).out == "out 0\n"
 
 
@@ -379,7 +378,7 @@ def test_resume_falls_back_to_served_pipeline(
         "'old_module:pipeline' cannot be imported" in agentraft("resume", "old_module", code=2).err
     )
     monkeypatch.setenv("AGENTRAFT_SERVE_PIPELINES", '{"moved": "new_module:pipeline"}')
-    agentraft("approve", "old_module")
+    agentraft("review", "old_module", "approve")
     assert agentraft("resume", "old_module").out == "out 0\n"
 
 
@@ -411,7 +410,7 @@ def test_script_pipeline_without_import_path_must_be_named(
     agentraft("cancel", "moved")
     agentraft("retry", "moved", "--pipeline", "own:own", code=3)
     monkeypatch.setenv("AGENTRAFT_SERVE_PIPELINES", '{"away": "no_such:module", "own": "own:own"}')
-    agentraft("approve", "scripted")
+    agentraft("review", "scripted", "approve")
     assert agentraft("resume", "scripted").out == "out 0\n"
     agentraft("cancel", "cancelled")
     agentraft("retry", "cancelled", code=3)
@@ -426,14 +425,13 @@ first = Pipeline([pay], "keyed")
 second = Pipeline([pay, Step("tell", lambda ctx: f"paid with {ctx.outputs['pay']}")], "keyed")
 """)
     key = agentraft("run", "keyed:first", "--goal", "g", "--id", "keyed").out
-    agentraft("fork", "keyed", "--step", "tell", "--pipeline", "keyed:second", "--id", "told")
-    assert agentraft("resume", "told").out == f"paid with {key}"
+    told = agentraft("retry", "keyed", "--step", "tell", "--pipeline", "keyed:second")
+    assert told.out == f"paid with {key}"
     for options, is_same in (((), True), (("--new-keys",), False)):
-        forked = agentraft("fork", "keyed", "--step", "pay", *options).out.strip()
-        assert (agentraft("resume", forked).out == key) == is_same
+        assert (agentraft("retry", "keyed", "--step", "pay", *options).out == key) == is_same
     assert (
         "require --pipeline"
-        in agentraft("fork", "keyed", "--step", "pay", "--max-retries", "3", code=2).err
+        in agentraft("retry", "keyed", "--step", "pay", "--max-retries", "3", code=2).err
     )
 
 
@@ -474,11 +472,19 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         (("run", "memo", "--goal", "g", "--budget", "time=1"), "Unknown budget limit 'time'"),
         (("run", "memo", "--goal", "g", "--input", "x"), "must be NAME=VALUE"),
         (("run", "memo", "--goal", "g", "--store", "mysql://x"), "must have one of these forms"),
-        (("ls", "--limit", "0"), "limit"),
+        (("show", "--limit", "0"), "limit"),
         (("prune", "--older-than", "soon"), "must be a duration"),
-        (("audit",), "Pass exactly one of"),
+        (("doctor", "some", "--all-runs"), "Pass exactly one of"),
+        (("run", "memo", "--goal", "g", "--set", "colour=red"), "--set must name one of"),
+        (("run", "memo", "--goal", "g", "--set", "on_breaker_open=no"), "'park'"),
+        (("retry", "some", "--new-keys"), "require --step"),
+        (("show", "some", "--limit", "3"), "--limit does not apply to one run"),
+        (("show", "--outputs"), "--outputs does not apply to a list"),
+        (("cancel", "some", "--pause"), "Pass RUN_ID, or --batch"),
+        (("review", "--all", "approve"), "--all requires --batch"),
+        (("review", "--cause", "late"), "--cause must be one of"),
         (("nothing",), "No such command"),
-        (("show",), "Missing argument"),
+        (("resume",), "Missing argument"),
     ):
         assert text in agentraft(*argv, code=2).err, argv
     assert "RunNotFound" in agentraft("show", "nowhere", code=1).err
@@ -594,7 +600,7 @@ def test_tail_follows_run_in_another_process(agentraft: Agentraft, project: Path
     opener.start()
     followed = [
         json.loads(line)["type"]
-        for line in agentraft("tail", "followed", "--json").out.splitlines()
+        for line in agentraft("show", "followed", "--follow", "--json").out.splitlines()
     ]
     assert followed == ["run_start", "step_committed", "step_committed", "run_success"]
     process.communicate(timeout=60)
@@ -604,7 +610,7 @@ def test_tail_follows_run_in_another_process(agentraft: Agentraft, project: Path
 
 @pytest.mark.slow
 def test_closed_pipe_is_not_an_error(project: Path) -> None:
-    with start(project, "ls", "--json") as process:
+    with start(project, "show", "--json") as process:
         assert process.stdout is not None
         assert process.stderr is not None
         process.stdout.close()
@@ -614,10 +620,10 @@ def test_closed_pipe_is_not_an_error(project: Path) -> None:
 @pytest.mark.slow
 def test_closed_pipe_does_not_change_exit_code(agentraft: Agentraft, project: Path) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "read-by-nobody", "--quiet")
-    agentraft("audit", "read-by-nobody", "--export", project / "broken.log")
+    agentraft("doctor", "read-by-nobody", "--export", project / "broken.log")
     lines = (project / "broken.log").read_text().splitlines()
     (project / "broken.log").write_text("\n".join([lines[0], *lines[2:]]))
-    with start(project, "audit", "--file", "broken.log") as process:
+    with start(project, "doctor", "--file", "broken.log") as process:
         assert process.stdout is not None
         process.stdout.close()
         assert process.wait(timeout=60) == 1
@@ -631,14 +637,14 @@ def test_audit_checks_stored_and_exported_logs(
 ) -> None:
     agentraft("run", "memo", "--goal", "rollbacks", "--id", "audited", "--quiet")
     file = tmp_path / "audited.log"
-    outcome = agentraft("audit", "audited", "--export", file)
+    outcome = agentraft("doctor", "audited", "--export", file)
     assert "ok   audited" in outcome.out
     assert "3 commits (3 by mentions_every_point), 1 rejection, 1 rollback, " in outcome.out
-    assert agentraft("audit", "--all", "--json").document["is_sound"] is True
-    assert "1 log checked, all sound" in agentraft("audit", "--file", file).out
+    assert agentraft("doctor", "--all-runs", "--json").document["is_sound"] is True
+    assert "1 log checked, all sound" in agentraft("doctor", "--file", file).out
     lines = file.read_text().splitlines()
     file.write_text("\n".join([lines[0], *lines[2:]]))
-    bad = agentraft("audit", "--file", file, "--json", code=1).document
+    bad = agentraft("doctor", "--file", file, "--json", code=1).document
     assert bad["is_sound"] is False
     assert bad["reports"][0]["problems"]
 
@@ -653,7 +659,7 @@ def test_prune_removes_runs_and_leaves_tombstones(agentraft: Agentraft, project:
         "run_ids"
     ] == ["old"]
     assert "RunExpired" in agentraft("show", "old", "--prefix", "pruned", code=1).err
-    assert f"no runs in {project / '.agentraft'} yet" in agentraft("ls", "--prefix", "pruned").err
+    assert f"no runs in {project / '.agentraft'} yet" in agentraft("show", "--prefix", "pruned").err
 
 
 @pytest.mark.slow
@@ -673,36 +679,40 @@ def test_doctor_reports_passed_and_failed_checks(agentraft: Agentraft) -> None:
     assert "--store" in store["fix"]
 
 
-def test_bench_measures_store_and_cleans_up(agentraft: Agentraft) -> None:
-    measurements = agentraft(
-        "bench", "--runs", "4", "--steps", "2", "--concurrency", "2", "--json"
-    ).document
-    assert measurements["loads"][0]["steps"] == 8
-    assert measurements["loads"][0]["steps_per_s"] > 0
-    assert agentraft("ls", "--prefix", "agentraft-bench", "--json").document["runs"] == []
+def test_store_options_may_precede_the_command(agentraft: Agentraft) -> None:
+    agentraft("--prefix", "before", "run", "memo", "--goal", "g", "--id", "early", "--quiet")
+    assert "early" in agentraft("--prefix", "other", "show", "--prefix", "before").out
+    assert "early" not in agentraft("show").out
 
 
+def test_commands_find_the_project_from_a_subfolder(
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project / "reports").mkdir()
+    monkeypatch.delitem(sys.modules, "pipeline", raising=False)
+    monkeypatch.chdir("reports")
+    agentraft("run", "memo", "--goal", "g", "--id", "below", "--quiet")
+    monkeypatch.chdir(project)
+    assert "succeeded" in agentraft("show", "below").out
+
+
+@pytest.mark.slow
 def test_settings_are_shown_with_their_sources(
-    agentraft: Agentraft, monkeypatch: pytest.MonkeyPatch
+    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_COORDINATORS", "3")
-    monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", "c2VjcmV0")
-    found = agentraft("config", "show", "--sources", "--json").document
-    assert (
-        found["cluster"]["coordinators"]["value"],
-        found["cluster"]["coordinators"]["source"],
-    ) == (
-        3,
-        "environment AGENTRAFT_COORDINATORS",
-    )
-    assert found["cluster"]["encryption_key"]["value"] == "********"
-    assert found["serve"]["pipelines"]["source"].endswith("agentraft.toml")
-    assert found["serve"]["pipelines"]["value"]["memo"]["path"] == "pipeline:pipeline"
-    monkeypatch.setenv("AGENTRAFT_STORE", "redis://ann:hidden@elsewhere:1/0")
-    outcome = agentraft("config", "show", "--sources")
-    assert re.search(
-        r"store +redis://ann:\*\*\*@elsewhere:1/0 +environment AGENTRAFT_ST", outcome.out
-    )
+    monkeypatch.setenv("AGENTRAFT_ENCRYPTION_KEY", "A" * 43 + "=")
+    found = agentraft("doctor", "--prefix", "shown", "--json").document["settings"]
+    assert found["coordinators"]["value"] == 3
+    assert found["coordinators"]["source"] == "environment AGENTRAFT_COORDINATORS"
+    assert (found["prefix"]["source"], found["workers"]["source"]) == ("argument", "default")
+    assert set(found["encryption_key"]["value"]) == {"*"}
+    assert found["serve.pipelines"]["source"] == str(project / "agentraft.toml")
+    assert found["serve.pipelines"]["value"]["memo"]["path"] == "pipeline:pipeline"
+    monkeypatch.setenv("AGENTRAFT_STORE", "redis://ann:hidden@127.0.0.1:1/0")
+    shown = agentraft("doctor", code=1).out
+    assert "store = redis://ann:***@127.0.0.1:1/0  (environment AGENTRAFT_STORE)" in shown
+    assert "hidden" not in shown
 
 
 @pytest.mark.slow
@@ -711,7 +721,8 @@ def test_retention_setting_expires_finished_runs(
 ) -> None:
     def runs() -> set[str]:
         return {
-            run["run_id"] for run in agentraft("ls", "--text", "stays-", "--json").document["runs"]
+            run["run_id"]
+            for run in agentraft("show", "--text", "stays-", "--json").document["runs"]
         }
 
     def run_here(name: str) -> None:
@@ -724,7 +735,7 @@ def test_retention_setting_expires_finished_runs(
 
     monkeypatch.setenv("AGENTRAFT_RETENTION_S", str(10 * 366 * 24 * 3600))
     assert (
-        agentraft("config", "show", "--json").document["cluster"]["retention_s"]
+        agentraft("doctor", "--json").document["settings"]["retention_s"]["value"]
         == 10 * 366 * 24 * 3600
     )
     agentraft("run", "memo", "--goal", "g", "--id", "stays-long", "--quiet")
@@ -737,7 +748,7 @@ def test_retention_setting_expires_finished_runs(
     while runs() != {"stays-long", "stays-long-too"}:
         assert time.monotonic() < deadline, runs()
     monkeypatch.setenv("AGENTRAFT_RETENTION_S", "for ever")
-    assert "retention_s" in agentraft("config", "show", code=2).err
+    assert "retention_s" in agentraft("doctor", code=2).err
     with pytest.raises(InvalidConfig, match="for ever"):
         run_here("stays-not")
 
@@ -751,7 +762,7 @@ def test_invalid_environment_variable_is_usage_error(
         in agentraft("run", "more:gated", "--goal", "g", code=2).err
     )
     monkeypatch.setenv("AGENTRAFT_SERVE_ALLOWED_HOSTS", "agents.example")
-    refused = agentraft("config", "show", code=2).err
+    refused = agentraft("doctor", code=2).err
     assert "allowed_hosts" in refused
     assert "JSON" in refused
 
@@ -766,7 +777,9 @@ def test_new_token_entry_contains_digest_but_not_secret(agentraft: Agentraft) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("argv", [("monitor", "--no-open"), ("serve",)], ids=lambda argv: argv[0])
+@pytest.mark.parametrize(
+    "argv", [("review", "--web", "--no-open"), ("serve",)], ids=lambda argv: argv[0]
+)
 def test_servers_start_and_stop_cleanly(project: Path, argv: tuple[str, ...]) -> None:
     process = start(project, *argv, "--port", "0", "--json")
     try:
@@ -802,7 +815,7 @@ def test_monitor_token_is_not_in_browser_command_line(
     (project / "browser").write_text(script)
     (project / "browser").chmod(0o700)
     monkeypatch.setenv("BROWSER", f"{project / 'browser'} %s")
-    process = start(project, "monitor", "--json")
+    process = start(project, "review", "--web", "--json")
     try:
         assert process.stdout is not None
         outcome = json.loads(process.stdout.readline())
@@ -848,8 +861,6 @@ def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
     for name in group.list_commands(click.Context(group)):
         command = group.get_command(click.Context(group), name)
         assert command is not None
-        if command.hidden:
-            continue
         found += (
             commands(command, *path, name) if isinstance(command, click.Group) else [(*path, name)]
         )
@@ -863,7 +874,7 @@ def test_every_command_has_example_and_json_option(
     outcome = agentraft(*path, "--help")
     assert "Examples:" in outcome.out
     assert f"agentraft {' '.join(path)}" in outcome.out
-    if path[0] not in ("completion", "kubernetes", "verifier"):
+    if path[0] not in ("kubernetes", "verifier"):
         assert "--json" in outcome.out
 
 
@@ -930,9 +941,7 @@ def test_documented_commands_exit_as_documented(agentraft: Agentraft, project: P
     assert len(lines) > 20
 
 
-def test_shell_completion_suggests_commands(agentraft: Agentraft) -> None:
-    for shell in ("bash", "zsh", "fish"):
-        assert "_AGENTRAFT_COMPLETE" in agentraft("completion", shell).out
+def test_shell_completion_suggests_commands() -> None:
     argv: dict[str, Any] = {
         "_AGENTRAFT_COMPLETE": "bash_complete",
         "COMP_WORDS": "agentraft pr",
@@ -957,7 +966,8 @@ def test_reasons_and_rejected_outputs_are_shown(agentraft: Agentraft, project: P
         "g",
         "--id",
         "letters-1",
-        "--keep-rejected",
+        "--set",
+        "keep_rejected=true",
         code=3,
     )
     shown = agentraft("show", "letters-1", "--outputs", "--log")
@@ -975,7 +985,7 @@ def test_reasons_and_rejected_outputs_are_shown(agentraft: Agentraft, project: P
         ("letter", "We pay 5% interest."),
         ("pay", 20000),
     ]
-    assert "no interest was agreed" in agentraft("tail", "letters-1", "--no-follow").out
+    assert "no interest was agreed" in agentraft("show", "letters-1", "--events").out
 
 
 LETTERS = """
@@ -1005,14 +1015,14 @@ letters = Pipeline([letter, Step("pay", count)])
 def test_password_in_store_option_is_rejected(
     agentraft: Agentraft,
 ) -> None:
-    outcome = agentraft("ls", "--store", "redis://ann:hunter2@127.0.0.1:1/0", code=2)
+    outcome = agentraft("show", "--store", "redis://ann:hunter2@127.0.0.1:1/0", code=2)
     assert "AGENTRAFT_STORE" in outcome.err
     assert "hunter2" not in outcome.err
 
 
 def test_read_only_commands_create_no_directory(agentraft: Agentraft, project: Path) -> None:
     data_directory = project / "elsewhere"
-    for argv, code in ((("ls",), 0), (("tail",), 2), (("show", "memo-17"), 1)):
+    for argv, code in ((("show",), 0), (("show", "--follow"), 2), (("show", "memo-17"), 1)):
         outcome = agentraft(*argv, "--directory", str(data_directory), code=code).err
         assert str(data_directory) in outcome or "memo-17" in outcome
     assert not data_directory.exists()

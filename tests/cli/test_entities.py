@@ -1,4 +1,4 @@
-"""Tests of `agentraft release`."""
+"""Tests of `agentraft review RUN release`."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ def test_release_continues_a_waiting_run(
     (project / "parcels.py").write_text(PARCELS)
     agentraft("run", "parcels:pipeline", "--goal", "drone", "--id", "parcel-1", code=1)
     waiting = agentraft("run", "parcels:pipeline", "--goal", "post", "--id", "parcel-2", code=3)
-    assert "agentraft release parcel-2" in waiting.err
+    assert "agentraft review parcel-2 release" in waiting.err
     assert "send in run parcel-1" in agentraft("show", "parcel-2").out
-    assert "not waiting" in agentraft("release", "parcel-1", code=None).err
-    agentraft("release", "parcel-2")
+    assert "not waiting" in agentraft("review", "parcel-1", "release", code=None).err
+    agentraft("review", "parcel-2", "release")
     assert "sent by post" in agentraft("resume", "parcel-2").out

@@ -1,4 +1,4 @@
-"""Tests of `agentraft pick`."""
+"""Tests of `agentraft review RUN pick`."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ def test_pick_continues_a_disagreement(
 ) -> None:
     (project / "cities.py").write_text(CITIES)
     agentraft("run", "cities:pipeline", "--goal", "Find it", "--id", "city", code=3)
-    assert "agentraft pick city" in agentraft("show", "city").out
-    assert "agentraft pick city" in agentraft("approve", "city", code=None).err
-    assert '| {"city": "Bergen"}' in agentraft("pick", "city").out
-    _, second = json.loads(agentraft("pick", "city", "--json").out)["candidates"]
-    agentraft("pick", "city", second["id"])
+    assert "agentraft review city" in agentraft("show", "city").out
+    assert "agentraft review city" in agentraft("review", "city", "approve", code=None).err
+    assert "Bergen" in agentraft("review", "city").out
+    _, second = json.loads(agentraft("review", "city", "--json").out)["candidates"]
+    agentraft("review", "city", "pick", second["id"])
     assert "Bergen" in agentraft("resume", "city").out

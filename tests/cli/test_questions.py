@@ -41,7 +41,7 @@ async def all_stages(ctx):
         raise ValueError("try another way")
     return "done"
 
-QUESTION = "word " * 2_000 + "\\x1b[2K\\rhidden\\nagentraft answer forged"
+QUESTION = "word " * 2_000 + "\\x1b[2K\\rhidden\\nagentraft review forged"
 long = Pipeline([Step("ask", lambda ctx: len(ctx.ask(QUESTION)))], name="long")
 parent = Pipeline([Step("wait", lambda ctx: ctx.run(asking, Task("child")))], name="parent")
 gated_parent = Pipeline(
@@ -68,11 +68,11 @@ def test_long_question_is_shown_in_full(agentraft: Command) -> None:
     assert (
         "| "
         + "word " * 2_000
-        + "[U+001B][2K[U+000D]\n        | hidden\n        | agentraft answer forged\n"
+        + "[U+001B][2K[U+000D]\n        | hidden\n        | agentraft review forged\n"
         in shown
     )
-    assert "\nagentraft answer forged" not in agentraft("show", "long-1", "--log").out
-    agentraft("answer", "long-1", "x" * 100_000)
+    assert "\nagentraft review forged" not in agentraft("show", "long-1", "--log").out
+    agentraft("review", "long-1", "answer", "x" * 100_000)
     assert agentraft("resume", "long-1").out == "100000\n"
 
 
@@ -85,12 +85,12 @@ def test_answering_child_run_question_lets_parent_resume(agentraft: Command, thr
     )
     [wait] = agentraft("show", run_id, "--json").document["child_waits"]
     assert (
-        f"agentraft answer {wait['run_id']} yes --question {wait['id']}"
+        f"agentraft review {wait['run_id']}:{wait['id']} answer yes"
         in agentraft("show", run_id).out
     )
     assert f"parent    {run_id}" in agentraft("show", wait["run_id"]).out
     assert agentraft(
-        "answer", run_id if through == "parent" else wait["run_id"], "yes"
+        "review", run_id if through == "parent" else wait["run_id"], "answer", "yes"
     ).err.endswith(f"agentraft resume {run_id}\n")
     assert agentraft("resume", run_id).out == "paid: yes\n"
 
@@ -98,9 +98,11 @@ def test_answering_child_run_question_lets_parent_resume(agentraft: Command, thr
 def test_approving_child_run_output_lets_parent_resume(agentraft: Command) -> None:
     agentraft("run", "journaled:gated_parent", "--goal", "g", "--id", "gated-parent", code=3)
     [wait] = agentraft("show", "gated-parent", "--json").document["child_waits"]
-    assert f"agentraft approve {wait['run_id']} publish" in agentraft("show", "gated-parent").out
-    assert wait["run_id"] in agentraft("approve", "gated-parent", code=2).err
-    assert agentraft("approve", wait["run_id"]).err.endswith("agentraft resume gated-parent\n")
+    assert f"review {wait['run_id']}:{wait['id']} approve" in agentraft("show", "gated-parent").out
+    assert wait["run_id"] in agentraft("review", "gated-parent", "approve", code=2).err
+    assert agentraft("review", wait["run_id"], "approve").err.endswith(
+        "agentraft resume gated-parent\n"
+    )
     assert agentraft("resume", "gated-parent").out == "out 0\n"
 
 
@@ -117,7 +119,7 @@ def test_show_and_audit_handle_cancelled_reused_and_skipped_calls(
 ) -> None:
     agentraft("run", "journaled:stages", "--goal", "g", "--id", "stages-1", code=3)
     for answer, code in (("yes", 3), ("continue", 0)):
-        agentraft("answer", "stages-1", answer)
+        agentraft("review", "stages-1", "answer", answer)
         agentraft("resume", "stages-1", code=code)
     log = agentraft("show", "stages-1", "--log").out
     for text in (
@@ -129,12 +131,12 @@ def test_show_and_audit_handle_cancelled_reused_and_skipped_calls(
         "failed calls to repeat",
     ):
         assert text in log
-    assert agentraft("audit", "stages-1", "--export", tmp_path / "log", "--json").document[
+    assert agentraft("doctor", "stages-1", "--export", tmp_path / "log", "--json").document[
         "is_sound"
     ]
-    assert agentraft("audit", "--file", tmp_path / "log", "--json").document["is_sound"]
+    assert agentraft("doctor", "--file", tmp_path / "log", "--json").document["is_sound"]
     lines = (tmp_path / "log").read_text().splitlines()
     (tmp_path / "log").write_text(
         "\n".join(line for line in lines if not line.startswith('{"blob"'))
     )
-    assert "is missing" in agentraft("audit", "--file", tmp_path / "log", code=1).out
+    assert "is missing" in agentraft("doctor", "--file", tmp_path / "log", code=1).out

@@ -38,7 +38,7 @@ def name(agentraft: Agentraft, project: Path) -> Iterator[str]:
     (project / "rows.jsonl").write_text("\n".join(rows))
     agentraft(*RUN, "--name", name, code=3)
     yield name
-    agentraft("batch", "cancel", name, "--all")
+    agentraft("cancel", "--batch", name, "--all")
 
 
 def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:
@@ -109,7 +109,7 @@ def test_single_keys_decide_in_a_terminal(agentraft: Agentraft, project: Path, n
     found = results(agentraft, project, name)
     assert len(found) == 2
     assert ("Better", "reply: ann") in found
-    assert "Denied 2" in agentraft("batch", "deny", name, "--all").out
+    assert "Denied 2" in agentraft("review", "--batch", name, "--all", "deny").out
 
 
 def test_misspelled_batch_is_not_reported_as_reviewed(agentraft: Agentraft, name: str) -> None:

@@ -16,7 +16,8 @@ def test_show_prints_transcript_with_blocked_call_of_rejected_attempt(
         f"{HERE}:desk",
         "--verifier",
         f"{HERE}:grounding",
-        "--keep-rejected",
+        "--set",
+        "keep_rejected=true",
         "--goal",
         "Refund",
         "--id",
@@ -60,4 +61,4 @@ def test_show_suggests_keep_rejected_when_output_was_not_stored(
         "desk-2",
         code=1,
     )
-    assert "--keep-rejected" in agentraft("show", "desk-2", "--transcript").out
+    assert "--set keep_rejected=true" in agentraft("show", "desk-2", "--transcript").out

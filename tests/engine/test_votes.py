@@ -133,7 +133,7 @@ async def test_reviewer_picks_a_candidate(on_undecided: str, padding: str) -> No
     assert wait.cause == "disagreement"
     found = await coordinator.candidates("run", "count")
     assert [item.voters for item in found] == [("b", "x"), ("y",), ("a",)]
-    with pytest.raises(AgentRaftError, match="agentraft pick run"):
+    with pytest.raises(AgentRaftError, match="agentraft review run"):
         await coordinator.approve("run", "count")
     with pytest.raises(AgentRaftError, match="must be one of"):
         await coordinator.pick("run", "count", "1")

@@ -223,7 +223,7 @@ def test_second_audit_reuses_run_unless_fresh(documents: Path, tmp_path: Path) -
     assert first.returncode == 0, first.stderr
     assert "🎉 run_success verified 6/6" in first.stdout
     path = Path(first.stdout.rpartition("report: ")[2].splitlines()[0])
-    assert first.stdout.endswith("agentraft monitor\n")
+    assert first.stdout.endswith("agentraft review --web\n")
     text = path.read_text()
     path.unlink()
     # The log is the same in one process and on a cluster.

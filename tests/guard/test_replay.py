@@ -1,4 +1,4 @@
-"""`agentraft verifier replay --chats`, its converter, and the example airline guard."""
+"""`agentraft eval --chats`, its converter, and the example airline guard."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Guard, GuardTrace, LLMVerifier
+from agentraft_ray._cli.main import main
 from agentraft_ray.evaluation._training.chats import Chat, trace_of_chat
 from agentraft_ray.evaluation._training.guard_replay import checks_of
 from examples import airline_guard
-from tests.evaluation.training.command import verifier_command
 from tests.guard.chats import answer, tool_call, user
 
 
@@ -103,14 +103,20 @@ async def test_model_verifies_a_proposed_call_with_rubric_and_dialogue() -> None
     assert await outcomes(judged, [user("Refund me."), *refund(50)]) == [("policy", "passed")]
 
 
+def eval_command(arguments: list[str]) -> int:
+    with pytest.raises(SystemExit) as ended:
+        main(["eval", *arguments])
+    return int(ended.value.code or 0)
+
+
 def test_replay_command_reports_blocked_calls_and_invalid_lines(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     chat = {"id": "t-\x1b7", "messages": [*look_up(60), *refund(50), *refund(70)]}
     lines = [json.dumps(chat), "", "{", json.dumps([{"role": "tool"}]), json.dumps(refund("x"))]
     (tmp_path / "chats.gz").write_bytes(gzip.compress("\n".join(lines).encode()))
-    command = ["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]
-    assert verifier_command(command) == 1
+    command = [f"{__name__}:guard", "--chats", str(tmp_path / "chats.gz")]
+    assert eval_command(command) == 1
     printed = capsys.readouterr()
     assert (
         "line 1 (t-[U+001B]7), call 2: within_total: blocked (read a result from before "
@@ -118,7 +124,7 @@ def test_replay_command_reports_blocked_calls_and_invalid_lines(
     ) in printed.out
     assert "2 of 3 guarded calls in 2 conversations would have been blocked" in printed.out
     assert [line.split(": ")[1] for line in printed.err.splitlines()] == ["line 3", "line 4"]
-    assert verifier_command([*command, "--json"]) == 1
+    assert eval_command([*command, "--json"]) == 1
     rules = json.loads(capsys.readouterr().out)["rules"]
     assert [
         (rule["passed"], rule["blocked"], rule["error"], rule["not_evaluable"]) for rule in rules
@@ -126,22 +132,17 @@ def test_replay_command_reports_blocked_calls_and_invalid_lines(
 
 
 @pytest.mark.parametrize(
-    "options", [[], ["--guard", "a:b"], ["--chats", "x", "--guard", f"{__name__}:refund"]]
+    "options", [["a:b", "--chats", "x", "--detect"], [f"{__name__}:refund", "--chats", "x"]]
 )
 def test_invalid_options_are_rejected(options: list[str]) -> None:
-    assert verifier_command(["replay", *options]) == 2
+    assert eval_command(options) == 2
 
 
 def test_truncated_gzip_file_is_an_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "chats.gz").write_bytes(gzip.compress(json.dumps(refund(5)).encode())[:-10])
-    assert (
-        verifier_command(
-            ["replay", "--chats", str(tmp_path / "chats.gz"), "--guard", f"{__name__}:guard"]
-        )
-        == 2
-    )
+    assert eval_command([f"{__name__}:guard", "--chats", str(tmp_path / "chats.gz")]) == 2
     assert "complete gzip file" in capsys.readouterr().err
 
 

@@ -113,7 +113,7 @@ def test_command_line_runs_on_the_embedded_store(python: Python) -> None:
         ]
         == "succeeded"
     )
-    assert "memo-1" in agentraft("ls")
+    assert "memo-1" in agentraft("show")
     assert "train" in agentraft("verifier", "--help")
     findings = {
         finding["what"]: finding
@@ -166,7 +166,7 @@ for verifier in VLLMVerifier("org/model", base_url="http://127.0.0.1:1"), LLMVer
         ("cluster status", "cluster"),
         ("run grounded:pipeline --goal g --cluster", "cluster"),
         ("run grounded:pipeline --goal g", "grounding"),
-        ("monitor", "serve"),
+        ("review --web", "serve"),
         ("serve --cluster", "cluster,serve"),
         ("serve --ray-serve", "ray-serve"),
     ],

@@ -399,8 +399,8 @@ class Archiver:
                 self._foreign.add(file.name)
                 self._not_deleted.log(
                     "Files of deleted runs remain in %s, because they may belong to another store. "
-                    "`agentraft archive` deletes them with the store and archive settings that "
-                    "wrote them.",
+                    "`agentraft prune --to-archive` deletes them with the store and archive "
+                    "settings that wrote them.",
                     entry.url,
                 )
 

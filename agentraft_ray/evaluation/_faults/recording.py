@@ -126,7 +126,7 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
                 if (data := await logs.blob(current, digest)) is None:
                     raise LogCorrupted(
                         f"run {current}: a blob of its log is missing from the store. Run "
-                        "`agentraft audit` on this run.",
+                        "`agentraft doctor RUN` on this run.",
                         run_id=current,
                         index=-1,
                     )

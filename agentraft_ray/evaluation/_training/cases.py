@@ -1,4 +1,4 @@
-"""The commands that list, replay, review and relabel cases (labelled step outputs).
+"""The commands that list, review and relabel cases (labelled step outputs).
 
 These commands never modify a run's log.
 """
@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from agentraft_ray._util.import_paths import add_project_to_path
-from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier.base import GIVEN
@@ -34,28 +33,13 @@ _ANSWERS = {
 
 
 def show_cases(cases: Sequence[LabelledCase], verifier: str | None) -> None:
-    """Run ``cases``: list all cases, or those on which a verifier and the label disagree."""
+    """List all cases, or those on which a verifier and the label disagree."""
     if not verifier:
         for case in cases:
             _show(case)
         return
     differing = _disagreements(cases, verifier)
     print(f"{verifier} disagrees with the label on {len(differing)} of {len(cases)} cases")
-
-
-def replay(cases: Sequence[LabelledCase], verifier: str) -> None:
-    """Run ``replay``: report how another verifier would have decided on logged outputs."""
-    differing = _disagreements(cases, verifier)
-    for is_right, would, were in ((True, "rejected", "committed"), (False, "passed", "rejected")):
-        judged, others = (
-            [case for case in some if case.is_right is is_right] for some in (cases, differing)
-        )
-        if judged:
-            share = Proportion(len(others), len(judged), len({case.group for case in judged}))
-            print(f"would have {would:8} {share} of the {were} outputs")
-        else:
-            advice = "" if is_right else "; `agentraft run --keep-rejected` keeps them"
-            print(f"these logs contain no {were} outputs{advice}")
 
 
 def _disagreements(cases: Sequence[LabelledCase], path: str) -> list[LabelledCase]:
@@ -95,7 +79,7 @@ def _first_line(text: str) -> str:
 
 
 def label_case(file: Path, run: str, step: str, name: str, attempt: int | None) -> None:
-    """Run ``label``: record a reviewer's label for one output."""
+    """Record a reviewer's label for one output."""
     try:
         label = label_named(name)
     except ValueError as problem:
@@ -107,7 +91,7 @@ def label_case(file: Path, run: str, step: str, name: str, attempt: int | None) 
 
 
 def review(file: Path, *, is_all: bool) -> None:
-    """Run the ``review`` command, which prompts for a label for each output flagged for review.
+    """Prompt for a label for each output flagged for review.
 
     Each label is saved immediately.
     """

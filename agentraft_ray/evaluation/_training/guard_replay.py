@@ -1,4 +1,4 @@
-"""``agentraft verifier replay --chats``: reports what a guard would block in chat logs."""
+"""``agentraft eval GUARD --chats``: reports what a guard would block in chat logs."""
 
 from __future__ import annotations
 
@@ -232,11 +232,11 @@ def _guard_at(path: str) -> Guard:
             found = found()
         except TypeError as error:
             raise InvalidConfig(
-                f"--guard must name a Guard or a function without parameters, got {path}: "
+                f"GUARD must name a Guard or a function without parameters, got {path}: "
                 f"{brief(error)}."
             ) from error
     if not isinstance(found, Guard):
-        raise InvalidConfig(f"--guard must name a Guard, got {type(found).__name__} at {path}.")
+        raise InvalidConfig(f"GUARD must name a Guard, got {type(found).__name__} at {path}.")
     return found
 
 

@@ -216,7 +216,7 @@ export class TranscriptCard {
       questions.map((question) => h("div", { class: "part" }, h("span", { class: "label" }, "Question"), valueBox(question))),
       position !== null && outputBox(this.path, { position }, this.signal),
       position === null && status === "rejected" && h("p", { class: "dim" }, "The rejected output was not kept. To keep it in new runs, use ",
-        h("code", {}, "wrap(keep_rejected=True)"), ", ", h("code", {}, "--keep-rejected"), ", or ", h("code", {}, "keep_rejected = true"), " for a served pipeline."),
+        h("code", {}, "wrap(keep_rejected=True)"), ", ", h("code", {}, "--set keep_rejected=true"), ", or ", h("code", {}, "keep_rejected = true"), " for a served pipeline."),
       remarksOf(verdict),
       error && h("p", { class: "is-bad" }, error),
       traceback && h("pre", { class: "output" }, traceback));

@@ -1,7 +1,7 @@
 """Labelled cases, which are outputs known to be correct or wrong, and their JSONL files.
 
-`agentraft verifier logs` writes this format, reviewers correct its labels, and verifiers are
-measured and trained on it.
+`agentraft verifier cases --collect` writes this format, reviewers correct its labels, and
+verifiers are measured and trained on it.
 """
 
 from __future__ import annotations

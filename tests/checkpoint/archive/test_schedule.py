@@ -227,15 +227,17 @@ def test_short_script_leaves_archiving_to_cli(tmp_path: Path) -> None:
     )
     assert (done.stdout, done.stderr, (tmp_path / "archive").exists()) == ("False\n", "", False)
     report = json.loads(
-        CliRunner().invoke(cli, ["archive", "--json", "--directory", str(tmp_path)]).stdout
+        CliRunner()
+        .invoke(cli, ["prune", "--to-archive", "--json", "--directory", str(tmp_path)])
+        .stdout
     )
     assert (report["runs"], report["files"]) == (1, 1)
     assert (
         "all sound"
-        in CliRunner().invoke(cli, ["audit", "--all", "--directory", str(tmp_path)]).stdout
+        in CliRunner().invoke(cli, ["doctor", "--all-runs", "--directory", str(tmp_path)]).stdout
     )
     (tmp_path / "archive").rename(tmp_path / "moved")
     audit = CliRunner().invoke(
-        cli, ["audit", "--all", "--directory", str(tmp_path)], standalone_mode=False
+        cli, ["doctor", "--all-runs", "--directory", str(tmp_path)], standalone_mode=False
     )
     assert (audit.return_value, "1 archived run NOT FOUND" in audit.stdout) == (1, True)

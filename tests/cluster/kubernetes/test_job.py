@@ -15,7 +15,7 @@ from aiohttp.test_utils import TestServer
 from click.testing import CliRunner
 
 from agentraft_ray import Step, StepContext
-from agentraft_ray._cli.main import cli
+from agentraft_ray._cli.kubernetes_job import job as job_program
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.client import Client
 from agentraft_ray.cluster.kubernetes._job import BatchJob, ray_jobs
@@ -121,7 +121,7 @@ def test_cancel_command_succeeds_without_head_or_batch(
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_DIRECTORY", str(tmp_path / "missing"))
     command = cancel_command(names=["tickets"], ray_url=f"http://127.0.0.1:{free_port()}")
-    result = CliRunner().invoke(cli, command[1:], catch_exceptions=False)
+    result = CliRunner().invoke(job_program, command[4:], catch_exceptions=False)
     assert result.exit_code == 0
     assert last_report(result.stdout) == JobReport("tickets", "pending")
 
@@ -152,8 +152,6 @@ async def test_cancel_job_finds_executions_whose_jobs_are_deleted(
     async with coordinator_of(*Shop().steps(needs_approval=True), store="embedded") as coordinator:
         batches = [batch_of(coordinator, tickets(1), name=name) for name in executions + others]
         assert [(await batch.run()).waiting for batch in batches] == [1] * 6
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "agentraft_ray", *command[1:]
-        )
+        process = await asyncio.create_subprocess_exec(sys.executable, *command[1:])
         assert await process.wait() == 0
         assert [batch.name for batch in batches if (await batch.status()).cancelled] == executions

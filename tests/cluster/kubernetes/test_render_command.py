@@ -1,4 +1,4 @@
-"""The commands `agentraft kubernetes render` and `secrets`."""
+"""The command `agentraft kubernetes render`."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_deploy_guide_contains_the_example_manifests() -> None:
 
 
 def test_secrets_command_prints_the_cluster_secrets() -> None:
-    names = {item["metadata"]["name"] for item in kubernetes("secrets", EXAMPLES[0])}
+    names = {item["metadata"]["name"] for item in kubernetes("render", EXAMPLES[0], "--secrets")}
     assert names == {
         f"agentraft-{name}" for name in ("encryption", "ray-token", "ray-tls", "gcs", "log")
     }

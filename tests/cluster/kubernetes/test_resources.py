@@ -33,7 +33,7 @@ def test_fields_added_by_the_api_server_are_ignored() -> None:
 def test_chart_has_the_current_crds() -> None:
     committed = list(yaml.safe_load_all((DEPLOY / "helm/crds/agentraft.yaml").read_text()))
     assert committed == render_crds(), (
-        "Run: agentraft kubernetes crds > cluster/deploy/helm/crds/agentraft.yaml"
+        "Run: agentraft kubernetes render --crds > cluster/deploy/helm/crds/agentraft.yaml"
     )
 
 

@@ -68,7 +68,7 @@ def test_review_labels_the_displayed_output(
 ) -> None:
     save_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(1))[:2])
     monkeypatch.setattr("sys.stdin", io.StringIO("h\nq\n"))
-    assert verifier_command(["review", str(file), "--all"]) == 0
+    assert verifier_command(["cases", str(file), "--review", "all"]) == 0
     assert [case.expected for case in read_cases(file)] == [ErrorType.HALLUCINATION, ErrorType.NONE]
 
 

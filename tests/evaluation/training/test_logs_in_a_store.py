@@ -1,4 +1,4 @@
-"""Tests that `agentraft verifier logs` and `replay` read the configured store."""
+"""Tests that `agentraft verifier cases --collect` and `calibrate` read the configured store."""
 
 from __future__ import annotations
 
@@ -52,16 +52,14 @@ def test_encrypted_embedded_store_is_read_with_its_key(
             await store.close()
 
     asyncio.run(run())
-    assert verifier_command(["logs", "--out", "cases.jsonl", *arguments]) == 0
+    assert verifier_command(["cases", "cases.jsonl", "--collect", *arguments]) == 0
     assert [case.request.output for case in read_cases(tmp_path / "cases.jsonl")] == ["To Oslo"]
     (tmp_path / "short.py").write_text(
         "from agentraft_ray import RulesVerifier\nrules = RulesVerifier(max_length=5)\n"
     )
-    assert verifier_command(["replay", "--verifier", "short:rules", *arguments]) == 0
+    assert verifier_command(["cases", "cases.jsonl", "--verifier", "short:rules"]) == 0
     printed = capsys.readouterr().out.splitlines()
     assert "    rules-l1: SCOPE_CREEP, the output has 7 characters, more than 5" in printed
-    assert "would have rejected 1/1 = 100.0% (2.5 to 100.0) of the committed outputs" in printed
-    assert (
-        "these logs contain no rejected outputs; `agentraft run --keep-rejected` keeps them"
-        in printed
-    )
+    measure = ["calibrate", "--verifier", "short:rules", "--trust-verifiers"]
+    assert verifier_command([*measure, *arguments]) == 0
+    assert "false alarms  1/1 = 100.0% (2.5 to 100.0)" in capsys.readouterr().out

@@ -51,8 +51,15 @@ def labels(file: Path) -> list[tuple[str, str]]:
 def test_label_command_updates_last_or_given_attempt(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert verifier_command(["label", "cases.jsonl", "r1", "letter", "CONTRADICTION"]) == 0
-    assert verifier_command(["label", "cases.jsonl", "r1", "letter", "NONE", "--attempt", "0"]) == 0
+    assert (
+        verifier_command(["cases", "cases.jsonl", "--label", "r1", "letter", "CONTRADICTION"]) == 0
+    )
+    assert (
+        verifier_command(
+            ["cases", "cases.jsonl", "--label", "r1", "letter", "NONE", "--attempt", "0"]
+        )
+        == 0
+    )
     assert labels(file) == [
         ("NONE", "person"),
         ("CONTRADICTION", "person"),
@@ -72,7 +79,7 @@ def test_label_command_updates_last_or_given_attempt(
             ),
         ),
     ]:
-        assert verifier_command(["label", "cases.jsonl", *arguments]) == 2
+        assert verifier_command(["cases", "cases.jsonl", "--label", *arguments]) == 2
         assert why in capsys.readouterr().err
 
 
@@ -147,7 +154,12 @@ def test_case_file_is_private_and_keeps_its_permissions(
     write_cases(tmp_path / "cases.jsonl", [case("in Rome")])
     assert (tmp_path / "cases.jsonl").stat().st_mode & 0o777 == 0o600
     (tmp_path / "cases.jsonl").chmod(0o640)
-    assert verifier_command(["label", str(tmp_path / "cases.jsonl"), "r1", "letter", "FORMAT"]) == 0
+    assert (
+        verifier_command(
+            ["cases", str(tmp_path / "cases.jsonl"), "--label", "r1", "letter", "FORMAT"]
+        )
+        == 0
+    )
     assert (tmp_path / "cases.jsonl").stat().st_mode & 0o777 == 0o640
 
 
@@ -160,7 +172,7 @@ def test_review_command_labels_doubtful_cases(
     ]
     write_cases(file, [case("in Oslo"), *doubtful])
     monkeypatch.setattr(sys, "stdin", io.StringIO("r\n?\nh\n\nq\n"))
-    assert verifier_command(["review", "cases.jsonl"]) == 0
+    assert verifier_command(["cases", "cases.jsonl", "--review", "doubtful"]) == 0
     printed = capsys.readouterr().out
     assert "4 of 5 cases need a review" in printed
     assert (
@@ -174,5 +186,5 @@ def test_review_command_labels_doubtful_cases(
         *[("NONE", "log:committed")] * 2,
     ]
     monkeypatch.setattr(sys, "stdin", io.StringIO(""))
-    assert verifier_command(["review", "cases.jsonl", "--all"]) == 0
+    assert verifier_command(["cases", "cases.jsonl", "--review", "all"]) == 0
     assert "3 of 5 cases need a review" in capsys.readouterr().out

@@ -130,7 +130,7 @@ def test_batch_survives_loss_of_operator_api_server_and_head(
     assert rows.starts("pay") == Counter(range(7))
     results = rows.results()
     assert [row["id"] for row in results] == list("0123456")
-    audits = site.agentraft("audit", *(row["run_id"] for row in results))["reports"]
+    audits = site.agentraft("doctor", *(row["run_id"] for row in results))["reports"]
     assert [audit["commits"] for audit in audits] == [2, 1, 2, 2, 2, 2, 2]
     assert namespace.events("faults").count("Completed") == 1
 
@@ -156,7 +156,7 @@ def test_suspended_batch_completes_after_spec_change_and_approval(
     rows.unblock()
     namespace.apply(rows.batch("paused", maxConcurrency=3))  # which needs a new Job
     namespace.wait_for(BATCH, "paused", "WaitingForDecisions", succeeded=2, waiting=1)
-    site.agentraft("batch", "approve", name, "--all")
+    site.agentraft("review", "--batch", name, "--all", "approve")
     namespace.wait_for(BATCH, "paused", "Completed", succeeded=3, waiting=0, batchName=name)
     assert [row["status"] for row in rows.results()] == ["succeeded"] * 3
     assert rows.starts("pay") == Counter(range(3))
