@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("fast_polling")
 
 
 class Programs:
-    """Programs that share a store. Their rows run one at a time, and wait before they pay."""
+    """Programs that share a store. Their rows wait before they pay."""
 
     def __init__(self, stack: AsyncExitStack) -> None:
         self.started: list[int] = []
@@ -27,11 +27,11 @@ class Programs:
         self.may_pay = asyncio.Event()
         self._stack, self._store = stack, InMemoryCheckpointStore()
 
-    def batch(self, rows: Any = None) -> AsyncBatch:
+    def batch(self, rows: Any = None, max_concurrency: int = 1) -> AsyncBatch:
         """Return the batch as a new program has it."""
         coordinator = coordinator_of(Step("pay", self._step), store=self._store)
         self._stack.push_async_callback(coordinator.close)
-        return batch_of(coordinator, rows, max_concurrency=1)
+        return batch_of(coordinator, rows, max_concurrency=max_concurrency)
 
     async def start(self, rows: Any, **options: Any) -> asyncio.Task[BatchStatus]:
         """Run the batch in the background, and return once its plan has been applied."""
@@ -59,6 +59,23 @@ async def programs(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Programs]:
 
 def amounts(*values: int) -> list[dict[str, int]]:
     return [{"id": number, "amount": value} for number, value in enumerate(values)]
+
+
+async def test_second_program_warns_once_about_the_owner_of_its_rows(
+    programs: Programs, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "agentraft_ray")
+
+    def levels() -> list[str]:
+        return [record.levelname for record in caplog.records if "is owned by" in record.message]
+
+    first = asyncio.create_task(programs.batch(amounts(1, 2, 3), max_concurrency=3).run())
+    await until(lambda: len(programs.started) == 3)
+    second = asyncio.create_task(programs.batch(amounts(1, 2, 3), max_concurrency=3).run())
+    await until(lambda: len(levels()) == 3)
+    programs.may_pay.set()
+    await asyncio.gather(first, second)
+    assert levels() == ["WARNING", "INFO", "INFO"]
 
 
 async def test_second_program_finishes_the_rows_of_a_stopped_one(programs: Programs) -> None:

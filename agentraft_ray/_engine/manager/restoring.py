@@ -349,17 +349,16 @@ class RunRestorer(Generic[P]):
             return None
         if not pending.has_warned and not pending.passive:
             pending.has_warned = True
+            # A second driver of a batch waits for the same owner in every row.
+            level = logging.INFO
+            if not self._held.persistent and owner not in self._awaited_owners:
+                self._awaited_owners.add(owner)
+                level = logging.WARNING
             message = (
-                "run %s is owned by coordinator %s, which may have just died; waiting until its "
-                "lease expires"
+                "run %s is owned by coordinator %s; waiting until the run ends or that "
+                "coordinator's lease expires"
             )
-            _log.log(
-                logging.INFO if self._held.persistent else logging.WARNING,
-                message,
-                run_id,
-                owner,
-                extra={"run_id": run_id},
-            )
+            _log.log(level, message, run_id, owner, extra={"run_id": run_id})
         reports_outage = not self._held.persistent and not pending.passive
         return _Watch(
             Condition(
