@@ -83,6 +83,7 @@ class RunRestorer(Generic[P]):
         self._starter = starter
         self._find_pipeline = find_pipeline
         self._recoveries = asyncio.Semaphore(_MAX_RECOVERIES)
+        self._awaited_owners: set[str] = set()  # The owners that a warning has named.
         self._has_watched = False
 
     def recover(
