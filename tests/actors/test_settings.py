@@ -293,7 +293,9 @@ RAY_OPTIONS = here("test_ray_options_are_passed_to_ray_init")
 
 SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
     "wrap": {
-        "notify": ShownBy("notify/test_notifier.py", "test_thousand_rows_across_a_crash"),
+        "notify": ShownBy(
+            "coordinator/notify/test_notifier.py", "test_thousand_rows_across_a_crash"
+        ),
         "verifier": Runs(
             attempts_of_a_rejected_step, {"verifier": CallableVerifier(lambda _: True)}, 1, 3
         ),
@@ -436,7 +438,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "test_submitted_run_retries_failed_verifier_after_delay",
         ),
         "outage_retry_s": ShownBy(
-            "engine/test_outages.py",
+            "worker/journal/test_outages.py",
             "test_long_outage_suspends_the_step_after_its_other_calls",
         ),
         "replay_idle_s": ShownBy(

@@ -18,10 +18,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import click
 import pytest
 
-from agentraft_ray._cli.main import cli
 from tests.docs.pages import DOCS, ENVIRONMENT, PAGES, ROOT, blocks_of, follow_tutorial, page_id
 
 DOCTEST_MODULES = sorted(
@@ -138,45 +136,3 @@ def test_python_blocks_use_the_real_api() -> None:
 def test_api_check_detects_errors() -> None:
     code = "from agentraft_ray import Ledger, Task, Pipeline\nTask(name=1)\nPipeline.missing()"
     assert len(list(api_errors(code))) == 3
-
-
-def commands_of(page: Path) -> Iterator[str]:
-    """Yield the arguments of each `agentraft` command in shell blocks and inline code."""
-    for block in blocks_of(page):
-        if block.language in ("bash", "sh", "console"):
-            script = block.code.replace("\\\n", " ")
-            yield from re.findall(r"^[ $]*agentraft ([^#|&;\n]+)", script, re.MULTILINE)
-    yield from re.findall(r"`agentraft\s([^`#|&;]+)`", page.read_text())
-
-
-def unknown_words(arguments: str) -> list[str]:
-    """Return the subcommands and options in `arguments` that the command line does not have."""
-    words = re.sub(r"\"[^\"]*\"|'[^']*'", "TEXT", arguments).split()
-    context = click.Context(cli)
-    command: click.Command = cli
-    while isinstance(command, click.Group) and words and words[0][0].isalpha():
-        if (subcommand := command.get_command(context, words[0])) is None:
-            return words[:1]
-        command, words = subcommand, words[1:]
-    options = {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
-    used = [word.partition("=")[0] for word in words if re.match(r"--?[a-z]", word)]
-    return [option for option in used if option not in {*options, "--help"}]
-
-
-def test_documented_commands_exist() -> None:
-    errors = [
-        (page_id(page), arguments, unknown)
-        for page in PAGES
-        # Decision records also name commands that were removed.
-        if page.parent.name != "decisions"
-        for arguments in commands_of(page)
-        if (unknown := unknown_words(arguments))
-    ]
-    assert errors == []
-
-
-@pytest.mark.parametrize(
-    "arguments", ["nope", "batch nope", "batch run --nope", "verifier nope", "verifier logs --nope"]
-)
-def test_command_check_detects_errors(arguments: str) -> None:
-    assert unknown_words(arguments) == [arguments.rsplit(maxsplit=1)[-1]]

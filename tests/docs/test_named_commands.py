@@ -11,13 +11,16 @@ import click
 import pytest
 
 from agentraft_ray._cli.main import cli
-from tests.docs.pages import PAGES, ROOT
+from tests.docs.pages import PAGES, ROOT, blocks_of, page_id
 
 # A command starts a line, a code span or a clause, and ends before a pipe, a comment or a quote.
 _COMMAND = re.compile(r"(?:^ *|`|[:;] )agentraft +([a-z][^`;|#\n(]*)", re.MULTILINE)
-_THREAD_NAME = re.compile(r"^agentraft( [a-z]+)+$", re.MULTILINE)
+_THREAD_NAME = re.compile(
+    r"^agentraft (asks|group commit|rate limiter|run_sync|session|step watchdog|watch|work)$",
+    re.MULTILINE,
+)
 _SOURCES = ("agentraft_ray", "actors", "cluster", "examples", "benchmarks")
-_SUFFIXES = {".py", ".md", ".js", ".html", ".yaml", ".toml"}
+_SUFFIXES = {".py", ".js", ".html", ".yaml", ".toml"}
 
 
 def text_of(file: Path) -> str:
@@ -30,27 +33,57 @@ def text_of(file: Path) -> str:
     return re.sub(r"\\\n|(?<=`agentraft)\n", " ", text)
 
 
-def unknown_words(line: str) -> Iterator[str]:
-    words: list[str] = line.split()
+def commands_of(page: Path) -> Iterator[str]:
+    """Yield the arguments of each `agentraft` command in shell blocks and inline code."""
+    for block in blocks_of(page):
+        if block.language in ("bash", "sh", "console"):
+            script = block.code.replace("\\\n", " ")
+            yield from re.findall(r"^[ $]*agentraft ([^#|&;\n]+)", script, re.MULTILINE)
+    yield from re.findall(r"`agentraft\s([^`#|&;]+)`", page.read_text())
+
+
+def unknown_words(arguments: str) -> list[str]:
+    """Return the subcommands and options in `arguments` that the command line does not have."""
+    words = re.sub(r"\"[^\"]*\"|'[^']*'", "TEXT", arguments).split()
+    context = click.Context(cli)
     command: click.Command = cli
-    while isinstance(command, click.Group) and words and words[0].isalpha():
-        found = command.get_command(click.Context(command), name := words.pop(0))
-        if found is None:
-            yield name
-            return
-        command = found
-    known = {name for option in command.params for name in (*option.opts, *option.secondary_opts)}
-    yield from set(re.findall(r"(?<= )--[a-z-]+", line)) - known - {"--help"}
+    while isinstance(command, click.Group) and words and words[0][0].isalpha():
+        if (subcommand := command.get_command(context, words[0])) is None:
+            return words[:1]
+        command, words = subcommand, words[1:]
+    options = {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
+    used = [word.partition("=")[0] for word in words if re.match(r"--?[a-z]", word)]
+    return [option for option in used if option not in {*options, "--help"}]
+
+
+def test_documented_commands_exist() -> None:
+    errors = [
+        (page_id(page), arguments, unknown)
+        for page in PAGES
+        # Decision records and the changelog also name commands that were removed.
+        if page.parent.name != "decisions" and page.name != "CHANGELOG.md"
+        for arguments in commands_of(page)
+        if (unknown := unknown_words(arguments))
+    ]
+    assert errors == []
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    ["nope", "batch nope", "batch run --nope", "verifier nope", "verifier cases --nope"],
+)
+def test_command_check_detects_errors(arguments: str) -> None:
+    assert unknown_words(arguments) == [arguments.rsplit(maxsplit=1)[-1]]
 
 
 @pytest.mark.slow
-def test_named_commands_and_options_exist() -> None:
-    files = {file for name in _SOURCES for file in (ROOT / name).rglob("*")} | set(PAGES)
+def test_commands_in_messages_exist() -> None:
     named = [
-        (str(file.relative_to(ROOT)), line)
-        for file in sorted(files)
-        if file.suffix in _SUFFIXES and file.name != "CHANGELOG.md"
-        for line in _COMMAND.findall(text_of(file))
+        (str(file.relative_to(ROOT)), arguments)
+        for name in _SOURCES
+        for file in sorted((ROOT / name).rglob("*"))
+        if file.suffix in _SUFFIXES
+        for arguments in _COMMAND.findall(text_of(file))
     ]
     assert named
-    assert [(*place, word) for place in named for word in unknown_words(place[1])] == []
+    assert [(file, arguments) for file, arguments in named if unknown_words(arguments)] == []

@@ -348,8 +348,8 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         The server starts on demand and is shared by all processes that use the directory.
 
         Args:
-            directory: The data directory. Defaults to `AGENTRAFT_HOME`, or to `.agentraft` in the
-                working directory.
+            directory: The data directory. Defaults to the setting `directory`, then to
+                `AGENTRAFT_HOME`, and then to `.agentraft` in the project.
             **options: Keyword arguments for the constructor.
         """
         server = EmbeddedServer(directory)

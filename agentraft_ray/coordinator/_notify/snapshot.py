@@ -105,10 +105,12 @@ class Snapshot(msgspec.Struct):
         if not lines:
             return ""
         if any(need == _REVIEW for _, need in totals):
-            page, command = "review", "review"
+            page, command = "review", "agentraft review"
         else:
-            page, command = ("", "ls") if changed else ("batches", "batch list")
-        link = f"{monitor_url.rstrip('/')}/#/{page}" if monitor_url else f"Run: agentraft {command}"
+            page, command = (
+                ("", "agentraft show") if changed else ("batches", "agentraft batch status")
+            )
+        link = f"{monitor_url.rstrip('/')}/#/{page}" if monitor_url else f"Run: {command}"
         return "\n".join([*lines, link])
 
 
