@@ -14,6 +14,7 @@ import click
 
 from agentraft_ray._cli.batch_audit import audit_command
 from agentraft_ray._cli.batch_definition import last_definition
+from agentraft_ray._cli.cancel import cancel_rows, pause
 from agentraft_ray._cli.options import (
     Command,
     RunOptions,
@@ -707,6 +708,8 @@ def export(
 
 
 batch.add_command(audit_command)
+batch.add_command(pause)
+batch.add_command(cancel_rows)
 
 
 async def _summary(opened: AsyncBatch) -> _Summary:

@@ -1,4 +1,4 @@
-"""The `cancel` command, which works through the store and so reaches a run in any process."""
+"""The commands that stop runs and batches. They work through the store, so in any process."""
 
 from __future__ import annotations
 
@@ -14,63 +14,72 @@ from agentraft_ray.batch import AsyncBatch, RowFilter
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
 
-__all__ = ["cancel"]
+__all__ = ["cancel", "cancel_rows", "pause"]
 
 
 @click.command()
-@click.argument("run_id", required=False)
-@click.option("--batch", metavar="NAME", help="Cancel the selected rows of this batch.")
-@filter_options
-@click.option(
-    "--all", "is_all", is_flag=True, help="Cancel every unfinished row, and pause the batch."
-)
-@click.option(
-    "--pause", is_flag=True, help="Only stop starting rows, until `batch run` continues the batch."
-)
+@click.argument("run_id")
 @by_option
 @json_option
 @store_options
-def cancel(
-    run_id: str | None,
-    batch: str | None,
-    filters: RowFilter,
-    is_all: bool,
-    pause: bool,
-    by: str,
-    printer: Printer,
-    deployment: ClusterSettings,
-) -> None:
-    """Cancel a run or rows of a batch, in whichever process they are running.
-
-    Finished runs and rows are left unchanged. `retry` and `batch retry --status cancelled` run the
-    cancelled ones again.
+def cancel(run_id: str, by: str, printer: Printer, deployment: ClusterSettings) -> None:
+    """Cancel a run, in whichever process it is running. `retry` runs it again.
 
     \b
     Examples:
       agentraft cancel memo-17
-      agentraft cancel --batch november --status waiting
-      agentraft cancel --batch november --pause
     """  # noqa: D301
-    selections = any(value is not None for value in filters.values()) + is_all + pause
-    if run_id is not None and batch is None and not selections:
-        is_ended = with_client(deployment, lambda client: client.cancel(run_id, by=by))
-        printer.result(
-            {"run_id": run_id, "is_ended": is_ended},
-            f"{run_id} has ended"
-            if is_ended
-            else f"{run_id} will be cancelled as soon as its coordinator reads the request",
-        )
-    elif run_id is not None or batch is None or selections != 1:
-        raise click.UsageError(
-            "Pass RUN_ID, or --batch with one of: --all, --pause, or filters such as --status."
-        )
-    elif pause:
-        with_client(deployment, lambda client: AsyncBatch(client, batch).pause())
-        printer.result(
-            {"paused": batch}, f"Batch {batch} starts no further row. Rows in progress finish."
-        )
-    else:
-        rows = with_client(
-            deployment, lambda client: AsyncBatch(client, batch).cancel(by=by, **filters)
-        )
-        printer.result({"rows": rows}, f"Cancelled {count(rows, 'row')}.")
+    is_ended = with_client(deployment, lambda client: client.cancel(run_id, by=by))
+    printer.result(
+        {"run_id": run_id, "is_ended": is_ended},
+        f"{run_id} has ended"
+        if is_ended
+        else f"{run_id} will be cancelled as soon as its coordinator reads the request",
+    )
+
+
+@click.command("cancel")
+@click.argument("name")
+@filter_options
+@click.option(
+    "--all", "is_all", is_flag=True, help="Cancel every unfinished row, and pause the batch."
+)
+@by_option
+@json_option
+@store_options
+def cancel_rows(
+    name: str,
+    filters: RowFilter,
+    is_all: bool,
+    by: str,
+    printer: Printer,
+    deployment: ClusterSettings,
+) -> None:
+    """Cancel unfinished rows. `batch retry --status cancelled` runs them again.
+
+    \b
+    Examples:
+      agentraft batch cancel november --status waiting
+      agentraft batch cancel november --all
+    """  # noqa: D301
+    if is_all == any(value is not None for value in filters.values()):
+        raise click.UsageError("Pass either --all or filters such as --status.")
+    rows = with_client(deployment, lambda client: AsyncBatch(client, name).cancel(by=by, **filters))
+    printer.result({"rows": rows}, f"Cancelled {count(rows, 'row')}.")
+
+
+@click.command()
+@click.argument("name")
+@json_option
+@store_options
+def pause(name: str, printer: Printer, deployment: ClusterSettings) -> None:
+    """Stop starting rows in all processes. `batch run` continues the batch.
+
+    \b
+    Examples:
+      agentraft batch pause november
+    """  # noqa: D301
+    with_client(deployment, lambda client: AsyncBatch(client, name).pause())
+    printer.result(
+        {"paused": name}, f"Batch {name} starts no further row. Rows in progress finish."
+    )

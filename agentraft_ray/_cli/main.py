@@ -44,7 +44,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
         "show": _Command("show", "show", "List runs, or show or follow one run."),
         "resume": _Command("run", "resume", "Resume a run from its log."),
         "retry": _Command("run", "retry", "Retry a failed run, or repeat a run from a step."),
-        "cancel": _Command("cancel", "cancel", "Cancel a run or rows, or pause a batch."),
+        "cancel": _Command("cancel", "cancel", "Cancel a run."),
     },
     "Measure the checks": {
         "eval": _Command(

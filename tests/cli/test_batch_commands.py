@@ -269,8 +269,8 @@ def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
 
 def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
-    assert "--all" in agentraft("cancel", "--batch", "c", code=2).err
-    assert agentraft("cancel", "--batch", "c", "--id", "c0").out == "Cancelled 1 row.\n"
+    assert "--all" in agentraft("batch", "cancel", "c", code=2).err
+    assert agentraft("batch", "cancel", "c", "--id", "c0").out == "Cancelled 1 row.\n"
     approve = ("review", "--batch", "c", "--all", "approve")
     assert agentraft(*approve, "--cause", "approval:other", "--json").document == {"rows": 0}
     assert agentraft(*approve, "--row", "c1", "--row", "c2", "--json").document == {"rows": 2}
@@ -332,7 +332,7 @@ def test_interrupted_batch_continues(agentraft: Agentraft, project: Path) -> Non
 def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> None:
     command = [*run_command(project, "live", 30), "--concurrency", "1", "--json"]
     with held_at("live1", command, project) as process:
-        agentraft("cancel", "--batch", "live", "--pause")
+        agentraft("batch", "pause", "live")
         (project / "slow-live1").unlink()
         out, err = process.communicate(timeout=120)
     assert (json.loads(out)["state"], json.loads(out)["succeeded"]) == ("paused", 2), err
@@ -342,11 +342,9 @@ def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> Non
 def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "halt", 2, "more:gated")
     agentraft(*command, code=3)
-    assert agentraft("cancel", "--batch", "halt", "--pause", "--json").document == {
-        "paused": "halt"
-    }
+    assert agentraft("batch", "pause", "halt", "--json").document == {"paused": "halt"}
     status = agentraft("batch", "status", "halt", "--json").document
     assert (status["state"], status["waiting"]) == ("paused", 2)
     agentraft(*command, code=3)
-    agentraft("cancel", "--batch", "halt", "--all")
-    assert "BatchNotFound" in agentraft("cancel", "--batch", "typo", "--pause", code=1).err
+    agentraft("batch", "cancel", "halt", "--all")
+    assert "BatchNotFound" in agentraft("batch", "pause", "typo", code=1).err

@@ -480,7 +480,7 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         (("retry", "some", "--new-keys"), "require --step"),
         (("show", "some", "--limit", "3"), "--limit does not apply to one run"),
         (("show", "--outputs"), "--outputs does not apply to a list"),
-        (("cancel", "some", "--pause"), "Pass RUN_ID, or --batch"),
+        (("batch", "cancel", "some", "--all", "--stale"), "Pass either --all or filters"),
         (("review", "--all", "approve"), "--all requires --batch"),
         (("review", "--cause", "late"), "--cause must be one of"),
         (("nothing",), "No such command"),

@@ -38,7 +38,7 @@ def name(agentraft: Agentraft, project: Path) -> Iterator[str]:
     (project / "rows.jsonl").write_text("\n".join(rows))
     agentraft(*RUN, "--name", name, code=3)
     yield name
-    agentraft("cancel", "--batch", name, "--all")
+    agentraft("batch", "cancel", name, "--all")
 
 
 def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:

@@ -148,7 +148,7 @@ async def test_executing_work_is_rejected(store: Any) -> None:
         started.clear()
         batch = asyncio.create_task(coordinator.batch([KEPT], name="rows").aio.run())
         await started.wait()
-        with pytest.raises(InvalidConfig, match="--batch rows --pause"):
+        with pytest.raises(InvalidConfig, match="batch pause rows"):
             await coordinator.client.erase(batch="rows")
         await store.erase_runs(["a"])  # The run may also start just after the check.
         released.set()

@@ -116,7 +116,7 @@ async def _check_batches(logs: RunLogs, graph: RunGraph, scope: ErasureScope) ->
             if await table.is_driven(head := await table.head()):
                 raise InvalidConfig(
                     f"Batch {name!r} must not be running during an erasure. Stop it with "
-                    f"`agentraft cancel --batch {name} --pause`, and erase again."
+                    f"`agentraft batch pause {name}`, and erase again."
                 )
             scope.remaining |= {f"The input {url} of batch {name}." for url in head.inputs}
 
