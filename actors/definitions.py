@@ -20,7 +20,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import msgspec
 
-from agentraft_ray._engine.definitions import Definition, step_modules, with_redact_path
+from agentraft_ray._engine.definitions import Definition, step_modules
 from agentraft_ray._util.declarations import declaration_on
 from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._util.source_digests import source_digests
@@ -258,14 +258,11 @@ def definition_of(
         by_value["pipeline"] = found
     if verifier is not None and not verifier_path:
         by_value["verifier"] = verifier
-    encodable = with_redact_path(settings, modules)
-    if encodable is None:
-        by_value["redact"], encodable = settings.redact, replace(settings, redact=None)
     if by_value:
         return PickledDefinition(
-            pipeline_path, verifier_path, encodable, *_pickled(by_value, found.name)
+            pipeline_path, verifier_path, settings, *_pickled(by_value, found.name)
         )
-    return Definition(pipeline_path, verifier_path, encodable)
+    return Definition(pipeline_path, verifier_path, settings)
 
 
 def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipeline:
@@ -290,19 +287,13 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
         verifier = default_verifier()
     _check_kind(pipeline, Pipeline, definition.pipeline)
     _check_kind(verifier, Verifier, definition.verifier)
-    settings = (
-        replace(definition.settings, redact=by_value["redact"])
-        if "redact" in by_value
-        else definition.settings
-    )
-    return replace(compile_pipeline(pipeline, verifier, settings), definition=data)
+    return replace(compile_pipeline(pipeline, verifier, definition.settings), definition=data)
 
 
 def sources_of(compiled: CompiledPipeline) -> dict[str, str]:
     """Return the digests of the application modules that a loaded definition imports."""
     definition: PickledDefinition = decode(compiled.definition, PickledDefinition)
-    paths = (definition.pipeline, definition.verifier, definition.settings.redact)
-    named = [path.partition(":")[0] for path in paths if isinstance(path, str)]
+    named = [path.partition(":")[0] for path in (definition.pipeline, definition.verifier)]
     steps = step_modules(compiled.pipeline)
     packages = {name.partition(".")[0] for name in (*named, *steps)}
     return source_digests(

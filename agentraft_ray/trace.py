@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, fields
 from typing import Any, Literal, get_args
 
 from agentraft_ray.taxonomy import Cost, CostView
 
-__all__ = ["Action", "BlockedAction", "CallStatus", "Redact", "TraceKind", "TracedCall"]
+__all__ = ["Action", "BlockedAction", "CallStatus", "TraceKind", "TracedCall"]
 
 TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
 _RecordedStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
 CallStatus = Literal[_RecordedStatus, "running", "waiting"]
-
-Redact = Callable[[str, dict[str, Any]], Mapping[str, Any]]
-"""A function that takes a call's name and a copy of its arguments, and returns those to record."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import sys
-from dataclasses import replace
 from types import ModuleType
 
 import msgspec
@@ -25,7 +24,6 @@ __all__ = [
     "document_name",
     "importable_part",
     "step_modules",
-    "with_redact_path",
 ]
 
 
@@ -75,31 +73,19 @@ def step_modules(pipeline: Pipeline) -> list[str]:
     ]
 
 
-def with_redact_path(settings: RunSettings, modules: list[str]) -> RunSettings | None:
-    """Replace the redaction hook with its import path, or return None if it has no path."""
-    redact = settings.redact
-    if redact is None or isinstance(redact, str):
-        return settings
-    path = path_of(redact, [*filter(None, [getattr(redact, "__module__", None)]), *modules])
-    return replace(settings, redact=path) if path else None
-
-
 def importable_part(compiled: CompiledPipeline) -> Definition:
     """Return a definition with only the pipeline's settings and known import paths."""
     if compiled.definition:
         return msgspec.msgpack.decode(compiled.definition, type=Definition)
     modules = application_modules(step_modules(compiled.pipeline))
-    settings = with_redact_path(compiled.settings, modules) or replace(
-        compiled.settings, redact=None
-    )
-    return Definition(path_of(compiled.pipeline, modules), "", settings)
+    return Definition(path_of(compiled.pipeline, modules), "", compiled.settings)
 
 
 class DefinitionRecorder:
     """A writer that stores an in-process pipeline's definition for `agentraft resume RUN`.
 
-    Nothing is written if the pipeline, an explicit verifier or the redaction hook is not a variable
-    of an importable module. An existing definition is kept, because a cluster may rely on it.
+    Nothing is written if the pipeline or an explicit verifier is not a variable of an importable
+    module. An existing definition is kept, because a cluster may rely on it.
     """
 
     def __init__(
@@ -135,15 +121,12 @@ class DefinitionRecorder:
         pipeline = (
             self._pipeline if isinstance(self._pipeline, str) else path_of(self._pipeline, modules)
         )
-        settings = with_redact_path(self._settings, modules)
-        if settings is None:
-            return None
         if self._verifier is None:
-            return Definition(pipeline, "", settings) if pipeline else None
+            return Definition(pipeline, "", self._settings) if pipeline else None
         verifier = (
             self._verifier if isinstance(self._verifier, str) else path_of(self._verifier, modules)
         )
-        return Definition(pipeline, verifier, settings) if pipeline and verifier else None
+        return Definition(pipeline, verifier, self._settings) if pipeline and verifier else None
 
 
 def application_modules(first: list[str]) -> list[str]:

@@ -340,7 +340,6 @@ async def fork(
     await logs.admitted(run_id)
     origin, records = await _read(logs, run_id)
     plan = plan or origin.plan
-    plan.check_redaction(origin.plan.policies.redacts, f"Run {run_id!r}")
     index = plan.index_of(step)
     if index is None:
         raise FingerprintMismatch(plan.unknown_step(step), run_id=run_id, changed=step)

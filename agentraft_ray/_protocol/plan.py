@@ -7,7 +7,6 @@ that produced it. The plan's digest is the pipeline's fingerprint. A repeated bl
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterator
 from functools import lru_cache
 from typing import Literal, NamedTuple
@@ -16,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._util.identity import digest, digest_of_parts
-from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, InvalidPipeline
+from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.limits import OnBreakerOpen, OnUndecided
 from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, Cost
 
@@ -165,9 +164,6 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     step_verifiers: tuple[str, ...] = ()
     on_undecided: OnUndecided = "ask"
     outage_timeout_s: float = 900.0
-    # Part of the fingerprint, so that a process without the redaction hook cannot resume the run.
-    # It holds the names of the hooks. Release 0.2 recorded only True.
-    redacts: bool | tuple[str, ...] = False
 
 
 class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
@@ -245,20 +241,6 @@ class Plan:
                 f"run {run_id}: {self.unknown_step(name)}", run_id=run_id, step=name
             )
         return index
-
-    def check_redaction(self, required: bool | tuple[str, ...], subject: str) -> None:
-        """Raise FingerprintMismatch if the plan lacks a redaction hook that `subject` had."""
-        own = self.policies.redacts
-        needed, given = (
-            Counter(() if isinstance(names, bool) else names) for names in (required, own)
-        )
-        if (missing := needed - given) or (required and not own):
-            raise FingerprintMismatch(
-                f"{subject} was recorded with a redaction hook that pipeline {self.spec.name!r} "
-                f"lacks ({', '.join(missing) or 'unnamed'}). Set the hook with Pipeline(redact=). "
-                "To replace a hook, give the new function the same __name__.",
-                changed="redact",
-            )
 
     def unknown_step(self, name: str) -> str:
         """Return the error message for an unknown step name, with the first valid names."""
@@ -361,7 +343,6 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
     policies = Policies(
         verifier=spec.policies.verifier,
         step_verifiers=spec.policies.step_verifiers,
-        redacts=spec.policies.redacts,
     )
     block = (replace(step, **kept, voters=((),) if step.voters else ()) for step in spec.block)
     return replace(spec, block=tuple(block), policies=policies)

@@ -431,8 +431,8 @@ class CallDetails(_Value, frozen=True):
 
     Attributes:
         name: The name of the function, tool, model or pipeline, without any arguments.
-        arguments: The encoded arguments by parameter name, after redaction, or None if there are
-            none.
+        arguments: The encoded arguments by parameter name, with secrets masked, or None if there
+            are none.
         view: The result in a framework-neutral form (see `encode_view`), or None if the record's
             output is the result.
         error: The error text. It is also set if a tool returned a result that reports a failure.
@@ -440,8 +440,8 @@ class CallDetails(_Value, frozen=True):
         sample: The number of the sample that made the call, if the step votes.
         actions: The effects and blocked calls of a child run that has ended (see `encode_actions`),
             or the tools that ran at a model's provider. None if there are none.
-        digests: The `comparison_digest` of each validated argument and default before redaction,
-            or None if they are not known.
+        digests: The `comparison_digest` of each validated argument and default, including
+            secrets, or None if they are not known.
         digest_key: The key of those digests.
         entities: The lease keys of an effect inside another effect, whose confirmation frees them.
         function: The name of the undeclared function that was passed to `ctx.once`, or "".

@@ -147,12 +147,19 @@ class Codec:
     """An encoder and decoder for values.
 
     Without `classes`, instances are decoded as the plain data of their fields. With `sort_keys`,
-    equal dicts have equal encodings and are decoded with sorted keys.
+    equal dicts have equal encodings and are decoded with sorted keys. `on_secret` returns the value
+    to encode in place of a secret, such as pydantic's `SecretStr`, which is otherwise rejected.
     """
 
     def __init__(
-        self, classes: Classes | None = None, *, sort_keys: bool = False, is_exact: bool = False
+        self,
+        classes: Classes | None = None,
+        *,
+        sort_keys: bool = False,
+        is_exact: bool = False,
+        on_secret: Callable[[Any], Any] | None = None,
     ) -> None:
+        self._on_secret = on_secret
         self._is_exact = is_exact  # see `check_stored_fields`
         self._classes = classes
         self._sort_keys = sort_keys
@@ -224,6 +231,8 @@ class Codec:
         return self._special(value, kind, depth)
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
+        if self._on_secret is not None and hasattr(kind, "get_secret_value"):
+            return self._tree(self._on_secret(value), depth + 1)
         name = None if self._classes is None else self._classes.name_of(kind)
         if issubclass(kind, enum.Enum):
             inner = self._tree(value.value, depth + 1)

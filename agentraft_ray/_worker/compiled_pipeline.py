@@ -23,10 +23,7 @@ from agentraft_ray._protocol.plan import (
 from agentraft_ray._protocol.records import CallSite, OwnerCode
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
-from agentraft_ray._util.calibration_files import version_of
-from agentraft_ray._util.code_parts import Reachable
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
-from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.pipeline_code import PipelineCode
@@ -48,10 +45,8 @@ from agentraft_ray.limits import (
     RetryPolicy,
 )
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
-from agentraft_ray.pipeline._step import function_name
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
-from agentraft_ray.trace import Redact
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
@@ -98,8 +93,6 @@ class RunSettings:
     on_undecided: OnUndecided | None = None  # None uses the pipeline's setting.
     outage_timeout_s: float = 900.0
     prices: dict[str, Price] = field(default_factory=dict)
-    # A `Redact` function or its import path. An encoded definition holds only the path.
-    redact: Any = None
     rate_limits: dict[str, RateLimit] = field(default_factory=dict)
 
 
@@ -148,7 +141,6 @@ class CompiledPipeline:
     calibrated: FreshCalibration | None = None
     definition: bytes = field(default=b"", repr=False)
     prices: dict[str, Price] = field(default_factory=dict, repr=False)
-    redact: Redact | None = field(default=None, repr=False)
     rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
     # The settings that the pipeline was compiled from.
     settings: RunSettings = field(default_factory=RunSettings, repr=False, compare=False)
@@ -156,9 +148,7 @@ class CompiledPipeline:
     @property
     def child_settings(self) -> RunSettings:
         """The settings that child runs inherit."""
-        return RunSettings(
-            limits=self.limits, prices=self.prices, redact=self.redact, rate_limits=self.rate_limits
-        )
+        return RunSettings(limits=self.limits, prices=self.prices, rate_limits=self.rate_limits)
 
     def limit_scope(self, permits: Permits, *, is_batch: bool) -> LimitScope | None:
         """Return the rate limits and limiter for a run's steps and verifiers, or None."""
@@ -275,7 +265,6 @@ def compile_pipeline(
     _check_bounds(pipeline, verifier)
     policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
-    hooks = _hooks_of(pipeline, settings)
     return CompiledPipeline(
         pipeline,
         plan,
@@ -285,61 +274,9 @@ def compile_pipeline(
         plain,
         settings.require_calibration,
         prices=settings.prices,
-        redact=_HookChain(hooks) if len(hooks) > 1 else next(iter(hooks), None),
         rate_limits=settings.rate_limits,
         settings=settings,
     )
-
-
-@dataclass(frozen=True)
-class _HookChain:
-    hooks: tuple[Redact, ...]
-
-    def __call__(self, name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        for hook in self.hooks:
-            arguments = {**hook(name, arguments)}
-        return arguments
-
-
-def _hook_name(hook: Redact) -> str:
-    """Return a hook's name, with a digest of any content that the name does not identify.
-
-    The module is omitted, because it differs when a script is imported.
-    """
-    name = function_name(hook)
-    if hasattr(hook, "__name__") and name != "<lambda>":
-        return name
-    if isinstance(hook, partial):
-        name, bound = _hook_name(hook.func), (hook.args, sorted(hook.keywords.items()))
-        if not any(bound):
-            return name
-        content = Reachable(bound, hook.func.__module__)
-    else:
-        content = Reachable(hook, hook.__module__)
-    if content.hidden:
-        raise InvalidConfig(
-            "redact must be a named function if its content cannot be compared between processes "
-            f"({', '.join(sorted(content.hidden))}), got {name}. Define the hook with def."
-        )
-    return f"{name}#{version_of(ascii(content.parts))}"
-
-
-def _hooks_of(pipeline: Pipeline, settings: RunSettings) -> tuple[Redact, ...]:
-    """Return the pipeline's redaction hook, and then the hooks of `wrap` and of parent runs."""
-    given: Any = (
-        import_object(settings.redact) if isinstance(settings.redact, str) else settings.redact
-    )
-    hooks: list[Redact] = []
-    for hook in (pipeline.redact, *(given.hooks if isinstance(given, _HookChain) else [given])):
-        if hook is None or hook in hooks:
-            continue
-        if not callable(hook) or _is_async(hook):
-            raise InvalidConfig(
-                "redact must be a synchronous function of a call's name and arguments, got "
-                f"{hook!r:.100}"
-            )
-        hooks.append(hook)
-    return tuple(hooks)
 
 
 def _check_bounds(pipeline: Pipeline, verifier: Verifier) -> None:
@@ -458,7 +395,6 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         step_verifiers=own if any(own) else (),
         on_undecided=on_undecided,
         outage_timeout_s=settings.outage_timeout_s,
-        redacts=tuple(map(_hook_name, _hooks_of(pipeline, settings))) or False,
     )
     try:
         spec = PlanSpec(pipeline.name, tuple(steps), pipeline.repeats, policies)

@@ -65,7 +65,12 @@ from agentraft_ray._worker.journal.questions import (
     as_json,
     checked_question,
 )
-from agentraft_ray._worker.journal.recording import TraceSpec, bound_arguments, is_lasting
+from agentraft_ray._worker.journal.recording import (
+    TraceSpec,
+    bound_arguments,
+    encode_arguments,
+    is_lasting,
+)
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.sanitize import plain_text
@@ -87,7 +92,7 @@ from agentraft_ray.verifier.base import Verifier
 __all__ = ["MAX_NAME_CHARS", "StepJournal", "digest_of_arguments", "journal_of"]
 
 MAX_NAME_CHARS = 200
-_ARGUMENTS = Codec(sort_keys=True)
+_ARGUMENTS = Codec(sort_keys=True, on_secret=lambda secret: secret.get_secret_value())
 
 
 class StepJournal:
@@ -259,9 +264,8 @@ class StepJournal:
         args, kwargs = replaced(function, args, kwargs, arguments)
         key = self._key_of(declared, arguments)
         scope = self.scope.child(b"declared effect", name.encode(), key.arguments)
-        shown = as_json(self.execution.arguments.masked(name, arguments))
         spec = CallSpec(
-            name=plain_text(f"{name} {shown}", MAX_NAME_CHARS),
+            name=plain_text(f"{name} {as_json(arguments)}", MAX_NAME_CHARS),
             fn=functools.partial(function, *args, **kwargs),
             arguments=key.arguments,
             output_type=_type_of(function, ReceiptType),
@@ -425,12 +429,9 @@ class StepJournal:
             b"question", question.text.encode(), key, *map(str.encode, question.options)
         )
         text = question.text
-        if approves is not None:  # The real arguments have already determined the question's id.
-            real = approves.arguments()
-            shown = self.execution.arguments.masked(approves.name, real)
-            text = approval_text(approves.name, shown)
-            asked = question.text if shown is real else plain_text(text, len(text))
-            question = replace(question, cause="approval", text=asked)
+        if approves is not None:
+            text = approval_text(approves.name, approves.arguments())
+            question = replace(question, cause="approval")
         trace = TraceSpec("question", "ask", lambda: {"question": text}) if known is None else None
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
@@ -572,8 +573,8 @@ class _QuestionCall(StepCall):
     async def produce(self) -> CallOutcome:
         answer, trace = self._known or await self._valid_answer(), self.spec.trace
         if trace is not None and self.details is not None and self._is_from_user(answer):
-            arguments = self.execution.arguments.encode(
-                trace.name, {**trace.arguments(), "origin": "human"}
+            arguments = encode_arguments(
+                {**trace.arguments(), "origin": "human"}, self.execution.limits
             )
             self.details = replace(self.details, arguments=arguments)
         outcome = CallOutcome(encode_output(answer))
@@ -625,7 +626,7 @@ class _ApprovalCall(_QuestionCall):
             self.details = CallDetails(
                 call.kind,
                 call.name,
-                self.execution.arguments.encode(call.name, call.arguments()),
+                encode_arguments(call.arguments(), self.execution.limits),
                 error=REFUSAL_HINT,
             )
             event = replace(

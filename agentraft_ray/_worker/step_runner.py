@@ -332,7 +332,6 @@ class RunningStep:
             replay,
             compiled.limits,
             outage_timeout_s,
-            compiled.redact,
             self._interceptor,
         )
         restriction = "" if replay.may_act else "votes"

@@ -157,7 +157,7 @@ class AgentRun:
     ) -> None:
         self.ctx = ctx
         self.journal: StepJournal = journal_of(ctx)
-        self.transcript = ConversationRecorder(self.journal.execution.arguments, ctx.task)
+        self.transcript = ConversationRecorder(ctx.task)
         self._scope = self.journal.scope.child(b"agent", name.encode())
         guarded = set(() if guard is None else filter(guard.lists, guard.effects))
         unmatched = set(() if guard is None else guard.remote_effects)
@@ -403,7 +403,7 @@ class AgentRun:
             lost_result=LOST_RESULT,
             action=action,
         )
-        return label(f"{key.name} {as_json(self.transcript.masked(key.name, arguments))}"), effect
+        return label(f"{key.name} {as_json(by_name(arguments))}"), effect
 
     def track_state(self) -> TrackedState | None:
         """Return a tracker of the state changes of a call that starts now, for `CallSpec.state`.

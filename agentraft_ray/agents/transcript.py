@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple
 
 from agentraft_ray._providers.responses import ProviderTool
-from agentraft_ray._worker.journal.recording import ArgumentEncoder, TraceSpec, tolerating_errors
+from agentraft_ray._worker.journal.recording import TraceSpec, tolerating_errors
 from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.trace import TracedCall, TraceKind
@@ -57,7 +57,6 @@ class ConversationRecorder:
     Its cost per call does not grow with the conversation.
 
     Args:
-        encoder: The encoder that masks the arguments of tool calls.
         task: The task of the run.
 
     Attributes:
@@ -65,10 +64,9 @@ class ConversationRecorder:
             that the run started with.
     """
 
-    def __init__(self, encoder: ArgumentEncoder, task: Task) -> None:
+    def __init__(self, task: Task) -> None:
         self._goal = None if task.parent else task.goal
         self.has_begun = False
-        self._encoder = encoder
         # Only hashes are kept, because the instructions can differ in every turn.
         self._instructions: set[int] = set()
 
@@ -87,9 +85,7 @@ class ConversationRecorder:
 
         def result(recorded: Any) -> dict[str, Any]:
             text, tool_calls = view.response(recorded)
-            calls = [
-                {"name": tool, "arguments": self.masked(tool, given)} for tool, given in tool_calls
-            ]
+            calls = [{"name": tool, "arguments": by_name(given)} for tool, given in tool_calls]
             return {"content": text, "tool_calls": calls}
 
         def remote_calls() -> list[TracedCall]:
@@ -97,7 +93,7 @@ class ConversationRecorder:
                 TracedCall(
                     kind="tool",
                     name=tool.name,
-                    arguments=self.masked(tool.name, tool.given),
+                    arguments=by_name(tool.given),
                     result=tool.result,
                     status="failed" if tool.has_failed else "succeeded",
                     is_generated=tool.name == "advisor",  # This tool consults another model.
@@ -108,15 +104,6 @@ class ConversationRecorder:
         return TraceSpec(
             "model", name, lambda: {"messages": messages}, result, remote_calls=remote_calls
         )
-
-    def masked(self, tool: str, arguments: Any) -> dict[str, Any]:
-        """Return a tool call's arguments by parameter name, redacted for recording in the log.
-
-        Args:
-            tool: The name of the tool.
-            arguments: The arguments as a mapping or as JSON text.
-        """
-        return dict(self._encoder.masked(tool, by_name(arguments)))
 
     def _described(self, role: str, text: str) -> dict[str, str]:
         if role == "human":

@@ -657,8 +657,6 @@ class AsyncBatch:
         return settings
 
     def _configure(self, head: Head, runner: CoordinatorPort) -> None:
-        runner.compiled.plan.check_redaction(head.redacts, f"Batch {self.name!r}")
-        head.redacts = runner.compiled.plan.policies.redacts
         settings = self._settings_over(head)
         if settings.canary != head.settings.canary:
             head.canary_started, head.canary_marks = 0, b""

@@ -56,7 +56,6 @@ from agentraft_ray.limits import (
 )
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._step import ray_options_of
-from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.rules import RulesVerifier
 from agentraft_ray.verifier.tiered import TieredVerifier
@@ -126,7 +125,6 @@ def wrap(
     keep_rejected: bool = False,
     on_undecided: OnUndecided | None = None,
     encryption_key: bytes | str | None = None,
-    redact: Redact | str | None = None,
     limits: Limits | None = None,
     notify: str | Sequence[str] | None = None,
     cluster: ClusterPort | None = None,
@@ -189,8 +187,6 @@ def wrap(
         encryption_key: A key of 32 bytes, raw or in base64, with which records and blobs are
             encrypted (AES-GCM). Defaults to the key of the store object, and else to
             `AGENTRAFT_ENCRYPTION_KEY`. A store's first writer decides whether it is encrypted.
-        redact: A redaction hook or its import path, which applies after the pipeline's own hook.
-            Prefer `Pipeline(redact=)`, which every process that loads the pipeline receives.
         limits: See `Limits`. For a store that `wrap` opens, `AGENTRAFT_RETENTION_S`,
             `AGENTRAFT_ARCHIVE_RETENTION_S` and `AGENTRAFT_IDEMPOTENCY_TTL_S` replace the defaults,
             as do those settings in `agentraft.toml`.
@@ -243,7 +239,6 @@ def wrap(
         on_undecided=on_undecided,
         prices=checked_prices(prices),
         rate_limits=checked_rate_limits(rate_limits),
-        redact=redact,
     )
     hook = on_event or given.on_event
     if cluster is not None:

@@ -111,8 +111,7 @@ class _BaseTrace:
 
         Args:
             tool: The tool, or its name.
-            **arguments: Values that the validated arguments or defaults of the call must have,
-                before redaction.
+            **arguments: Values that the validated arguments or defaults of the call must have.
 
         Raises:
             ValueError: An argument cannot be compared, so an earlier call may or may not match.

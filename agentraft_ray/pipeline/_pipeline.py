@@ -9,7 +9,6 @@ from typing import Any, Protocol
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.limits import OnUndecided
 from agentraft_ray.pipeline._step import AnyStepFunction, Step, function_name
-from agentraft_ray.trace import Redact
 
 
 class OutputCodec(Protocol):
@@ -30,9 +29,6 @@ class Pipeline:
         name: The name of the pipeline.
         on_undecided: Whether to ask a human ("ask") or to fail the run immediately ("fail") when
             the verifiers cannot decide on an output.
-        redact: A function `(name, arguments) -> arguments` that masks the arguments of a call
-            before they are recorded, also in child runs. The call receives the real arguments. If
-            the function raises, all arguments of that call are masked.
 
     Raises:
         InvalidPipeline: There are no steps, two steps have the same name, or `after` names an
@@ -48,11 +44,9 @@ class Pipeline:
         name: str = "pipeline",
         *,
         on_undecided: OnUndecided = "ask",
-        redact: Redact | None = None,
     ) -> None:
         self.name = name
         self.on_undecided = on_undecided
-        self.redact = redact
         self.repeats = 1
         # Cached by `runtime.outputs.output_types`, and never pickled.
         self.output_types: Sequence[OutputCodec] | None = None
@@ -74,7 +68,6 @@ class Pipeline:
         name: str = "pipeline",
         *,
         on_undecided: OnUndecided = "ask",
-        redact: Redact | None = None,
     ) -> Pipeline:
         """Return a chain that repeats a step, or a block of steps, a number of times.
 
@@ -86,7 +79,6 @@ class Pipeline:
             times: The number of repetitions.
             name: The name of the pipeline.
             on_undecided: See `Pipeline`.
-            redact: See `Pipeline`.
 
         Raises:
             InvalidPipeline: `times` is less than 1, or a step sets `after`.
@@ -99,7 +91,7 @@ class Pipeline:
                 f"pipeline {name!r}: repeated steps always form a chain, so they must not set "
                 "after=."
             )
-        repeated = cls(block, name, on_undecided=on_undecided, redact=redact)
+        repeated = cls(block, name, on_undecided=on_undecided)
         repeated.repeats = times
         return repeated
 

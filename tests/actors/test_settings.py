@@ -350,10 +350,6 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "engine/test_fork_resume.py",
             "test_run_resumes_after_keep_rejected_is_enabled",
         ),
-        "redact": ShownBy(
-            "worker/journal/test_trace.py",
-            "test_redaction_masks_arguments_without_changing_identity",
-        ),
         "on_event": ShownBy(
             "worker/journal/test_trace.py", "test_events_report_calls_without_values"
         ),

@@ -19,10 +19,6 @@ from tests.worker.helpers import coordinator_for, run_with_answers
 FIRST, SECOND = UUID(int=171), UUID(int=172)
 
 
-def mask(_: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    return {name: "***" if name == "order" else value for name, value in arguments.items()}
-
-
 def single_refund(paid: list[int]) -> tuple[Guard, Any]:
     guard = Guard()
 
@@ -41,7 +37,7 @@ def single_refund(paid: list[int]) -> tuple[Guard, Any]:
 
 @pytest.mark.slow
 @each_framework
-async def test_spelling_defaults_and_redaction_hide_no_call(framework: str) -> None:
+async def test_spelling_and_defaults_hide_no_call(framework: str) -> None:
     paid: list[int] = []
     guard, refund = single_refund(paid)
 
@@ -59,13 +55,12 @@ async def test_spelling_defaults_and_redaction_hide_no_call(framework: str) -> N
         [("refund", {"order": str(SECOND), "amount": 5})],
     )
     step = step_for(framework, model, [look_up, refund], guard)
-    assert (await run_with_answers(coordinator_for(step, redact=mask))).success
+    assert (await run_with_answers(coordinator_for(step))).success
     assert paid == [1, 3]
 
 
-@pytest.mark.parametrize("redact", [None, mask])
 @pytest.mark.parametrize("route", ["direct", "once", "child"])
-async def test_plain_call_is_found_after_a_replay(route: str, redact: Any) -> None:
+async def test_plain_call_is_found_after_a_replay(route: str) -> None:
     paid: list[int] = []
     _, refund = single_refund(paid)
     child = Pipeline([lambda _: refund(FIRST, 1)])
@@ -81,8 +76,8 @@ async def test_plain_call_is_found_after_a_replay(route: str, redact: Any) -> No
                 await refund(*arguments)
         return "done"
 
-    assert (await run_with_answers(coordinator_for(step, redact=redact), "yes")).success
-    assert paid == ([1] if route == "child" and redact else [1, 4])
+    assert (await run_with_answers(coordinator_for(step), "yes")).success
+    assert paid == [1, 4]
 
 
 def test_digest_depends_on_the_value_and_not_on_its_form() -> None:

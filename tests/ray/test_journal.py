@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import SecretStr
 
 from agentraft_ray import (
     Guard,
@@ -59,16 +60,16 @@ async def checkout(ctx: StepContext) -> str:
     return await payment
 
 
-def total_of(card: str, notes: str) -> int:
+def total_of(card: SecretStr, notes: str) -> int:
     return 1250
 
 
 async def refund(ctx: StepContext) -> int:
-    return await ctx.once("refund", total_of, "4111", "")
+    return await ctx.once("refund", total_of, SecretStr("4111"), "")
 
 
 async def reply(ctx: StepContext) -> str:
-    total = await ctx.call(total_of, "4111", "long " * 20_000, verify=RulesVerifier())
+    total = await ctx.call(total_of, SecretStr("4111"), "long " * 20_000, verify=RulesVerifier())
     await ctx.run(REFUND, Task("Refund"))
     return f"We refunded {total if ctx.task.inputs['is_true'] else 77 + ctx.attempt} EUR."
 
@@ -105,13 +106,8 @@ async def test_effect_is_retried_within_step_and_finishes_after_timeout(
     assert file.read_text().split() == ["step", "request", "request", "step"]
 
 
-async def test_calls_are_redacted_and_verified_on_cluster(cluster: Cluster) -> None:
-    coordinator = wrap(
-        REPLY,
-        verifier=RulesVerifier(),
-        cluster=cluster,
-        redact=lambda name, arguments: {**arguments, "card": "***"},
-    )
+async def test_calls_are_masked_and_verified_on_cluster(cluster: Cluster) -> None:
+    coordinator = wrap(REPLY, verifier=RulesVerifier(), cluster=cluster)
     async with coordinator:
         true = await coordinator.run(Task("Reply", {"is_true": True}))
         [invented] = [
@@ -120,7 +116,7 @@ async def test_calls_are_redacted_and_verified_on_cluster(cluster: Cluster) -> N
     assert (true.status, invented.status) == ("succeeded", "failed")
     for result in (true, invented):
         assert [(effect.step, effect.arguments, effect.result) for effect in result.effects] == [
-            ("refund", {"card": "***", "notes": ""}, 1250)
+            ("refund", {"card": "[secret]", "notes": ""}, 1250)
         ]
 
 

@@ -10,9 +10,9 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
 from pyarrow import parquet
+from pydantic import SecretStr
 
 from agentraft_ray import (
     Budget,
@@ -37,27 +37,23 @@ from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.errors import ActionBlocked, CallFailed
 from agentraft_ray.evaluation import BatchAudit, evaluate
 
-CARD = "MARKER_card"  # Only ever an argument that `mask` removes.
+CARD = SecretStr("MARKER_card")
 guard = Guard()
 
 
-def mask(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    return {key: "***" if key == "card" else value for key, value in arguments.items()}
-
-
 @guard.effect(entity="card")
-def charge(card: str, amount: int, memo: str) -> str:
+def charge(card: SecretStr, amount: int, memo: str) -> str:
     return f"Charged for {memo}."
 
 
 @guard.before(charge)
-def within_limit(card: str, amount: int) -> VerificationResult | bool:
+def within_limit(card: SecretStr, amount: int) -> VerificationResult | bool:
     if amount > 100:
         raise ValueError(f"MARKER_hint: too much for {card}")
     return amount < 50 or VerificationResult.abstain(f"Unusual for {card}")
 
 
-def look_up(card: str) -> str:
+def look_up(card: SecretStr) -> str:
     raise LookupError(f"MARKER_error: no {card!r}") from KeyError(card)
 
 
@@ -78,8 +74,8 @@ async def negotiate(ctx: StepContext) -> str:
 
 
 CHILD = Pipeline([pay], "child")
-PAYMENT = Pipeline([pay], "payment", redact=mask)
-MARKER_definition = Pipeline([negotiate, pay], "MARKER_pipeline", redact=mask)
+PAYMENT = Pipeline([pay], "payment")
+MARKER_definition = Pipeline([negotiate, pay], "MARKER_pipeline")
 
 
 @dataclass

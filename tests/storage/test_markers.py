@@ -10,7 +10,7 @@ from tests.storage.scenario import markers_in, use_everything, world_in
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 
-async def test_plain_store_has_every_marker_except_the_redacted_one(tmp_path: Path) -> None:
+async def test_plain_store_has_every_marker_except_the_secret(tmp_path: Path) -> None:
     async with world_in(tmp_path) as world:
         names = await use_everything(world)
     assert markers_in(world.directory, names | {"card"}) == names

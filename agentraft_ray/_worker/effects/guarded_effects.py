@@ -42,9 +42,12 @@ from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.call import CallOutcome, history_of
 from agentraft_ray._worker.journal.execution import Backoff
 from agentraft_ray._worker.journal.failures import encode_failure, unavailable_service
-from agentraft_ray._worker.journal.masked_values import MaskedValues
 from agentraft_ray._worker.journal.questions import as_json, checked_question
-from agentraft_ray._worker.journal.recording import bound_arguments, encode_leniently
+from agentraft_ray._worker.journal.recording import (
+    bound_arguments,
+    encode_arguments,
+    encode_leniently,
+)
 from agentraft_ray._worker.journal.scopes import current_scope
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.sanitize import plain_text
@@ -378,13 +381,10 @@ class GuardedEffectCall(EffectCall):
             else dataclasses.replace(verdict, outcome="unavailable", outage=outage)
         )
 
-    def _hidden(self) -> MaskedValues:
-        return self.execution.arguments.hidden(self._action.tool, lambda: self._action.arguments)
-
     def _recorded(self, verdict: RuleVerdict, approval: bytes | None) -> GuardVerdict:
         if approval is not None and verdict.outcome == "abstain":
             return GuardVerdict(verdict.rule, "approved", self.spec.arguments, question=approval)
-        hint = plain_text(self._hidden().scrub(verdict.hint), MAX_HINT_CHARS)
+        hint = plain_text(verdict.hint, MAX_HINT_CHARS)
         return GuardVerdict(verdict.rule, verdict.outcome, self.spec.arguments, hint)
 
     async def _block(self, *, is_restart: bool) -> CallOutcome:
@@ -439,10 +439,9 @@ class GuardedEffectCall(EffectCall):
 
     async def _ask(self, question_id: bytes, rule: str, reason: str) -> str:
         action, limits = self._action, self.execution.limits
-        shown = self.execution.arguments.masked(action.tool, action.arguments)
         text = (
-            f"May {action.tool} run with {as_json(shown)}? The rule {rule} could not "
-            f"decide. {self._hidden().scrub(reason)[:MAX_HINT_CHARS]}"
+            f"May {action.tool} run with {as_json(action.arguments)}? The rule {rule} could not "
+            f"decide. {reason[:MAX_HINT_CHARS]}"
         )
         question = checked_question(
             text.rstrip(), ("yes", "no"), None, None, None, limits.max_payload_bytes
@@ -476,8 +475,8 @@ class GuardedEffectCall(EffectCall):
         details = CallDetails(
             "tool",
             name,
-            execution.arguments.encode(
-                name, bound_arguments(read.function, read.args, read.kwargs)
+            encode_arguments(
+                bound_arguments(read.function, read.args, read.kwargs), execution.limits
             ),
         )
 
@@ -491,12 +490,11 @@ class GuardedEffectCall(EffectCall):
         try:
             result = await bridge.call(partial(read.function, *read.args, **read.kwargs), None)
         except Exception as error:
-            shown = self._hidden().scrub_error(error)
             record(
                 None,
                 ErrorInfo(
                     CallFailed.__name__,
-                    plain_text(brief(shown)),
+                    plain_text(brief(error)),
                     {"call": name, "kind": type(error).__name__},
                 ),
             )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from agentraft_ray._worker.journal.recording import (
     ToolReport,
     TraceSpec,
     encode_actions,
+    encode_arguments,
     encode_view,
     tolerating_errors,
 )
@@ -247,7 +247,7 @@ class StepCall:
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
         spec, interceptor, substitute = self.spec, self.execution.interceptor, None
-        has_run, handled = False, sys.exception()
+        has_run = False
         self.scope.restart()
         token = current_scope.set(self.scope)
         try:
@@ -263,13 +263,7 @@ class StepCall:
         except spec.passthrough:
             raise
         except Exception as error:  # noqa: BLE001 - user code may raise anything
-            failure = error
-            # The text of a provider's error decides whether it is an outage, so it must stay.
-            if (trace := spec.trace) is not None and trace.kind != "model":
-                with tolerating_errors(trace.name):
-                    hidden = self.execution.arguments.hidden(trace.name, trace.arguments)
-                    failure = hidden.scrub_error(error, handled)
-            output, outcome = None, self.failed(failure)
+            output, outcome = None, self.failed(error)
         finally:
             current_scope.reset(token)
         if substitute is None or outcome.error is not None:
@@ -414,7 +408,7 @@ class StepCall:
     async def _produced(self) -> CallOutcome:
         execution, trace = self.execution, self.spec.trace
         if trace is not None:
-            arguments = execution.arguments.encode(trace.name, trace.arguments())
+            arguments = encode_arguments(trace.arguments(), execution.limits)
             key = (
                 digest((self.ctx.keys_of or self.ctx.run_id).encode())[:8]
                 if trace.received

@@ -34,7 +34,6 @@ from agentraft_ray._worker.journal.delivery import DeliveryOrder
 from agentraft_ray._worker.journal.failures import explicit_causes, unavailable_service
 from agentraft_ray._worker.journal.interception import Interceptor
 from agentraft_ray._worker.journal.live_trace import LiveTrace, TraceView
-from agentraft_ray._worker.journal.recording import ArgumentEncoder
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.journal.step_budget import StepBudget
 from agentraft_ray.checkpoint._log.sanitize import described
@@ -42,7 +41,6 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
-from agentraft_ray.trace import Redact
 
 __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
 
@@ -186,7 +184,6 @@ class Execution:
         replay: The history to start from.
         limits: The pipeline's limits.
         outage_timeout_s: How long the run waits for an unavailable service in total.
-        redact: The hook that masks recorded arguments, or None.
         interceptor: The interceptor of an evaluation, or None.
 
     Attributes:
@@ -207,14 +204,12 @@ class Execution:
         replay: Replay,
         limits: Limits,
         outage_timeout_s: float,
-        redact: Redact | None = None,
         interceptor: Interceptor | None = None,
     ) -> None:
         self.host = host
         self.recorder = recorder
         self.limits = limits
         self.interceptor = interceptor
-        self.arguments = ArgumentEncoder(redact, limits.max_payload_bytes)
         self.is_closed = False
         self.is_budget_spent = False
         self.budget = StepBudget(self, replay)
@@ -448,7 +443,7 @@ class Execution:
             if not start:
                 self._trace = LiveTrace()
             self._trace.update(start, end, {at: self._traced[at] for at in reply.trace})
-            return TraceView(self._trace, self.arguments)
+            return TraceView(self._trace)
 
     def _warn_skipped(self, entry: ReplayEntry) -> None:
         if not self._has_warned:  # Warn only once, because later differences follow from the first.

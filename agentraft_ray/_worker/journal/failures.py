@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -35,7 +35,6 @@ __all__ = [
     "explicit_causes",
     "inner_paths_of",
     "is_final",
-    "rewritten",
     "unavailable_service",
 ]
 
@@ -139,17 +138,6 @@ def decode_failure(data: bytes) -> tuple[Exception, Outage | None]:
     """Decode the result of `encode_failure` without importing modules or calling `__init__`."""
     record = decode_output(data)
     return _rebuild(record["error"]), msgspec.convert(record["outage"], Outage | None)
-
-
-def rewritten(error: Exception, change: Callable[[Any], Any]) -> Exception:
-    """Return `error`, or a copy if `change` alters the text or details that would be recorded."""
-    record = _describe(error, _MAX_DEPTH)
-    changed = {name: change(record[name]) for name in ("text", "args", "validation")}
-    if all(value == record[name] for name, value in changed.items()):
-        return error
-    copy = _rebuild(record | changed)
-    vars(copy).update(vars(error))  # An HTTP response decides whether the error is an outage.
-    return copy
 
 
 def _describe(error: BaseException, depth: int) -> dict[str, Any]:

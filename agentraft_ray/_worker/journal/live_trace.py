@@ -13,7 +13,7 @@ from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._values.comparison import UNKNOWN, comparison_digest
-from agentraft_ray._worker.journal.recording import ArgumentEncoder
+from agentraft_ray._worker.journal.recording import has_mask
 from agentraft_ray.checkpoint._log.traces import calls_of, trace_order
 from agentraft_ray.guard._calls import CallQuery, IndexedCalls
 from agentraft_ray.trace import TracedCall
@@ -122,8 +122,7 @@ class LiveTrace:
 class TraceView(IndexedCalls):
     """One version of a `LiveTrace`, with its own copies of the values. Any thread may read it."""
 
-    def __init__(self, trace: LiveTrace, encoder: ArgumentEncoder) -> None:
-        self._encoder = encoder
+    def __init__(self, trace: LiveTrace) -> None:
         self._trace = trace
         self._version, self._size, self._is_flat = trace.version, trace.size, trace.is_flat
         self._decoded: dict[int, list[TracedCall]] = {}
@@ -165,12 +164,11 @@ class TraceView(IndexedCalls):
                 yield entry.calls()[0]
 
     def _hidden(self, query: CallQuery, call: TracedCall) -> list[str]:
-        """Return the arguments of a query that would be masked or omitted in a recorded call."""
-        masked = self._encoder.masked(call.name, {**call.arguments, **query.arguments})
+        """Return the arguments of a query that are masked or omitted in a recorded call."""
         return [
             name
-            for name, value in query.arguments.items()
-            if comparison_digest(b"", masked.get(name)) != comparison_digest(b"", value)
+            for name in query.arguments
+            if has_mask(call.arguments.get(name))
             or (not call.arguments and name not in query.defaults())
         ]
 

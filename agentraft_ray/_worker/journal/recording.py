@@ -14,22 +14,24 @@ import msgspec
 
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._util.identity import digest
-from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.codec import Codec
 from agentraft_ray._values.comparison import comparison_digest
-from agentraft_ray._worker.journal.masked_values import REDACTED, MaskedValues
+from agentraft_ray._values.quoting import MASK
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.errors import OutputNotEncodable
-from agentraft_ray.trace import BlockedAction, Redact, TracedCall, TraceKind
+from agentraft_ray.limits import Limits
+from agentraft_ray.trace import BlockedAction, TracedCall, TraceKind
 
 __all__ = [
-    "ArgumentEncoder",
     "ErrorResult",
     "ToolReport",
     "TraceSpec",
     "bound_arguments",
     "encode_actions",
+    "encode_arguments",
     "encode_leniently",
     "encode_view",
+    "has_mask",
     "is_lasting",
     "payload_of",
     "tolerating_errors",
@@ -38,6 +40,7 @@ __all__ = [
 _log = logging.getLogger("agentraft_ray")
 
 
+_MASKING = Codec(on_secret=lambda _: MASK)
 _MAX_DEPTH = 20  # the depth of the search for parts of a value that cannot be encoded
 # Shorter strings are stored twice, because a reference to them would save no space.
 _MIN_SHARED_CHARS = 16
@@ -108,59 +111,30 @@ class ToolReport(Exception):
         return str(self)
 
 
-class ArgumentEncoder:
-    """An encoder that masks and encodes the arguments of calls.
+def encode_arguments(arguments: Mapping[str, Any], limits: Limits) -> Payload | None:
+    """Return the arguments of a call as a payload with masked secrets, or None if there are none.
 
-    It never raises, because a problem with the trace must not fail the call.
-
-    Args:
-        redact: The redaction hook, or None.
-        max_bytes: The maximum size of the arguments of one call. The largest ones are replaced by a
-            note until the rest fits.
+    This never raises, because a problem with the trace must not fail the call. The largest
+    arguments are replaced by a note until the rest fits in a record.
     """
+    shown = dict(arguments)
+    if not shown:
+        return None
+    data = _encode(shown)
+    excess = len(data) - limits.max_payload_bytes
+    if excess > 0:
+        sizes = {key: len(_encode(value)) for key, value in shown.items()}
+        for key in sorted(sizes, key=sizes.__getitem__, reverse=True):
+            if excess > 0:
+                shown[key] = f"<{sizes[key]:,} bytes omitted>"
+                excess -= sizes[key] - len(_encode(shown[key]))
+        data = _encode(shown)
+    return payload_of(data)
 
-    def __init__(self, redact: Redact | None, max_bytes: int) -> None:
-        self._redact = redact
-        self._max_bytes = max_bytes
 
-    def masked(self, name: str, arguments: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Return the arguments of the call `name` as they may be recorded."""
-        if self._redact is None or not arguments:
-            return arguments
-        try:
-            masked: object = self._redact(name, decode_output(_encode(dict(arguments))))
-            if isinstance(masked, Mapping):
-                return masked
-            problem = f"returned {type(masked).__name__} instead of a mapping"
-        except Exception as error:  # noqa: BLE001 - user code may raise anything
-            problem = f"raised {type(error).__name__}"  # its message may contain an argument
-        _log.warning(
-            "The redaction hook %s for call %r, so all its arguments are masked.", problem, name
-        )
-        return dict.fromkeys(arguments, REDACTED)
-
-    def hidden(self, name: str, arguments: Callable[[], Mapping[str, Any]]) -> MaskedValues:
-        """Return the values that the hook removes from the arguments of the call `name`."""
-        if self._redact is None:
-            return MaskedValues({}, {})
-        real = arguments()
-        return MaskedValues(decode_output(_encode(dict(real))), self.masked(name, real))
-
-    def encode(self, name: str, arguments: Mapping[str, Any]) -> Payload | None:
-        """Return the masked arguments as a payload, or None if there are none."""
-        masked = dict(self.masked(name, arguments))
-        if not masked:
-            return None
-        data = _encode(masked)
-        excess = len(data) - self._max_bytes
-        if excess > 0:
-            sizes = {key: len(_encode(value)) for key, value in masked.items()}
-            for key in sorted(sizes, key=sizes.__getitem__, reverse=True):
-                if excess > 0:
-                    masked[key] = f"<{sizes[key]:,} bytes omitted>"
-                    excess -= sizes[key] - len(_encode(masked[key]))
-            data = _encode(masked)
-        return payload_of(data)
+def has_mask(recorded: Any) -> bool:
+    """Return True if a recorded argument may have contained a secret."""
+    return MASK.encode() in _encode(recorded)
 
 
 @contextlib.contextmanager
@@ -284,14 +258,14 @@ def _long_texts(value: Any, depth: int) -> Iterator[bytes]:
 
 
 def _encode(value: Any) -> bytes:
-    """Encode any value, replacing each unsupported part with the name of its type.
+    """Encode any value, replacing secrets with a mask and unsupported parts with their types.
 
     `repr` is not used, because it may contain secrets.
     """
     try:
-        return encode_output(value)
+        return _MASKING.encode(value)
     except OutputNotEncodable:
-        return encode_output(_encodable(value, ()))
+        return _MASKING.encode(_encodable(value, ()))
 
 
 def _encodable(value: Any, enclosing: tuple[int, ...]) -> Any:
@@ -308,7 +282,7 @@ def _encodable(value: Any, enclosing: tuple[int, ...]) -> Any:
         return [_encodable(item, inner) for item in value]
     try:
         # Test the value at its real nesting depth.
-        encode_output(functools.reduce(lambda item, _: [item], enclosing, value))
+        _MASKING.encode(functools.reduce(lambda item, _: [item], enclosing, value))
     except OutputNotEncodable:
         return f"<{type(value).__name__}>"
     return value

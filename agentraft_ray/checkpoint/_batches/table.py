@@ -413,7 +413,6 @@ class Head(Counters):
             command line can load its pipeline.
         retention_s: How long the batch stays after its last change once it has finished, or 0.
         inputs: The files and directories that the batch has read most recently.
-        redacts: The names of the redaction hooks that every pipeline of the batch must have.
         source: The location of the latest input, or "" if it was not in files.
         is_source_partial: Whether that input was allowed to lack rows.
         version: The id of the `PipelineVersion` that last ran the batch.
@@ -442,7 +441,6 @@ class Head(Counters):
     inputs: tuple[str, ...] = ()
     erased: int = 0
     source: str = ""
-    redacts: bool | tuple[str, ...] = False
     is_source_partial: bool = False
     version: str = ""
     mixed_version: str = ""

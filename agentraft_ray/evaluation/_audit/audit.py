@@ -157,8 +157,6 @@ class VoteAudit:
         if max_concurrency < 1:
             raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
         compiled, sample = coordinator.compiled, await self._stored()
-        head = await self._table.head()
-        compiled.plan.check_redaction(head.redacts, f"Batch {self._table.name!r}")
         recorder = VoteRecorder(compiled, step or (sample.step if sample and not again else None))
         if sample is None or again:
             sample = await self._new(compiled, recorder, sample, size, thresholds)

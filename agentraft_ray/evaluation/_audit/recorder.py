@@ -191,7 +191,7 @@ def _single(vote: Vote | None) -> Vote | None:
 
 
 def _sandbox(compiled: CompiledPipeline, steps: list[Step]) -> Sandbox:
-    pipeline = Pipeline(steps, compiled.pipeline.name, redact=compiled.pipeline.redact)
+    pipeline = Pipeline(steps, compiled.pipeline.name)
     check_placement(pipeline)
     settings = replace(compiled.settings, on_undecided="fail", max_rollback_depth=0)
     plan = plan_of_pipeline(pipeline, compiled.verifier, settings)

@@ -71,7 +71,6 @@ from agentraft_ray.evaluation._faults.tools import known_tools
 from agentraft_ray.evaluation._faults.trials import CleanRun, Evaluation, Mode, Trial, parts_at
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
-from agentraft_ray.trace import Redact
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
@@ -105,7 +104,6 @@ class PipelineOptions(TypedDict, total=False):
     max_rollback_depth: int
     rollback_on_exhaustion: bool
     on_undecided: OnUndecided | None
-    redact: Redact | str | None
     limits: Limits | None
 
 
@@ -759,8 +757,6 @@ class _Driver:
                 (source or coordinator.client).logs, run_id, is_simulated=False
             )
             recording = await (coordinator.connection.call(reading) if source is None else reading)
-            redacts = recording.state.plan.policies.redacts
-            self._compiled.plan.check_redaction(redacts, f"Run {run_id!r}")
             status = (
                 "waiting" if recording.state.finished is None else recording.state.finished.outcome
             )

@@ -313,14 +313,9 @@ class TrialInterceptor:
         """Return the fault-free run's result of an effect with the same arguments, or None."""
         if self.clean is None or call.details is None:
             return None
-        name, arguments, is_redacted = (
-            call.details.name,
-            call.details.arguments,
-            bool(self.clean.state.plan.policies.redacts),
-        )
         for _, record in self.clean.effects:
             if record.output is not None and is_same_effect(
-                record, name, call.spec.arguments, arguments, is_redacted=is_redacted
+                record, call.details.name, call.spec.arguments
             ):
                 assert record.details is not None
                 outcome = CallOutcome.of(record)
@@ -449,7 +444,6 @@ def without_verifiers(pipeline: Pipeline) -> Pipeline:
         [dataclasses.replace(step, verifier=None) for step in pipeline.block],
         pipeline.name,
         on_undecided=pipeline.on_undecided,
-        redact=pipeline.redact,
     )
     bare.repeats = pipeline.repeats
     return bare

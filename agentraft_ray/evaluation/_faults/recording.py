@@ -543,29 +543,10 @@ def _text_of(call: TracedCall) -> Any:
     return call.result["content"] if is_response else call.result
 
 
-def is_same_effect(
-    recorded: CallRecorded,
-    name: str,
-    digest: bytes,
-    arguments: Payload | None,
-    *,
-    is_redacted: bool,
-) -> bool:
-    """Return True if an effect has the name and arguments of a recorded one.
-
-    In older logs, the digest of a repeatable effect includes its position. So the arguments are
-    compared too, unless they may have been redacted.
-    """
+def is_same_effect(recorded: CallRecorded, name: str, digest: bytes) -> bool:
+    """Return True if an effect has the name and the digest of arguments of a recorded one."""
     assert recorded.details is not None
-    if recorded.details.name != name:
-        return False
-    return recorded.arguments == digest or (
-        not is_redacted and _arguments(recorded.details.arguments) == _arguments(arguments)
-    )
-
-
-def _arguments(payload: Payload | None) -> Any:
-    return {} if payload is None or payload.data is None else decode_output(payload.data)
+    return (recorded.details.name, recorded.arguments) == (name, digest)
 
 
 def _shape(plan: Plan) -> tuple[Any, ...]:

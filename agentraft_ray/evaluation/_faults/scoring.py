@@ -386,14 +386,7 @@ class Judge:
 
     def _is_same(self, recorded: CallRecorded, effect: CallRecorded) -> bool:
         assert effect.details is not None
-        is_redacted = bool(self._compiled.plan.policies.redacts)
-        return is_same_effect(
-            recorded,
-            effect.details.name,
-            effect.arguments,
-            effect.details.arguments,
-            is_redacted=is_redacted,
-        )
+        return is_same_effect(recorded, effect.details.name, effect.arguments)
 
     def _read_after_stub(self, run: SandboxRun, found: _Comparison) -> tuple[int, str]:
         """Return the position and description of the first read that may depend on a stub.

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from msgspec.structs import replace
+from pydantic import SecretStr
 
 from agentraft_ray import (
     EventType,
@@ -551,29 +552,24 @@ async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() ->
     guard, store = Guard(), InMemoryCheckpointStore()
 
     @guard.effect
-    async def mail(to: str, card: str) -> str:
+    async def mail(to: str, card: SecretStr) -> str:
         return "sent"
 
     guard.before(mail, lambda trace, to: trace.read(str, to) == "Quine" or f"{to} is unknown.")
 
     async def child(ctx: StepContext) -> str:
         with pytest.raises(ActionBlocked):
-            await ctx.once("mail", mail, "Tarski" * 20_000, "4111-1111")
-        return await ctx.once("mail", mail, "Quine", "4111-1111")
+            await ctx.once("mail", mail, "Tarski" * 20_000, SecretStr("4111-1111"))
+        return await ctx.once("mail", mail, "Quine", SecretStr("4111-1111"))
 
     async def parent(ctx: StepContext) -> str:
         return str(await ctx.run(Pipeline([child], "mails"), Task("Mail")))
 
-    def redact(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        return {key: "***" if key == "card" else value for key, value in arguments.items()}
-
-    async with coordinator_for(
-        parent, store=store, redact=redact, encryption_key=bytes(range(32))
-    ) as coordinator:
+    async with coordinator_for(parent, store=store, encryption_key=bytes(range(32))) as coordinator:
         result = await coordinator.run(TASK)
         calls = await coordinator.client.trace(TASK.id, "parent")
     assert [call.arguments["card"] for call in (*result.blocked, *result.effects, *calls[1:])] == [
-        "***"
+        "[secret]"
     ] * 4
     stored = pickle.dumps(store.table)
     assert [text for text in (b"Quine", b"Tarski", b"4111-1111") if text in stored] == []

@@ -29,10 +29,7 @@ from agentraft_ray import (
 from agentraft_ray._protocol.records import CallRecorded, encode_record
 from agentraft_ray._protocol.state import fold
 from agentraft_ray._values.codec import decode_output, encode_output
-from agentraft_ray._worker.compiled_pipeline import RunSettings
-from agentraft_ray._worker.journal.recording import ArgumentEncoder, encode_view
-from agentraft_ray.actors.definitions import definition_of, load_compiled
-from agentraft_ray.actors.rpc.messages import encode
+from agentraft_ray._worker.journal.recording import encode_arguments, encode_view
 from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.agents.transcript import ModelView
 from agentraft_ray.checkpoint._log.run_log import RunLogs
@@ -40,9 +37,10 @@ from agentraft_ray.checkpoint._log.traces import decode_view
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.client._cases import cases_of_run
-from agentraft_ray.errors import AgentRaftError, CallFailed, FingerprintMismatch, LogCorrupted
+from agentraft_ray.errors import AgentRaftError, CallFailed, LogCorrupted
+from agentraft_ray.limits import Limits
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier import GroundingVerifier, RulesVerifier
+from agentraft_ray.verifier import GroundingVerifier
 from agentraft_ray.verifier._prompt import question, request_text
 from agentraft_ray.verifier.calibration._cases import read_cases, write_cases
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
@@ -76,10 +74,6 @@ async def echo(text: Any, *more: Any, **options: Any) -> Any:
 
 async def fail(reason: str) -> str:
     raise ValueError(reason)
-
-
-def mask_cards(name: str, arguments: dict[str, Any]) -> dict[str, Any]:
-    return {key: "***" if key == "card" else value for key, value in arguments.items()}
 
 
 def summary(calls: Any) -> list[tuple[str, Any]]:
@@ -369,82 +363,12 @@ async def test_large_arguments_are_encrypted_and_kept_by_forks() -> None:
     assert sum(map(len, stored)) < len(text)
 
 
-async def test_redaction_masks_arguments_without_changing_identity() -> None:
-    store, charged = InMemoryCheckpointStore(), []
-
-    async def charge(card: str, amount: int) -> str:
-        charged.append(card)
-        return "ok"
-
-    async def step(ctx: StepContext) -> str:
-        await ctx.call(charge, "4111-1111", 5, name="check")
-        await ctx.call(charge, "4222-2222", 5, name="check")
-        await ctx.once("charge", charge, "4111-1111", 5)
-        return await ctx.ask("Done?")
-
-    result = await run_with_answers(coordinator_for(step, store=store, redact=mask_cards), "yes")
-    assert charged == ["4111-1111", "4222-2222", "4111-1111"]
-    assert result.effects[0].arguments == {"card": "***", "amount": 5}
-    assert not any(b"4111-1111" in stored for stored in await store.read(TASK.id, 0, 100))
-
-
-async def test_redaction_masks_the_tool_arguments_of_an_agent() -> None:
-    arguments = {"card": "4111", "amount": 5}
-
-    async def step(ctx: StepContext) -> str:
-        turn = AgentRun(ctx, "agent").next_turn()
-        await turn.model(
-            "model",
-            lambda: echo(arguments),
-            ModelView([], [], lambda response: ("", [("charge", response)])),
-        )
-        await turn.approve(0, "charge", arguments)
-        return await turn.tool(0, "charge", arguments, lambda: echo("ok"))
-
-    verifier = Recording()
-    await run_with_answers(coordinator_for(step, verifier=verifier, redact=mask_cards), "yes")
-    calls = [
-        json.dumps([call.name, call.arguments, call.result]) for call in verifier.requests[0].calls
-    ]
-    assert [("***" in call, "4111" in call) for call in calls] == [(True, False)] * 3
-
-
-async def test_run_with_redaction_cannot_resume_without_it() -> None:
-    async def step(ctx: StepContext) -> str:
-        return await ctx.ask("Done?")
-
-    store = InMemoryCheckpointStore()
-    await run_with_answers(coordinator_for(step, store=store, redact=mask_cards))
-    async with coordinator_for(step, store=store) as coordinator:
-        with pytest.raises(FingerprintMismatch, match="redact"):
-            await coordinator.resume(TASK.id)
-
-
-@pytest.mark.parametrize("redact", [mask_cards, lambda name, arguments: {"card": "***"}])
-def test_redaction_hook_reaches_workers(redact: Any) -> None:
-    definition = definition_of(
-        Pipeline([Step("step", str)]), RulesVerifier(), RunSettings(redact=redact)
-    )
-    hook = load_compiled(encode(definition)).child_settings.redact
-    assert hook("charge", {"card": "4111"}) == {"card": "***"}
-
-
-@pytest.mark.parametrize(
-    "redact", [lambda name, arguments: arguments[arguments["card"]], lambda name, arguments: None]
-)
-def test_failing_redaction_masks_everything(redact: Any, caplog: pytest.LogCaptureFixture) -> None:
-    assert ArgumentEncoder(redact, 1_000).masked("charge", {"card": "4111"}) == {
-        "card": "[redacted]"
-    }
-    assert "redaction hook" in caplog.text
-    assert "4111" not in caplog.text
-
-
 def test_arguments_that_cannot_be_stored_become_placeholders() -> None:
     cycle: list[Any] = [1]
     cycle.append(cycle)
-    payload = ArgumentEncoder(None, 200).encode(
-        "tool", {"client": {"pool": object()}, "cycle": cycle, "long": "x" * 500, "text": "\ud800"}
+    payload = encode_arguments(
+        {"client": {"pool": object()}, "cycle": cycle, "long": "x" * 500, "text": "\ud800"},
+        Limits(max_payload_bytes=200),
     )
     assert payload is not None
     assert decode_output(payload.data or b"") == {
