@@ -71,7 +71,15 @@ from agentraft_ray.errors import AgentRaftError, ErrorType, NonRetryableError, O
 from agentraft_ray.pipeline import Rejection, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
-__all__ = ["Job", "RunningStep", "StepHost", "StepRunner", "TaskPool", "is_cancellation_or_exit"]
+__all__ = [
+    "Job",
+    "RunningStep",
+    "StepHost",
+    "StepRunner",
+    "TaskPool",
+    "has_outlived_its_step",
+    "is_cancellation_or_exit",
+]
 
 
 T = TypeVar("T")
@@ -618,6 +626,12 @@ _FINISHED_HOST = _FinishedHost()
 _MIN_TIMER_S = 0.05
 # Reentrant, because the garbage collector can close an abandoned step while the lock is held.
 _changing = threading.RLock()
+
+
+def has_outlived_its_step() -> bool:
+    """Return True if the calling code was started by a step that has ended."""
+    host = ctx.host if isinstance(ctx := running_step.get(), StepContext) else None
+    return host is _FINISHED_HOST or (isinstance(host, RunningStep) and host.has_finished)
 
 
 def is_cancellation_or_exit(error: BaseException) -> bool:

@@ -39,7 +39,9 @@ from agentraft_ray._engine.connection import ManagerConnection
 from agentraft_ray._engine.definitions import importable_part
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
+from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work
 from agentraft_ray._util.retries import retry
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._answers import Compare
@@ -623,7 +625,7 @@ class AsyncBatch:
 
             head = await table.change_head(start)
             await publish_budget(self._client.logs, table, reconciles=not is_driven)
-            with waits_for_run():
+            with waits_for_run(), assigned(in_evaluation, mark_of_new_work()):
                 yield head
 
     def _require_runner(self) -> CoordinatorPort:

@@ -28,8 +28,10 @@ from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import TaskRecord, needs_human
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.event_loop import run_sync_loop
-from agentraft_ray._util.in_evaluation import in_evaluation, reject_in_evaluation
+from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work, reject_in_evaluation
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.step_runner import has_outlived_its_step
 from agentraft_ray.checkpoint._log.commands import budget_spec, end_unattended
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.notices import Notices
@@ -119,6 +121,14 @@ class _Host:
         await self.manager.owner.release()
         await self.hosted.children.close()
         self.stop_notifying()
+
+
+def _marking_run() -> assigned[bool | None]:
+    """Return a block that marks a new run as real, unless an evaluated step may have caused it."""
+    # A task that a real step has left behind may later serve an evaluated step.
+    is_unknown = in_evaluation.get() is False and has_outlived_its_step()
+    with assigned(in_evaluation, None if is_unknown else in_evaluation.get()):
+        return assigned(in_evaluation, mark_of_new_work())
 
 
 class _Caller:
@@ -436,7 +446,9 @@ class LocalConnection:
         try:
             host = await self._open()
             caller = _Caller(host, self._client, run_id, hook, on_waiting)
-            await caller.start(self._submission(host, run_id, task, budget, in_background=False))
+            submission = self._submission(host, run_id, task, budget, in_background=False)
+            with _marking_run():
+                await caller.start(submission)
         except DurabilityUnverified:
             raise
         except StoreError as error:
@@ -470,7 +482,8 @@ class LocalConnection:
         caller = host.background.get(run_id)
         if caller is None or (caller.work is not None and caller.work.done()):
             caller = _BackgroundCaller(host, self._client, run_id, hook)
-            created = await caller.start(submission)
+            with _marking_run():
+                created = await caller.start(submission)
         elif submission.task is not None:
             # This raises RunIdConflict if the id belongs to another task.
             await self._client.logs.admit(run_id, submission.task, host.hosted.plan)

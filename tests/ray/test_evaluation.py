@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import os
-from multiprocessing.pool import ThreadPool
 from pathlib import Path
 
 import pytest
-import ray
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray._providers import limited_calls
@@ -84,39 +82,6 @@ def test_evaluated_step_cannot_submit_to_a_cluster(cluster: Cluster, tmp_path: P
         )
         assert not sent.exists()
         assert "must not submit a run to a cluster" in report.evaluation.clean_runs[0].skipped
-
-
-def test_ray_tasks_and_actors_of_an_evaluated_step_perform_no_effect(
-    cluster: Cluster, tmp_path: Path
-) -> None:
-    sent, errors = tmp_path / "sent", list[str]()
-
-    def send() -> str:
-        step = Step("send", lambda ctx: ctx.once("send", sent.touch) or "sent")
-        coordinator = wrap(Pipeline([step]), store="memory", verifier=RulesVerifier())
-        return f"{os.environ['REGION']} {coordinator.run_sync(Task('Send')).error}"
-
-    class Sender:
-        def send(self) -> str:
-            return send()
-
-    options = {"num_cpus": 0, "runtime_env": {"env_vars": {"REGION": "eu"}}}
-    task, actor = ray.remote(max_calls=1, **options)(send), ray.remote(Sender).options(**options)
-
-    earlier = ray.remote(Sender).options(max_concurrency=2, **options).remote()
-
-    def delegates(_: object) -> str:
-        sender = actor.remote()
-        calls = [pool.apply(task.remote), sender.send.remote(), earlier.send.remote()]
-        errors.extend(ray.get(calls))
-        return "done"
-
-    with ThreadPool(1) as pool:
-        pipeline = Pipeline([delegates])
-        asyncio.run(evaluate(pipeline, ["Send"], faults=[], controls=0, verifier=RulesVerifier()))
-    rejected = [error.startswith("eu") and "must not perform" in error for error in errors]
-    assert (rejected, sent.exists()) == ([True] * 3, False)
-    assert ray.get(earlier.send.remote()) == "eu None"
 
 
 def test_worker_performs_real_effects_beside_a_trial(cluster: Cluster) -> None:

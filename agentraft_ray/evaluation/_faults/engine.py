@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import logging
 import re
 import time
 import uuid
@@ -85,6 +86,8 @@ _MIN_JOBS_RETENTION_S = 3600  # The batch of jobs must not expire between its ro
 _TRIALS_PER_JOB = 8
 # The job size if the trials only run rule-based verifiers, which are fast and free.
 _FREE_TRIALS_PER_JOB = 2_000
+_log = logging.getLogger("agentraft_ray")
+
 _OTHER_TASKS = 3  # The number of other tasks from which a fault may borrow values.
 _MAX_LISTED = 25
 _FINISHED = "evaluation.finished"  # A field of the batch's table.
@@ -323,6 +326,10 @@ async def run_campaign(
     compiled = experiment.compile()
     _check(experiment, campaign, compiled)
     tasks = await _read_tasks(campaign, compiled.limits)
+    _log.warning(
+        "An evaluation cannot stop effects in other Ray tasks and actors, or in processes that "
+        "already exist. If a step passes work to them, their effects really run in every trial."
+    )
     code = notebook_digests() | module_digests(compiled.pipeline)
     experiment = dataclasses.replace(
         experiment, code=code, controls=0 if experiment.mode == "detect" else experiment.controls

@@ -24,7 +24,7 @@ from agentraft_ray._protocol.records import (
     TaskRecord,
     abbreviated,
 )
-from agentraft_ray._util.in_evaluation import evaluation_process, last_unseen_effect
+from agentraft_ray._util.in_evaluation import evaluation_process, unseen_effects
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.outputs import task_copy
@@ -197,11 +197,11 @@ class JobStep:
         )
         try:
             with evaluation_process():
-                before = last_unseen_effect()
+                before = unseen_effects()
                 try:
                     await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
                 finally:
-                    work.result.has_unseen_effect = last_unseen_effect() != before
+                    work.result.has_unseen_effect = unseen_effects() != before
         except _Undeclared:
             pass
         except Exception as error:

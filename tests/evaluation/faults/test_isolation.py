@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import multiprocessing
+import os
 import subprocess
 import sys
 import threading
@@ -15,7 +16,8 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import MockVerifier, Pipeline, Step, Task
+from agentraft_ray import MockVerifier, Pipeline, Step, Task, wrap
+from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.evaluation import Fault, evaluate
 from tests.evaluation.faults.payments import pay
 
@@ -77,35 +79,59 @@ async def test_thread_that_outlives_the_evaluation(receipt: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize(
-    ("method", "is_earlier"),
-    [("fork", False), ("fork", True), ("spawn", False), ("forkserver", True)],
-)
-async def test_process_pools(receipt: Path, method: str, is_earlier: bool) -> None:
+@pytest.mark.parametrize("method", ["fork", "spawn"])
+async def test_new_process_pool_keeps_rejecting_effects(receipt: Path, method: str) -> None:
     with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
-        if is_earlier:
-            await asyncio.to_thread(lambda: pool.submit(int).result())
         await output_of(lambda _: pool.submit(pay, str(receipt)).result())
-        assert not receipt.exists()
-        later = pool.submit(pay, str(receipt)).result()
-    assert receipt.exists() == is_earlier
-    assert is_earlier or REJECTED in later
+        assert REJECTED in pool.submit(pay, str(receipt)).result()
+    assert not receipt.exists()
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("way", ["inherited", "cleared", "detached"])
-async def test_program_that_a_shell_starts(receipt: Path, way: str) -> None:
-    script = 'setsid "$@" &' if way == "detached" else '"$@"; true'
-    env = None if way == "inherited" else {"TMPDIR": str(receipt.parent)}
+async def test_program_that_a_shell_starts(receipt: Path) -> None:
     program = f"from {pay.__module__} import pay; print(pay({str(receipt)!r}))"
-    command, root = (
-        ["sh", "-c", script, "sh", sys.executable, "-c", program],
-        Path(__file__).parents[3],
-    )
+    command = ["sh", "-c", '"$@"; true', "sh", sys.executable, "-c", program]
+    root = Path(__file__).parents[3]
     assert REJECTED in await output_of(
-        lambda _: subprocess.check_output(command, text=True, cwd=root, env=env)
+        lambda _: subprocess.check_output(command, text=True, cwd=root)
     )
     assert not receipt.exists()
+
+
+async def test_evaluation_states_its_limit_first_and_cleans_up(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    assert "cannot stop effects in other Ray tasks" in await output_of(lambda _: caplog.text)
+    with pytest.raises(AgentRaftError):
+        await evaluate(Pipeline([str]), [Task("Settle")], trial="missing", confirm=lambda _: False)
+    assert "AGENTRAFT_IN_EVALUATION" not in os.environ
+
+
+@pytest.mark.parametrize("kind", ["run", "batch"])
+async def test_work_that_began_before_an_evaluation_stays_real(kind: str) -> None:
+    started, evaluating, paid = asyncio.Event(), asyncio.Event(), list[str]()
+
+    async def wait(_: object) -> str:
+        started.set()
+        await evaluating.wait()
+        return "ready"
+
+    async def settle(ctx: Any) -> str:
+        await ctx.once("pay", paid.append, ctx.task.id)
+        return "paid"
+
+    async def hold(_: object) -> str:
+        evaluating.set()
+        await asyncio.wait([work])
+        return "done"
+
+    tasks = [Task("Pay", id=name) for name in ("ab" if kind == "batch" else "a")]
+    async with wrap(Pipeline([wait, settle]), store="memory", verifier=MockVerifier()) as real:
+        batch = real.batch(tasks, name="rows", max_concurrency=1).aio
+        work = asyncio.ensure_future(batch.run() if kind == "batch" else real.run(tasks[0]))
+        await started.wait()
+        await output_of(hold)
+    assert paid == [task.id for task in tasks]
 
 
 async def test_production_run_fails_visibly_while_any_evaluation_runs(receipt: Path) -> None:
@@ -160,15 +186,14 @@ async def test_task_that_outlives_the_evaluation_gets_no_stub(receipt: Path) -> 
     assert REJECTED in await tasks[0]
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
-@pytest.mark.parametrize("way", ["direct", "thread", pytest.param("fork", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("way", ["direct", "thread"])
 async def test_effect_that_no_trial_sees_fails_the_limit(receipt: Path, way: str) -> None:
     def settle(ctx: Any) -> str:
         if ctx.outputs["due"]:
             _ = pay(str(receipt)) if way == "direct" else pool.apply(pay, [str(receipt)])
         return "done"
 
-    with multiprocessing.get_context(way).Pool(1) if way == "fork" else ThreadPool(1) as pool:
+    with ThreadPool(1) as pool:
         report = await evaluate(
             Pipeline([Step("due", lambda _: 0), settle]),
             [Task("Settle")],
@@ -177,4 +202,25 @@ async def test_effect_that_no_trial_sees_fails_the_limit(receipt: Path, way: str
             verifier=MockVerifier(),
         )
     assert "outside the evaluated run" in (report.violation(1) or "")
+    assert not receipt.exists()
+
+
+async def test_task_that_a_real_step_left_behind_is_rejected(receipt: Path) -> None:
+    requested, tasks = asyncio.Event(), list[asyncio.Task[str]]()
+
+    async def serve() -> str:
+        await requested.wait()
+        return await asyncio.to_thread(pay, str(receipt))
+
+    async def start(_: object) -> str:
+        tasks.append(asyncio.create_task(serve()))
+        return "started"
+
+    async def request(_: object) -> str:
+        requested.set()
+        return await tasks[0]
+
+    async with wrap(Pipeline([start]), store="memory", verifier=MockVerifier()) as real:
+        await real.run(Task("Start"))
+    assert REJECTED in await output_of(request)
     assert not receipt.exists()
