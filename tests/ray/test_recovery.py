@@ -125,7 +125,9 @@ def test_new_pipelines_reuse_worker_sessions(killable: Cluster) -> None:
     for retries in range(10):
         assert all(
             result.success
-            for result in killable.map(QUICKSTART, [Task("connections")], max_retries=retries)
+            for result in map_blocking(
+                wrap(QUICKSTART, cluster=killable, max_retries=retries), [Task("connections")]
+            )
         )
     assert int(killable.stats()[f"{killable.name}/worker//0"]["clients"]) <= killable.coordinators
 
@@ -211,7 +213,7 @@ def test_agent_repeats_no_call_after_worker_and_coordinator_kills(
 
     killer = threading.Thread(target=kill)
     killer.start()
-    (result,) = killable.map(AGENT, [task])
+    (result,) = map_blocking(wrap(AGENT, cluster=killable), [task])
     killer.join()
     assert result.output == 5, result.error
     assert tally.read_text().split() == ["0", "1", "2", "3", "pay"]
@@ -220,8 +222,8 @@ def test_agent_repeats_no_call_after_worker_and_coordinator_kills(
 def test_parent_steps_release_workers_to_child_runs(killable: Cluster, tmp_path: Path) -> None:
     tally = tmp_path / "leaves"
     results = list(
-        killable.map(
-            FAN_OUT,
+        map_blocking(
+            wrap(FAN_OUT, cluster=killable),
             [Task("fan out", {"tally": str(tally), "parent": number}) for number in range(3)],
         )
     )
