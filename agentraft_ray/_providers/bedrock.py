@@ -18,13 +18,12 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.registry import is_default_server
+from agentraft_ray._providers.registry import BEDROCK_REGION, is_default_server
 from agentraft_ray._util.thread_pool import ThreadPool
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["BedrockClient", "open_client"]
 
-_REGION = "us-east-1"
 _THREAD_IDLE_S = 1.0  # The idle timeout is short, so that a run leaves no thread behind.
 _KINDS = {
     "CredentialRetrievalError": FaultKind.UNAVAILABLE,
@@ -52,17 +51,6 @@ async def open_client(config: ProviderConfig) -> BedrockClient:
     return BedrockClient(await threads.run(_create_client, config), threads)
 
 
-def default_region() -> str:
-    """Return the AWS profile's region, or us-east-1 if it has none."""
-    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - optional dependency
-    from botocore.session import get_session  # noqa: PLC0415
-
-    try:
-        return str(get_session().get_config_variable("region") or _REGION)
-    except BotoCoreError:  # the first request reports a missing profile
-        return "unknown"
-
-
 def _create_client(config: ProviderConfig) -> Any:
     import boto3  # noqa: PLC0415 - optional dependency
     from botocore.config import Config  # noqa: PLC0415
@@ -78,7 +66,7 @@ def _create_client(config: ProviderConfig) -> Any:
     session = boto3.session.Session(region_name=config.region, botocore_session=core)
     return session.client(
         "bedrock-runtime",
-        region_name=session.region_name or _REGION,
+        region_name=session.region_name or BEDROCK_REGION,
         endpoint_url=config.base_url,
         config=Config(
             retries={"total_max_attempts": 1, "mode": "standard"},

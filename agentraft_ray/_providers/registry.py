@@ -18,6 +18,7 @@ from agentraft_ray._util.extras import install_command, missing_modules
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 
 __all__ = [
+    "BEDROCK_REGION",
     "LOCAL",
     "MODEL_VARIABLE",
     "PROVIDERS",
@@ -113,6 +114,8 @@ PROVIDER_VARIABLE = "AGENTRAFT_VERIFIER_PROVIDER"
 BEDROCK_SWITCH = "AGENTRAFT_USE_BEDROCK"
 """The variable that enables Bedrock on a machine with implicit credentials, such as a role."""
 MODEL_VARIABLE = "AGENTRAFT_VERIFIER_MODEL"
+BEDROCK_REGION = "us-east-1"
+"""The region that is used if none is configured."""
 LOCAL = "local"
 """The provider name for a self-hosted model on vLLM. It is never selected automatically."""
 
@@ -301,9 +304,14 @@ def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
 
 
 def _configured_aws_region() -> str:
-    from agentraft_ray._providers.bedrock import default_region  # noqa: PLC0415 - only this provider needs it
+    """Return the AWS profile's region, or us-east-1 if it has none."""
+    from botocore.exceptions import BotoCoreError  # noqa: PLC0415 - optional dependency
+    from botocore.session import get_session  # noqa: PLC0415
 
-    return default_region()
+    try:
+        return str(get_session().get_config_variable("region") or BEDROCK_REGION)
+    except BotoCoreError:  # the first request reports a missing profile
+        return "unknown"
 
 
 def _warn_once(name: str) -> None:
