@@ -26,7 +26,7 @@ from agentraft_ray._util.identity import check_run_id
 from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
-from agentraft_ray.checkpoint.base import check_document
+from agentraft_ray.checkpoint._run_store import check_document
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore

@@ -53,7 +53,7 @@ from agentraft_ray.actors.rpc.run_cache import CachedRun
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.sanitize import described
 from agentraft_ray.checkpoint._log.traces import CallReader
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, LogCorrupted, StoreUnavailable

@@ -22,7 +22,7 @@ from agentraft_ray.actors.rpc.names import group_of
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.actors.rpc.timings import Timings
 from agentraft_ray.checkpoint._log.run_log import changed_between
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch, StoreUnavailable
 
 __all__ = ["LoadedPipeline", "LoadedPipelines", "forget_oldest", "load_at_workers"]

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection
 from agentraft_ray._engine.manager import RunManager
 from agentraft_ray.actors.pipelines import LoadedPipeline
 from agentraft_ray.actors.rpc.names import shard_of
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import StoreError
 
 __all__ = ["ShardWatch", "deployment_lease"]

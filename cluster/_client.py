@@ -57,7 +57,7 @@ from agentraft_ray.checkpoint._log.notices import Notices
 from agentraft_ray.checkpoint._log.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint._log.traces import CallReader
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable

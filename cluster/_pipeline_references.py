@@ -16,7 +16,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSetting
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint._log.run_log import RunLogs, changed_between
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget

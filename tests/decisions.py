@@ -8,7 +8,7 @@ from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray.checkpoint._log.commands import stored_command
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.checkpoint._run_store import Command
 
 
 def decision_command(

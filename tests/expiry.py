@@ -1,6 +1,6 @@
 """The loss of run logs, for tests of the code that must tolerate it."""
 
-from agentraft_ray.checkpoint import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 
 
 async def delete_finished(store: RunStore) -> None:

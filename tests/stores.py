@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agentraft_ray import InMemoryCheckpointStore
-from agentraft_ray.checkpoint.base import Answer, AppendEntry, _each
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, _each
 from agentraft_ray.errors import StoreError
 
 

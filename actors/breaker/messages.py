@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from agentraft_ray.breaker import BreakerState, LocalPermit, Outcome, Permit
-from agentraft_ray.checkpoint.base import MAX_DOCUMENT_BYTES
+from agentraft_ray.checkpoint._run_store import MAX_DOCUMENT_BYTES
 
 __all__ = ["BreakerSettings", "ProbeRequest", "ScopeState", "SyncReply", "SyncRequest"]
 

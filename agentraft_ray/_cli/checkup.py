@@ -23,7 +23,7 @@ from agentraft_ray._cli.options import impatient
 from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._settings import ClusterSettings, store_of
 from agentraft_ray._util.extras import EXTRAS, describe_missing, install_command, missing_modules
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore

@@ -10,7 +10,7 @@ from typing import Any, Generic, TypeVar
 from agentraft_ray._engine.scheduler import ActiveRun, Scheduler
 from agentraft_ray.checkpoint._log.commands import cancel_children
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.errors import StoreError
 
 __all__ = ["AppendQueue"]

@@ -11,7 +11,7 @@ import msgspec
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._util.import_paths import path_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreFull
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.verifier.base import Verifier

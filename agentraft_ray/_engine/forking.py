@@ -41,7 +41,7 @@ from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.lineage import add_fork, add_successor, inherited
 from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, changed_between, is_partial
 from agentraft_ray.checkpoint._log.sanitize import plain_text
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     ERASED,
     Admission,
     AnswerKind,

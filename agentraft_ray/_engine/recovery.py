@@ -24,7 +24,7 @@ from agentraft_ray.checkpoint._log.run_log import (
     RunLogs,
     changed_between,
 )
-from agentraft_ray.checkpoint.base import Answer, Command, RunMeta
+from agentraft_ray.checkpoint._run_store import Answer, Command, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
 from agentraft_ray.telemetry._tracing import RunTrace
 

@@ -57,7 +57,7 @@ from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
 from agentraft_ray.checkpoint._log.run_log import append_entry
 from agentraft_ray.checkpoint._log.sanitize import described, summary, type_mismatch_verdict
 from agentraft_ray.checkpoint._log.wait_index import batch_of
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry, Command, RunStore
+from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry, Command, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import OutputMismatch, StoreError
 from agentraft_ray.result import Commits

@@ -50,7 +50,7 @@ from agentraft_ray.checkpoint._batches.table import (
     key_of,
 )
 from agentraft_ray.checkpoint._log.notices import Notice
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import (
     AgentRaftError,
     DurabilityUnverified,

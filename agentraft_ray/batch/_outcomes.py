@@ -22,7 +22,7 @@ from agentraft_ray.batch._versions import version_after
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
 from agentraft_ray.checkpoint._log.sanitize import plain_text
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, add_actions, status_result_of

@@ -1,74 +1,29 @@
 """Stores that hold the logs of runs.
 
 Importing this package does not import a Redis client: `RedisCheckpointStore` is loaded on first
-access. `base.py` defines the store interface and explains how to add a store.
+access.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
-from agentraft_ray.checkpoint._holds import prune
-from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
-from agentraft_ray.checkpoint._retention import Lifetime, Retention
-from agentraft_ray.checkpoint._tables import TableChange, TableReply
-from agentraft_ray.checkpoint.base import (
-    Admission,
-    Answer,
-    AnswerKind,
-    AppendEntry,
-    ArchivePointer,
-    ArchiveReport,
-    Checkpoint,
-    CheckpointStore,
-    Command,
-    NewRun,
-    PruneReport,
-    RunBrief,
-    RunMeta,
-    RunPart,
-    RunPlace,
-    RunStatus,
-    RunStore,
-)
-from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore, LogTable
+from agentraft_ray._util.exports import exports
+from agentraft_ray.checkpoint._run_store import ArchiveReport, PruneReport
+from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 
 if TYPE_CHECKING:
     from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 
 __all__ = [
-    "Admission",
-    "Answer",
-    "AnswerKind",
-    "AppendEntry",
-    "ArchivePointer",
     "ArchiveReport",
     "Checkpoint",
     "CheckpointStore",
-    "Command",
     "InMemoryCheckpointStore",
-    "Lifetime",
-    "LogTable",
-    "LoggedCheckpointStore",
-    "NewRun",
     "PruneReport",
     "RedisCheckpointStore",
-    "Retention",
-    "RunBrief",
-    "RunMeta",
-    "RunPart",
-    "RunPlace",
-    "RunStatus",
-    "RunStore",
-    "TableChange",
-    "TableReply",
-    "prune",
 ]
 
-
-def __getattr__(name: str) -> Any:
-    if name == "RedisCheckpointStore":
-        from agentraft_ray.checkpoint.redis import RedisCheckpointStore  # noqa: PLC0415
-
-        return RedisCheckpointStore
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = exports(__name__, {"redis": "RedisCheckpointStore"})

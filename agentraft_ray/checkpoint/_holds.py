@@ -12,8 +12,8 @@ from collections.abc import Collection, Iterable, Mapping
 from agentraft_ray._util.identity import digest, is_batch_run
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._retention import OWN_ROW, Lifetime
+from agentraft_ray.checkpoint._run_store import PruneReport, RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX, JOURNAL, TableChange
-from agentraft_ray.checkpoint.base import PruneReport, RunStore
 from agentraft_ray.errors import StoreError, StoreUnavailable
 
 __all__ = ["expire_copies", "join_lineage", "lineage_table", "prune", "sweep", "watch_lineage"]

@@ -11,7 +11,8 @@ from abc import abstractmethod
 
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray.checkpoint._log_reader import read_checkpoints
-from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore, RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
+from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
 from agentraft_ray.errors import OutputNotEncodable
 
 __all__ = ["LoggedCheckpointStore"]

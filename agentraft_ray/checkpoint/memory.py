@@ -23,8 +23,7 @@ from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, check_ru
 from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint._retention import Lifetime, Retention
-from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange, TableReply
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     ERASED,
     LEASE_REVOKED_S,
     MAX_INBOX,
@@ -43,10 +42,11 @@ from agentraft_ray.checkpoint.base import (
     check_entries,
     revoked,
 )
+from agentraft_ray.checkpoint._tables import JOURNAL, VERSION, TableChange, TableReply
 from agentraft_ray.errors import StoreError
 from agentraft_ray.limits import Limits
 
-__all__ = ["InMemoryCheckpointStore", "LogTable", "RunRow", "inbox_full"]
+__all__ = ["InMemoryCheckpointStore"]
 
 
 @dataclass(slots=True)

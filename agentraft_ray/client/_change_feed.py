@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunMeta, RunPart, RunPlace
+from agentraft_ray.checkpoint._run_store import RunMeta, RunPart, RunPlace
 from agentraft_ray.client._summaries import status_of
 from agentraft_ray.errors import StoreError, StoreUnavailable
 from agentraft_ray.result import RunStatusName

@@ -37,7 +37,7 @@ from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs, is_partial
 from agentraft_ray.checkpoint._log.traces import ActionCache, CallReader
 from agentraft_ray.checkpoint._log.wait_index import batch_of
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     ArchiveReport,
     Command,
     PruneReport,

@@ -22,7 +22,7 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunPlace
+from agentraft_ray.checkpoint._run_store import RunPlace
 from agentraft_ray.errors import ArchiveFileMissing, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, CostView
 

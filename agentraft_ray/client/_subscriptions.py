@@ -22,7 +22,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound
 from agentraft_ray.events import Event
 from agentraft_ray.taxonomy import Cost

@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import REOPENED, RunState, fold
 from agentraft_ray.checkpoint._log.labels import RunLabel, decode_label, label_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunBrief, RunMeta, RunPart, RunPlace
+from agentraft_ray.checkpoint._run_store import RunBrief, RunMeta, RunPart, RunPlace
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._views import RunPage, RunSummary
 from agentraft_ray.errors import (

@@ -48,7 +48,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._worker.step_journal import MAX_NAME_CHARS
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client._subscriptions import RunFold, require_run
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
 from agentraft_ray.result import RunResult, RunStatusName, add_actions, last_error, status_result_of

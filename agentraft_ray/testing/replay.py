@@ -13,7 +13,7 @@ from agentraft_ray._util.running_step import running_step
 from agentraft_ray._worker.journal.bridges import AttemptOver
 from agentraft_ray._worker.journal.scopes import current_scope
 from agentraft_ray._worker.step_journal import journal_of
-from agentraft_ray.checkpoint.base import AppendEntry
+from agentraft_ray.checkpoint._run_store import AppendEntry
 from agentraft_ray.testing._crashes import CrashingHost, MakeCoordinator, Reviewer
 
 __all__ = ["ReplayedRun", "SideEffects", "check_replay", "interrupt_at_call"]

@@ -27,7 +27,7 @@ from agentraft_ray.actors.rpc.messages import (
 )
 from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.limits import Limits
 

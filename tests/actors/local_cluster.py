@@ -52,7 +52,7 @@ from agentraft_ray.actors.verifier import VerifierActor, VerifierSettings
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from agentraft_ray.checkpoint._log.commands import cancel_command
 from agentraft_ray.checkpoint._log.run_log import task_record
-from agentraft_ray.checkpoint.base import Admission, Answer, AppendEntry, NewRun
+from agentraft_ray.checkpoint._run_store import Admission, Answer, AppendEntry, NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.checkpoint.redis._connections import Reply

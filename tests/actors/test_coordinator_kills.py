@@ -17,8 +17,8 @@ from agentraft_ray._engine.observers import announcements_of
 from agentraft_ray._protocol.records import AttemptFailed, OwnerClaimed
 from agentraft_ray.actors import shards
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.checkpoint import NewRun
 from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._run_store import NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.pipeline import StepContext

@@ -17,7 +17,6 @@ from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore
 from agentraft_ray.batch._limits import admit, note_end, pause
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
 from agentraft_ray.batch._revisions import cancelled
-from agentraft_ray.checkpoint import RunStore, TableChange, TableReply
 from agentraft_ray.checkpoint._batches.counters import Amount
 from agentraft_ray.checkpoint._batches.table import (
     BatchSettings,
@@ -26,6 +25,8 @@ from agentraft_ray.checkpoint._batches.table import (
     Head,
     Transaction,
 )
+from agentraft_ray.checkpoint._run_store import RunStore
+from agentraft_ray.checkpoint._tables import TableChange, TableReply
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import BatchNotFound

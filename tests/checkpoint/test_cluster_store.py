@@ -14,7 +14,14 @@ import redis
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray.actors.checkpoint_store import ClusterStore, StoreSpec
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, Command, NewRun, RunMeta, RunStore
+from agentraft_ray.checkpoint._run_store import (
+    Answer,
+    AnswerKind,
+    Command,
+    NewRun,
+    RunMeta,
+    RunStore,
+)
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, StoreUnavailable

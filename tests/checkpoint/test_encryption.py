@@ -18,7 +18,7 @@ from agentraft_ray import (
 )
 from agentraft_ray._util.identity import chain
 from agentraft_ray.checkpoint._log.commands import cancel_command
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.checkpoint._run_store import Command
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import LogCorrupted

@@ -6,14 +6,9 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
-from agentraft_ray.checkpoint import (
-    AnswerKind,
-    Checkpoint,
-    Command,
-    InMemoryCheckpointStore,
-    LogTable,
-)
-from agentraft_ray.checkpoint.base import AppendEntry, RunStore
+from agentraft_ray.checkpoint import Checkpoint, InMemoryCheckpointStore
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry, Command, RunStore
+from agentraft_ray.checkpoint.memory import LogTable
 from agentraft_ray.errors import OutputNotEncodable, OwnershipLost, StoreError
 from agentraft_ray.limits import Limits
 from tests.conformance.stores import StoreConformance

@@ -22,7 +22,7 @@ from agentraft_ray import (
     VerificationResult,
     wrap,
 )
-from agentraft_ray.checkpoint.base import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, RunFilter, audit_file, statuses_of
 from agentraft_ray.client._scoreboard import Scoreboard

@@ -24,15 +24,12 @@ import msgspec
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
 from agentraft_ray.checkpoint._holds import prune, sweep
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint._tables import TableChange
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     MAX_DOCUMENT_BYTES,
     Admission,
     Answer,
     AnswerKind,
     AppendEntry,
-    Checkpoint,
-    CheckpointStore,
     Command,
     NewRun,
     RunBrief,
@@ -41,6 +38,8 @@ from agentraft_ray.checkpoint.base import (
     RunPlace,
     RunStore,
 )
+from agentraft_ray.checkpoint._tables import TableChange
+from agentraft_ray.checkpoint.base import Checkpoint, CheckpointStore
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,

@@ -38,7 +38,7 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.checkpoint._run_store import Command
 from agentraft_ray.errors import (
     InvalidConfig,
     InvalidPipeline,

@@ -37,7 +37,7 @@ from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client, audit_file
 from agentraft_ray.errors import (

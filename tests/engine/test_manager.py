@@ -21,7 +21,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint._log import command_queue
 from agentraft_ray.checkpoint._log.commands import cancel_command
-from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from tests.stores import InterceptedStore

@@ -27,7 +27,7 @@ from agentraft_ray._worker.compiled_pipeline import RunSettings, compile_pipelin
 from agentraft_ray.checkpoint._log.commands import wake_command
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import Acknowledged, AcknowledgedLogs, task_record
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.checkpoint._run_store import Command
 from agentraft_ray.checkpoint.memory import RunRow
 from agentraft_ray.client import Client
 from agentraft_ray.coordinator._wrap import pipeline_factory

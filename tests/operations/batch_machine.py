@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
 from agentraft_ray import Coordinator
-from agentraft_ray.checkpoint import InMemoryCheckpointStore, RunStore
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import AgentRaftError
 from tests.operations.lifetimes import SETTINGS
 from tests.operations.machine import Machine, operation, picks, retentions

@@ -3,7 +3,9 @@
 import time
 from collections.abc import Iterable
 
-from agentraft_ray.checkpoint import InMemoryCheckpointStore, Retention, RunStore, _holds
+from agentraft_ray.checkpoint import InMemoryCheckpointStore, _holds
+from agentraft_ray.checkpoint._retention import Retention
+from agentraft_ray.checkpoint._run_store import RunStore
 from tests.operations.oracle import require
 
 DAY_S = 24 * 3600

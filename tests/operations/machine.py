@@ -19,7 +19,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from agentraft_ray._worker.journal.execution import Backoff
-from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore, RunStore
+from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, ORDERS, SPARE_ORDER, Refund
 from tests.operations.lifetimes import SETTINGS

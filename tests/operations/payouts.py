@@ -13,7 +13,7 @@ import pydantic
 
 from agentraft_ray import Coordinator, Limits, NonRetryableError, Pipeline, Step, StepContext, wrap
 from agentraft_ray.batch import AsyncBatch, BatchRow, list_batches
-from agentraft_ray.checkpoint import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, PlanRejected
 from agentraft_ray.verifier import CallableVerifier

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from agentraft_ray import Coordinator
-from agentraft_ray.checkpoint import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreError
 
 POINTS = ("after paying", "before paying", "after the rules", "before a write", "after a write")

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from agentraft_ray import RunResult, Task
-from agentraft_ray.checkpoint import Retention
+from agentraft_ray.checkpoint._retention import Retention
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, Refund
 

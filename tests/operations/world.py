@@ -12,7 +12,7 @@ from functools import partial
 from typing import Literal
 
 from agentraft_ray import Coordinator
-from agentraft_ray.checkpoint import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client, WaitView
 from agentraft_ray.errors import RunExpired
 from tests.operations import oracle

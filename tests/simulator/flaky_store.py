@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     Admission,
     Answer,
     AnswerKind,

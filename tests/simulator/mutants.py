@@ -53,7 +53,7 @@ from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.breaker import ScopedBreakers
 from agentraft_ray.checkpoint._log import run_log
 from agentraft_ray.checkpoint._log.lease import Owner
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult

@@ -15,7 +15,7 @@ from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.waits import DecisionKind, open_waits
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint._log.commands import command_event, push, wake_command
-from agentraft_ray.checkpoint.base import Command, RunStore
+from agentraft_ray.checkpoint._run_store import Command, RunStore
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._decisions import RunDecisions

@@ -33,7 +33,7 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray.checkpoint.base import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import CallFailed, CallRejected

@@ -22,7 +22,7 @@ from agentraft_ray.checkpoint._log.run_log import (
     conflict,
     is_same,
 )
-from agentraft_ray.checkpoint.base import Admission
+from agentraft_ray.checkpoint._run_store import Admission
 from agentraft_ray.errors import AgentRaftError, StoreError, StoreUnavailable
 from agentraft_ray.telemetry._tracing import tracing
 

@@ -27,7 +27,7 @@ from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.records import needs_human
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.checkpoint._run_store import Command
 from agentraft_ray.errors import StoreError
 
 # The type of a marker in a run's event stream. New listeners receive the events after it.

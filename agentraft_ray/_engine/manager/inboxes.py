@@ -13,7 +13,7 @@ from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray.checkpoint._log.commands import command_event, wake_parent
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint.base import Command
+from agentraft_ray.checkpoint._run_store import Command
 from agentraft_ray.errors import StoreError
 
 

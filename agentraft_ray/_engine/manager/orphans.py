@@ -14,7 +14,7 @@ from agentraft_ray._engine.manager.restoring import RunRestorer
 from agentraft_ray._protocol.records import RunParked, needs_operator
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import RunLogs, is_partial
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import LogCorrupted, RunExpired, RunNotFound
 
 _log = logging.getLogger("agentraft_ray")

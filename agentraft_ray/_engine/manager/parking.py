@@ -14,7 +14,7 @@ from agentraft_ray._protocol.records import RunParked, Wait
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
-from agentraft_ray.checkpoint.base import AnswerKind
+from agentraft_ray.checkpoint._run_store import AnswerKind
 
 
 class RunParker(Generic[P]):

@@ -36,7 +36,7 @@ from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint._log.run_log import AcknowledgedLogs, RunLogs
-from agentraft_ray.checkpoint.base import Answer, AnswerKind, AppendEntry
+from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
 from agentraft_ray.errors import LogCorrupted, OwnershipLost, StoreError
 
 _log = logging.getLogger("agentraft_ray")

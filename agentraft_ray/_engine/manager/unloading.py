@@ -13,7 +13,7 @@ from agentraft_ray._engine.manager.restoring import RunRestorer
 from agentraft_ray._engine.scheduler import Scheduler
 from agentraft_ray._protocol.records import waits_only_for_humans
 from agentraft_ray.checkpoint._log.run_log import AcknowledgedLogs
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreError
 from agentraft_ray.taxonomy import FREE
 

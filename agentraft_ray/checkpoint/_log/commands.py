@@ -30,7 +30,7 @@ from agentraft_ray._util.identity import OwnerToken, chain, digest_of_parts
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
-from agentraft_ray.checkpoint.base import AnswerKind, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
     AgentRaftError,

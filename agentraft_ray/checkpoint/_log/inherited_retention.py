@@ -6,8 +6,8 @@ import time
 
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint._retention import OWN_ROW, Retention
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
-from agentraft_ray.checkpoint.base import RunStore
 
 RETENTION_FIELD = "retention"
 """The unencrypted field of a batch's table that has its `Retention`."""

@@ -11,7 +11,7 @@ import logging
 import time
 import uuid
 
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import OwnershipLost, StoreError
 
 __all__ = ["Owner"]

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
-from agentraft_ray.checkpoint.base import RunMeta, RunStore
+from agentraft_ray.checkpoint._run_store import RunMeta, RunStore
 from agentraft_ray.errors import StoreError, StoreUnavailable
 
 __all__ = ["Condition", "LogWatcher"]

@@ -27,7 +27,7 @@ from agentraft_ray._values.instances import (
 )
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.traces import CallReader
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted, OutputMismatch, StoreUnavailable
 from agentraft_ray.pipeline import Pipeline, Task

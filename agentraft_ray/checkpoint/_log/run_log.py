@@ -32,7 +32,7 @@ from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS, read_blob, read_records
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     ERASED,
     Admission,
     Answer,

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from agentraft_ray.checkpoint._archive.files import IndexRow, expiry_of
-from agentraft_ray.checkpoint.base import RunPart
+from agentraft_ray.checkpoint._run_store import RunPart
 from agentraft_ray.checkpoint.redis._scripts import Keys, lua
 from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 

@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, Survey
 from agentraft_ray.checkpoint.redis._archived_runs import ArchiveSettings
 from agentraft_ray.checkpoint.redis._archiver import FILE_BYTES, MAX_RUN_BYTES, Archiver, Metas

@@ -18,7 +18,7 @@ from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles, FileIndex, IndexRow
 from agentraft_ray.checkpoint._archive.parquet import LogGroup
-from agentraft_ray.checkpoint.base import ArchivePointer, RunBrief, RunPart, RunPlace
+from agentraft_ray.checkpoint._run_store import ArchivePointer, RunBrief, RunPart, RunPlace
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog, CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._group_commit import one_write
 from agentraft_ray.checkpoint.redis._scripts import POINTER, Keys, Op, frame_list, refused

@@ -34,7 +34,7 @@ from agentraft_ray.checkpoint._archive.files import (
 )
 from agentraft_ray.checkpoint._archive.parquet import FinishedRun
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint.base import ArchivePointer, ArchiveReport, RunMeta, RunPlace
+from agentraft_ray.checkpoint._run_store import ArchivePointer, ArchiveReport, RunMeta, RunPlace
 from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
 from agentraft_ray.checkpoint.redis._group_commit import Write

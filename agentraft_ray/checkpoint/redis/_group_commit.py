@@ -21,7 +21,7 @@ from typing import NamedTuple
 
 from redis.exceptions import RedisError, ResponseError
 
-from agentraft_ray.checkpoint.base import MAX_INBOX
+from agentraft_ray.checkpoint._run_store import MAX_INBOX
 from agentraft_ray.checkpoint.redis._connections import (
     Repair,
     Reply,

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken
 from agentraft_ray.checkpoint._format import FORMAT
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     Admission,
     Answer,
     AnswerKind,

@@ -30,8 +30,7 @@ from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
 from agentraft_ray.checkpoint._retention import Lifetime, Retention
-from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange, TableReply
-from agentraft_ray.checkpoint.base import (
+from agentraft_ray.checkpoint._run_store import (
     LEASE_REVOKED_S,
     MAX_INBOX,
     MAX_QUEUE_ENTRIES,
@@ -50,6 +49,7 @@ from agentraft_ray.checkpoint.base import (
     check_entries,
     revoked,
 )
+from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange, TableReply
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.memory import inbox_full
 from agentraft_ray.checkpoint.redis._archive_schedule import ArchiveSchedule

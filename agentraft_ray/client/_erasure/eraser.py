@@ -15,8 +15,9 @@ from agentraft_ray.checkpoint._holds import lineage_table
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
 from agentraft_ray.checkpoint._log.wait_index import location_of
+from agentraft_ray.checkpoint._run_store import ERASED, RunMeta, RunStore
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
-from agentraft_ray.checkpoint.base import ERASED, CheckpointStore, RunMeta, RunStore
+from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._erasure.scope import ErasureScope, ErasureTarget, RunGraph, evaluation_of
 from agentraft_ray.errors import (

@@ -21,7 +21,7 @@ from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
 from agentraft_ray.checkpoint._batches.table import BatchTable, batch_names
 from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, location_of
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import (
     BatchNotFound,

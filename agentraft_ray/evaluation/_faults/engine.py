@@ -38,7 +38,8 @@ from agentraft_ray.checkpoint._batches.table import (
 from agentraft_ray.checkpoint._holds import expire_copies
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint.base import ERASED, CheckpointStore
+from agentraft_ray.checkpoint._run_store import ERASED
+from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client

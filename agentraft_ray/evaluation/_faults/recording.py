@@ -34,7 +34,7 @@ from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
 from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
-from agentraft_ray.checkpoint.base import AppendEntry, NewRun
+from agentraft_ray.checkpoint._run_store import AppendEntry, NewRun
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults.fault import FaultSite
 from agentraft_ray.taxonomy import FREE

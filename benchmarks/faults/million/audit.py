@@ -19,7 +19,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output, encode_output
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import LogCorrupted
 from benchmarks.faults.million.work import moves_of, right_output, solution_move, start
 

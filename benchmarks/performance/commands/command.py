@@ -29,7 +29,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray.checkpoint.base import RunMeta
+from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark

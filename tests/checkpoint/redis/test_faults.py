@@ -17,8 +17,8 @@ import pytest
 import uvloop
 
 from agentraft_ray._util.identity import GENESIS, OwnerToken, chain, digest
-from agentraft_ray.checkpoint import AnswerKind, Command, RedisCheckpointStore
-from agentraft_ray.checkpoint.base import NewRun, RunStore
+from agentraft_ray.checkpoint import RedisCheckpointStore
+from agentraft_ray.checkpoint._run_store import AnswerKind, Command, NewRun, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._connections import ConnectionLost, StoreRetries
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1

@@ -12,14 +12,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
-from agentraft_ray.checkpoint import (
+from agentraft_ray.checkpoint import InMemoryCheckpointStore, RedisCheckpointStore
+from agentraft_ray.checkpoint._run_store import (
     Answer,
     AnswerKind,
+    AppendEntry,
     Command,
-    InMemoryCheckpointStore,
-    RedisCheckpointStore,
+    NewRun,
+    RunStore,
 )
-from agentraft_ray.checkpoint.base import AppendEntry, NewRun, RunStore
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 from tests.checkpoint.servers import TestServer, binaries, running

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
-from agentraft_ray.checkpoint.base import NewRun
+from agentraft_ray.checkpoint import RedisCheckpointStore
+from agentraft_ray.checkpoint._run_store import AnswerKind, NewRun
 from agentraft_ray.checkpoint.redis._connections import StoreRetries
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits

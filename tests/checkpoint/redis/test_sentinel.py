@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.checkpoint import AnswerKind, RedisCheckpointStore
+from agentraft_ray.checkpoint import RedisCheckpointStore
+from agentraft_ray.checkpoint._run_store import AnswerKind
 from agentraft_ray.errors import StoreUnavailable
 from agentraft_ray.limits import Limits
 from tests.checkpoint.redis.failovers import campaign, sentinel_group

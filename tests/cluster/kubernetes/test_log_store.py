@@ -16,7 +16,7 @@ import pytest
 import redis
 
 from agentraft_ray import Pipeline, Step, Task, wrap
-from agentraft_ray.checkpoint.base import RunStore
+from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
 from agentraft_ray.cluster.kubernetes._render import render_cluster

@@ -36,7 +36,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import fold
 from agentraft_ray._protocol.waits import open_waits
-from agentraft_ray.checkpoint.base import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.limits import Limits

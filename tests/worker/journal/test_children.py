@@ -23,7 +23,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint._log.commands import command_event
-from agentraft_ray.checkpoint.base import Answer, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, Command
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import NonRetryableError, StoreUnavailable

@@ -11,7 +11,7 @@ import pytest
 from agentraft_ray import InMemoryCheckpointStore, StepContext
 from agentraft_ray._protocol.records import CallRecorded, decode_record
 from agentraft_ray._util.blocking import is_async
-from agentraft_ray.checkpoint.base import Answer, AppendEntry
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.errors import CallFailed
 from tests.stores import InterceptedStore
 from tests.worker.helpers import (
