@@ -385,7 +385,7 @@ class ClusterSettings(LayeredSettings):
     def as_text(self) -> dict[str, str]:
         """Return the settings as strings for comparison between programs, including secrets."""
         key = self.encryption_key and self.encryption_key.get_secret_value()
-        directory = data_directory(self.directory)
+        directory = data_directory(self.directory) if self.store == "embedded" else None
         resolved = {
             "directory": directory,
             "encryption_key": key,

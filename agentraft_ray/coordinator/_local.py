@@ -502,7 +502,8 @@ class LocalConnection:
             self._mirror is not None or not isinstance(self._client.store, InMemoryCheckpointStore)
         ):
             reject_in_evaluation(
-                "start a run in a durable store, which would record stubbed effects as real"
+                "start a run in a durable store, which would record stubbed effects as real. A "
+                "coordinator that an evaluated step creates needs store='memory'"
             )
         return RunRequest(
             run_id,

@@ -20,7 +20,6 @@ from agentraft_ray._providers.connections import guard_process
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._providers.process_permits import checked_rate_limits
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray._util.in_evaluation import may_be_evaluated
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import (
     ROLLBACK_DEPTH,
@@ -143,7 +142,7 @@ def wrap(
             then the model that the environment configures, if any.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
             a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
-            configured store, and to "memory" if none is configured or inside an evaluation.
+            configured store, and to "memory" if none is configured.
         max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
             overrides it.
         failure_threshold: The number of consecutive rejections, from at least three runs, that
@@ -532,9 +531,7 @@ def _open_store(
     from agentraft_ray._settings import limits_of, settings_of, store_of  # noqa: PLC0415 - slow import
 
     if store is None:
-        # The runs that an evaluated step starts have seen injected faults.
-        is_durable = settings_of().names_a_store and not may_be_evaluated()
-        store = deployment.store if is_durable else "memory"
+        store = deployment.store if settings_of().names_a_store else "memory"
     if isinstance(store, str | Path) and store != "memory":
         return store_of(deployment, cipher), None
     if archive not in {None, "off"}:

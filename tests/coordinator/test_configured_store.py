@@ -16,11 +16,13 @@ from agentraft_ray import (
     Limits,
     MockVerifier,
     Pipeline,
+    RedisCheckpointStore,
     Step,
     StepContext,
     Task,
     wrap,
 )
+from agentraft_ray._util.in_evaluation import evaluation_process
 from agentraft_ray.batch import list_batches
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.client import Client
@@ -148,7 +150,7 @@ def test_script_pays_once_wherever_it_is_started(project: Path) -> None:
 @pytest.mark.server
 async def test_evaluation_only_reads_the_configured_store() -> None:
     async def outer(ctx: StepContext) -> str:
-        async with wrap(PIPELINE) as inner:
+        async with wrap(PIPELINE, store="memory") as inner:
             return str((await inner.run(Task("Inner"))).output)
 
     async def run_ids() -> set[str]:
@@ -165,3 +167,11 @@ async def test_evaluation_only_reads_the_configured_store() -> None:
         assert len(report.evaluation.clean_runs) == 2
         assert await run_ids() == before
         assert not await list_batches(client)
+
+
+def test_coordinator_created_during_an_evaluation_keeps_the_configured_store() -> None:
+    """A service may create its coordinator on the first request, and then keep it."""
+    configure('store = "embedded"\n')
+    with evaluation_process():
+        store = store_of_wrap()
+    assert isinstance(store, RedisCheckpointStore)
