@@ -26,6 +26,7 @@ from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._util.source_digests import source_digests
 from agentraft_ray._values.annotations import with_types
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings, compile_pipeline
+from agentraft_ray._worker.versions import step_versions
 from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard._rules import DeclaredEffect
@@ -259,6 +260,9 @@ def definition_of(
     if verifier is not None and not verifier_path:
         by_value["verifier"] = verifier
     if by_value:
+        # Other processes lack the source of the main program.
+        given = import_object(verifier) if isinstance(verifier, str) else verifier
+        by_value["versions"] = step_versions(found, given)
         return PickledDefinition(
             pipeline_path, verifier_path, settings, *_pickled(by_value, found.name)
         )
@@ -287,7 +291,10 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
         verifier = default_verifier()
     _check_kind(pipeline, Pipeline, definition.pipeline)
     _check_kind(verifier, Verifier, definition.verifier)
-    return replace(compile_pipeline(pipeline, verifier, definition.settings), definition=data)
+    compiled = compile_pipeline(
+        pipeline, verifier, definition.settings, versions=by_value.get("versions")
+    )
+    return replace(compiled, definition=data)
 
 
 def sources_of(compiled: CompiledPipeline) -> dict[str, str]:

@@ -125,7 +125,7 @@ class ActiveRun:
         self.state = state
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
-        self.machine.locate = hosted.locate
+        self.machine.code_of = hosted.code_of
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
         self.commits: Commits | None = None  # set by hosts that build the run's result

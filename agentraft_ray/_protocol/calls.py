@@ -28,7 +28,6 @@ from agentraft_ray._protocol.records import (
     CallDetails,
     CallRecorded,
     CallsForgotten,
-    CallSite,
     CostReported,
     Payload,
     Wait,
@@ -129,17 +128,16 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
 
 
 class _Move(NamedTuple):
-    """The step of an effect, and whether its code has dropped the call or is unchanged."""
+    """The step of an effect, and whether an edit of its function may have removed the call."""
 
     step: int
     is_removed: bool
-    is_kept: bool = False
 
 
 def _possibly_moved(run: Run, target: int) -> dict[bytes, _Move]:
     """Return each effect or child run that an edit or a setting may have moved to `target`."""
     state, moved = run.state, {}
-    for name, (step, site, is_earlier) in state.callers.items():
+    for name, (step, code, is_earlier) in state.callers.items():
         known = state.effects.get(name) or state.started_children.get(name)
         source = run.plan.step(step).name
         if known is None or known.step is None or source == run.plan.step(target).name:
@@ -147,18 +145,14 @@ def _possibly_moved(run: Run, target: int) -> dict[bytes, _Move]:
         # A step commits only after it has requested the effects of its journal, or with a waiver.
         if (step, name) in run.replayed and state.is_committed(step) and name not in state.excused:
             continue
-        now = site if run.locate is None else run.locate(source, site)
-        if now != site or (is_earlier and not site.is_visible):
-            moved[name] = _Move(known.step, site.is_visible and not now.is_visible)
-        elif is_earlier and name not in state.unclaimed:
-            moved[name] = _Move(known.step, is_removed=False, is_kept=True)
+        now = code if run.code_of is None else run.code_of(source)
+        if now != code or is_earlier:
+            moved[name] = _Move(known.step, now.definition != code.definition)
     return moved
 
 
 def _claim(run: Run, effect_id: bytes, step: int, move: _Move | None) -> Claim:
     state = run.state
-    if move and move.is_kept:
-        return "kept"
     if effect_id in state.excused:
         return "open" if move else state.excused[effect_id]
     if move and not move.is_removed and effect_id not in state.unclaimed:
@@ -373,12 +367,8 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
         run.running_effects.pop(inner.id, None)
     output = None if inner.data is None else run.stored(run.state.payload_of(inner.data))
     details = inner.details and _stored_details(run, inner.details)
-    if details is not None and inner.kind in ("effect", "run") and run.locate is not None:
-        call = CallSite(
-            "child" if inner.kind == "run" else "function" if details.function else "declared",
-            details.function or details.name,
-        )
-        details = replace(details, site=run.locate(run.plan.step(step).name, call))
+    if details is not None and inner.kind in ("effect", "run") and run.code_of is not None:
+        details = replace(details, code=run.code_of(run.plan.step(step).name))
     run.persist(
         CallRecorded(
             step,

@@ -319,13 +319,12 @@ class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_cancelled: bool = False
 
 
-Claim = Literal["open", "running", "dropped", "kept", "settled"]
+Claim = Literal["open", "running", "dropped", "settled"]
 """The standing of an earlier effect that its step has not requested again.
 
 - ``open``: the step may still request it, a model or human has seen it, or the step was not rerun.
 - ``running``: the same, and the step is running now.
-- ``dropped``: the step has committed without it, or an edit has removed it from a committed step.
-- ``kept``: its code is unchanged since a retry or fork, but a setting may have moved the call.
+- ``dropped``: the step has committed without it, or its function was edited after its commit.
 - ``settled``: another step has received its result.
 """
 

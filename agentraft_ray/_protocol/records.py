@@ -219,7 +219,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
 
 
 class OwnerCode(_Value, frozen=True):
-    """The `PipelineCode.version` of a run's owner, and whether it computed that on a cluster."""
+    """The `CompiledPipeline.version` of a run's owner, and whether the owner is on a cluster."""
 
     version: str
     is_remote: bool
@@ -409,19 +409,16 @@ class Question(_Value, frozen=True):
     cause: WaitCause = "question"
 
 
-class CallSite(_Value, frozen=True):
-    """The evidence that a step's code requests an effect or child run.
+class StepCode(_Value, frozen=True):
+    """The digests of the code with which a step requested an effect or child run.
 
     Attributes:
-        name: The name of the declared effect or tool, the plain function, or the child pipeline.
-        is_visible: Whether a search of the step's code finds the name.
-        code: A digest of the code whose edit may move the call.
+        definition: Changes with the step's own function, which may then have dropped the call.
+        pipeline: Changes with the code or version of any step, which may have moved the call.
     """
 
-    kind: Literal["declared", "function", "child"]
-    name: str
-    is_visible: bool = False
-    code: str = ""
+    definition: str = ""
+    pipeline: str = ""
 
 
 class CallDetails(_Value, frozen=True):
@@ -445,7 +442,7 @@ class CallDetails(_Value, frozen=True):
         digest_key: The key of those digests.
         entities: The lease keys of an effect inside another effect, whose confirmation frees them.
         function: The name of the undeclared function that was passed to `ctx.once`, or "".
-        site: The evidence that the step's code requests this effect or child run.
+        code: The code that requested this effect or child run.
         accepted: The `Impact.accepted` of a child run that has succeeded, or "".
     """
 
@@ -461,7 +458,7 @@ class CallDetails(_Value, frozen=True):
     digest_key: bytes = b""
     entities: tuple[bytes, ...] = ()
     function: str = ""
-    site: CallSite | None = None
+    code: StepCode | None = None
     accepted: str = ""
 
 

@@ -22,12 +22,12 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
-    CallSite,
     CostBooked,
     ErrorInfo,
     Payload,
     Record,
     RunFinished,
+    StepCode,
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState
@@ -51,7 +51,7 @@ class Run:
         batch_limits: The limits of the run's batch that have lowered a verdict's allowance.
         of_children: The cost of child runs that steps have reported to this owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
-        locate: Searches the code of a step for a call. The host may set it.
+        code_of: Returns the digests of a step's present code. The host may set it.
         replayed: The steps and ids of the effects that this owner has sent for replay.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
@@ -71,10 +71,10 @@ class Run:
         "_taken",
         "attempts",
         "batch_limits",
+        "code_of",
         "deferred",
         "late",
         "listening",
-        "locate",
         "now",
         "of_children",
         "plan",
@@ -98,7 +98,7 @@ class Run:
         self.late: Cost = FREE
         self.of_children: Cost = FREE
         self.batch_limits: BudgetSpec | None = None
-        self.locate: Callable[[str, CallSite], CallSite] | None = None
+        self.code_of: Callable[[str], StepCode] | None = None
         self.replayed: frozenset[tuple[int, bytes]] = frozenset()
         self.running_effects: dict[bytes, RunningEffect] = {}
         self.deferred: tuple[Callable[[], None], ...] = ()

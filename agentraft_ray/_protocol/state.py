@@ -32,7 +32,6 @@ from agentraft_ray._protocol.records import (
     AttemptStarted,
     CallRecorded,
     CallsForgotten,
-    CallSite,
     Certificate,
     CommandTaken,
     CostBooked,
@@ -51,6 +50,7 @@ from agentraft_ray._protocol.records import (
     RunResumed,
     SampleRecorded,
     StageTally,
+    StepCode,
     StepCommitted,
     SuspectCleared,
     TaskRecord,
@@ -143,7 +143,7 @@ class Caller(NamedTuple):
     """The step that last requested an effect or child run, and if a retry or fork has followed."""
 
     step: int
-    site: CallSite
+    code: StepCode
     is_earlier: bool
 
 
@@ -811,9 +811,10 @@ class RunState:
         effect = self.effects.get(record.id)
         is_own = effect is not None and effect.step in (record.step, None)
         if record.kind in ("effect", "run") and record.details and record.lineage != ORPHANED:
-            site = record.details.site or CallSite("declared", "")  # Older logs have no evidence.
             is_earlier = self._is_copied() or record.is_inherited
-            self.callers[record.id] = Caller(record.step, site, is_earlier)
+            self.callers[record.id] = Caller(
+                record.step, record.details.code or StepCode(), is_earlier
+            )
         if record.stage == "reused" and not is_own:
             self.excused[record.id] = "settled"
         elif record.stage == "waived" and effect is not None and effect.step == record.step:

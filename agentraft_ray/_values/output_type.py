@@ -149,6 +149,11 @@ class OutputType:
         )
 
     @property
+    def validating_classes(self) -> list[type]:
+        """The classes within the type that run their own code when a value is validated."""
+        return list(filter(_has_validators, self._types))
+
+    @property
     def keys_digest(self) -> str:
         """A digest of the keys of the TypedDicts within the type, or "" if there are none."""
         keys = sorted(sorted(own) for kind, own in self._types.items() if is_typed_dict(kind))
@@ -360,6 +365,18 @@ class OutputType:
     def _types_of(self, kind: type) -> dict[str, Any]:
         found = self._types.get(kind)
         return field_types(kind, namespace_of(self._fn))[0] if found is None else found
+
+
+def _has_validators(kind: type) -> bool:
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    fields = getattr(kind, "__pydantic_fields__", {}).values()
+    return bool(
+        hasattr(kind, "__post_init__")
+        or hasattr(kind, "__attrs_post_init__")
+        or getattr(kind, "__pydantic_post_init__", None)
+        or (decorators and (decorators.field_validators or decorators.model_validators))
+        or any(hasattr(item, "func") for field in fields for item in field.metadata)
+    )
 
 
 def format_annotation(annotation: Any) -> str:

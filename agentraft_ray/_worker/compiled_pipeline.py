@@ -20,14 +20,19 @@ from agentraft_ray._protocol.plan import (
     fingerprint_of,
     plan_of,
 )
-from agentraft_ray._protocol.records import CallSite, OwnerCode
+from agentraft_ray._protocol.records import OwnerCode, StepCode
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.interception import current_interceptor
-from agentraft_ray._worker.pipeline_code import PipelineCode
-from agentraft_ray._worker.step_digests import changed_parts
+from agentraft_ray._worker.versions import (
+    StepVersion,
+    bound_digests,
+    changed_parts,
+    short_digest,
+    step_versions,
+)
 from agentraft_ray.breaker import BreakerPolicy, CircuitBreaker
 from agentraft_ray.breaker._scoped import step_policy
 from agentraft_ray.checkpoint._log.commands import budget_spec
@@ -127,6 +132,7 @@ class CompiledPipeline:
     """A pipeline combined with its verifier and policies.
 
     Attributes:
+        versions: The version of each step by name, as of compilation.
         plain: The `CircuitBreaker` that the user passed, if any.
         calibrated: The calibration required of models that verify HIGH steps.
         definition: The bytes that the pipeline was loaded from, or b"" if it was built locally.
@@ -137,6 +143,7 @@ class CompiledPipeline:
     verifier: Verifier
     limits: Limits
     policy: BreakerPolicy
+    versions: Mapping[str, StepVersion] = field(repr=False)
     plain: CircuitBreaker | None = None
     calibrated: FreshCalibration | None = None
     definition: bytes = field(default=b"", repr=False)
@@ -179,14 +186,26 @@ class CompiledPipeline:
         )
 
     @cached_property
-    def code(self) -> PipelineCode:
-        """The prompts and functions of the steps, as of the first use or the last `read_code`."""
-        return PipelineCode.of(self.plan, self.pipeline.block, self.output_types)
+    def step_settings(self) -> dict[str, str]:
+        """A digest of each step's declared settings that the fingerprint omits."""
+        return {
+            spec.name: short_digest(self.versions[spec.name].settings, spec.voters)
+            for spec in self.plan.spec.block
+        }
 
-    def read_code(self) -> PipelineCode:
-        """Update and return `code`, because variables and files can change in a live process."""
-        vars(self).pop("code", None)
-        return self.code
+    @cached_property
+    def version(self) -> str:
+        """A digest of everything that the pipeline declares about its results."""
+        return short_digest(self.plan.fingerprint, self.step_settings)
+
+    @cached_property
+    def code(self) -> str:
+        """A digest of the code of all steps."""
+        return short_digest(*(version.code for version in self.versions.values()))
+
+    def bound_digests(self, step: Step) -> dict[str, str]:
+        """Return a digest of each part of a voting step on which its error bound depends."""
+        return bound_digests(step, self.versions[step.name], self.verifier)
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
@@ -245,8 +264,11 @@ def compile_pipeline(
     verifier: Verifier,
     settings: RunSettings,
     plain: CircuitBreaker | None = None,
+    versions: Mapping[str, StepVersion] | None = None,
 ) -> CompiledPipeline:
     """Combine a pipeline with its verifier and settings.
+
+    `versions` comes from the process that has the source code, if that is another process.
 
     Raises:
         InvalidConfig: A setting or verifier is invalid.
@@ -262,7 +284,9 @@ def compile_pipeline(
     if settings.require_calibration is not None:
         _check_calibrations(high, settings.require_calibration)
     _check_outputs(pipeline)
-    _check_bounds(pipeline, verifier)
+    # Read the source now, because its files may be replaced while this process runs.
+    versions = versions or step_versions(pipeline, verifier)
+    _check_bounds(pipeline, versions, verifier)
     policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
     return CompiledPipeline(
@@ -271,6 +295,7 @@ def compile_pipeline(
         verifier,
         settings.limits,
         policy,
+        versions,
         plain,
         settings.require_calibration,
         prices=settings.prices,
@@ -279,13 +304,20 @@ def compile_pipeline(
     )
 
 
-def _check_bounds(pipeline: Pipeline, verifier: Verifier) -> None:
+def _check_bounds(
+    pipeline: Pipeline, versions: Mapping[str, StepVersion], verifier: Verifier
+) -> None:
     for step in pipeline.block:
-        bound = step.vote.bound if step.vote else None
-        if bound and (changed := changed_parts(bound.digests, step, verifier)):
+        if step.vote is None or step.vote.bound is None:
+            continue
+        present = bound_digests(step, versions[step.name], verifier)
+        if changed := changed_parts(step.vote.bound.digests, present):
+            advice = " A step that is certified with a version= keeps its bound when code changes."
             raise InvalidConfig(
                 f"The error bound of step {step.name!r} is void, because these parts have changed: "
                 f"{changed}. Undo the change, or remove calibration= and certify the step again."
+                + advice
+                * (changed == "code")
             )
 
 
@@ -530,16 +562,19 @@ class HostedPipeline:
         # Simple rules return the same verdict object each time, so it is validated only once.
         self._last_checked: tuple[object, VerificationResult] = (_NO_VERDICT, _NO_VERDICT)
 
-    def owner_code(self, run_id: str, *, is_new: bool) -> OwnerCode | None:
+    def owner_code(self, run_id: str) -> OwnerCode | None:
         """Return the version to record when a run is claimed, or None unless it is a batch row."""
         if not is_batch_run(run_id) or CHILD_RUN_ID.fullmatch(run_id):
             return None
-        code = self.compiled.code if is_new else self.compiled.read_code()
-        return OwnerCode(code.version, self.is_remote)
+        return OwnerCode(self.compiled.version, self.is_remote)
 
-    def locate(self, step: str, call: CallSite) -> CallSite:
-        """Return the result of `PipelineCode.locate` for the current code."""
-        return self.compiled.code.locate(step, call)
+    def code_of(self, step: str) -> StepCode:
+        """Return the digests that show whether an edit may have moved an effect of a step."""
+        return StepCode(self.compiled.versions[step].definition, self._pipeline_code)
+
+    @cached_property
+    def _pipeline_code(self) -> str:
+        return short_digest(self.compiled.version, *self.compiled.versions.values())
 
     def checked(self, result: object) -> VerificationResult:
         """Validate and normalize a verifier's result. An invalid result becomes a fault."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray._providers.prices import load_catalogue
 from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.journal.scopes import agent_step
 from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
@@ -21,10 +22,17 @@ __all__ = [
     "correction",
     "current_step",
     "describe_rejection",
+    "model_settings_of",
     "running_step",
     "step_function",
     "within",
 ]
+
+
+# Some of these can hold credentials.
+_CONNECTION_SETTINGS = frozenset(
+    {"extra_args", "extra_headers", "extra_query", "metadata", "retry", "timeout"}
+)
 
 
 class AgentUnfinished(Exception):
@@ -115,7 +123,11 @@ class _Unpicklable:
 
 
 def step_function(
-    run: StepFunction, description: str, returns: Any = Any, undeclared_tools: Iterable[str] = ()
+    run: StepFunction,
+    description: str,
+    returns: Any = Any,
+    undeclared_tools: Iterable[str] = (),
+    settings: Callable[[], Mapping[str, object]] = dict,
 ) -> StepFunction:
     """Return a step function that runs an agent.
 
@@ -125,6 +137,8 @@ def step_function(
         returns: The type of the step's output.
         undeclared_tools: The names of the known tools that are not effects. An evaluation lists
             them before it starts.
+        settings: Returns the agent's instructions, models and other settings that are part of the
+            step's version, without credentials. The key "tools" has the names of its tools.
     """
     module, line = _caller()
     here = _Unpicklable(run, description)
@@ -142,9 +156,21 @@ def step_function(
     found.__annotations__["return"] = returns
     # All agent steps share their code; see `ChildDefinitions`.
     vars(found)["defined_at"] = (module, line)
+    vars(found)["declared_settings"] = settings
     vars(found)["undeclared_tools"] = frozenset(undeclared_tools)
     found.__module__ = module  # a cluster looks for the pipeline in the modules of its steps
     return found
+
+
+def model_settings_of(settings: object) -> object:
+    """Return the model settings of a framework, without those that only affect the connection."""
+    if (fields := fields_of(settings)) is None:
+        return settings
+    return {
+        name: value
+        for name, value in fields.items()
+        if value is not None and name not in _CONNECTION_SETTINGS
+    }
 
 
 def _caller() -> tuple[str, int]:

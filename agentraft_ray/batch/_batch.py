@@ -613,7 +613,13 @@ class AsyncBatch:
         async with Owner(self._client.store, self._client.lease_ttl_s, "batch-") as owner:
             is_driven = await table.is_driven(stored)
 
+            has_new_code = False
+
             def start(head: Head) -> None:
+                nonlocal has_new_code
+                # A new version has its own message, because it makes rows stale.
+                has_new_code = head.code != version.code and version.id in head.versions
+                head.code = version.code
                 self._configure(head, runner)
                 _use_version(head, version.id)
                 if "mixed_versions" in allow:
@@ -624,6 +630,13 @@ class AsyncBatch:
                 on_start(head)
 
             head = await table.change_head(start)
+            if has_new_code:
+                _log.warning(
+                    "Batch %s: The code of its steps has changed since it last ran, and earlier "
+                    "results are kept. If the change affects them, set a new version= on the step, "
+                    "and retry the stale rows.",
+                    self.name,
+                )
             await publish_budget(self._client.logs, table, reconciles=not is_driven)
             with waits_for_run(), assigned(in_evaluation, mark_of_new_work()):
                 yield head
@@ -842,6 +855,7 @@ class AsyncBatch:
             accepted=(result.accepted or None) if result else None,
             edited_by=(result.edited_by or None) if result else None,
             pipeline_version=((result or entry).version or None) if run_id else None,
+            code_digest=entry.code or None,
             inputs=inputs,
             answer=None if entry.answer is None else decode_output(entry.answer),
         )
@@ -1034,7 +1048,7 @@ class AsyncBatch:
         Args:
             pipeline: A changed pipeline or its import path, for this call only. A
                 step has changed if its name, goal, `version`, `after`, verifier, output type,
-                static prompt or model has. Passing it allows other rows to keep an earlier version.
+                vote, prompt or model has. Passing it allows other rows to keep an earlier version.
             fresh: See `Coordinator.retry`.
             by: The name to record in the logs.
             allow: See `run`.

@@ -440,7 +440,10 @@ class BatchDriver:
                 is_canary = 0 < head.settings.canary <= (head.canary_started or 0)
                 head.pace = (rule.limit, "canary" if is_canary else "budget")
                 break
-            answers[position] = None if verdict == "paused" else transaction.put(verdict)
+            code = entry.code or self._version.code
+            answers[position] = (
+                None if verdict == "paused" else transaction.put(replace(verdict, code=code))
+            )
         return transaction.head, answers
 
     async def _adopt_running(self) -> None:
@@ -494,7 +497,7 @@ class BatchDriver:
                 return
             if work.entry.status == "waiting" and not work.entry.needs_decision:
                 work.entry = await self._table.update(work.entry.position, _resumed)
-            if work.entry.version != self._version.id:
+            if (work.entry.version, work.entry.code) != (self._version.id, self._version.code):
                 await self._note_version(work)
             await self._execute(work)
         except _OUTAGES:
@@ -503,12 +506,13 @@ class BatchDriver:
             await self._record_error(work, error)
 
     async def _note_version(self, work: _Work) -> None:
-        """Record that a run continues with other prompts. Raises FingerprintMismatch."""
+        """Record that a run continues with other settings or code. Raises FingerprintMismatch."""
         run_id, generation = self._table.run_id(work.entry), work.entry.generation
 
         def add(_: Head, entry: Entry) -> Entry | None:
             version = self._version.added_to(entry.version)
-            return replace(entry, version=version) if entry.generation == generation else None
+            changed = replace(entry, version=version, code=self._version.code)
+            return changed if entry.generation == generation else None
 
         with contextlib.suppress(RunNotFound):  # This driver may be about to create the run.
             if await self._client.has_ended(run_id):

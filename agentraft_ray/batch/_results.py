@@ -59,7 +59,8 @@ class BatchRow:
             None if the row has no output.
         edited_by: The steps whose outputs reviewers wrote, with the authors, such as "reply: ann".
         pipeline_version: The version that produced `output`, or else that ran the row. If the row
-            continued with other prompts, the versions are joined by "+".
+            continued under another version, the versions are joined by "+".
+        code_digest: A digest of the source code with which the row last ran.
         inputs: The inputs of that run, if they were requested and its log still exists.
         answer: The row's value in `answer_column`, or None if it has no known answer.
     """
@@ -79,6 +80,7 @@ class BatchRow:
     accepted: str | None = None
     edited_by: str | None = None
     pipeline_version: str | None = None
+    code_digest: str | None = None
     inputs: Any = field(default=None, repr=False)
     answer: Any = field(default=None, repr=False)
 
@@ -101,7 +103,7 @@ class BatchStatus:
         name: The name of the batch.
         pipeline: The name of the pipeline that ran it last.
         fingerprint: The fingerprint of that pipeline, in hexadecimal.
-        pipeline_version: A digest of the fingerprint, static prompts, models and output fields.
+        pipeline_version: A digest of the declared settings of the steps and verifiers.
         state: "running" while a process runs it. "paused" after a limit or `Batch.pause` stopped
             it. "interrupted" if rows remain and no process runs it. "waiting" if only waiting rows
             remain. Otherwise "finished", even if rows have failed.

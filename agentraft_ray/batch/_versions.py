@@ -1,4 +1,4 @@
-"""The version of a pipeline: its fingerprint, and each step's prompts, models and output fields."""
+"""The version of a pipeline: its fingerprint, and the other settings that its steps declare."""
 
 from __future__ import annotations
 
@@ -15,15 +15,20 @@ __all__ = ["PipelineVersion", "version_after"]
 
 @dataclass(frozen=True, slots=True)
 class PipelineVersion:
-    """The id that rows store, and a digest for each step of the parts outside the fingerprint."""
+    """The version that rows store.
+
+    Attributes:
+        steps: A digest for each step of the settings outside the fingerprint.
+        code: The digest of the steps' code, which is not part of `id`.
+    """
 
     id: str
     steps: dict[str, str]
+    code: str
 
     @classmethod
     def of(cls, compiled: CompiledPipeline) -> PipelineVersion:
-        code = compiled.read_code()
-        return cls(code.version, code.steps)
+        return cls(compiled.version, compiled.step_settings, compiled.code)
 
     def added_to(self, ids: str) -> str:
         """Return the version of a row that has run under `ids`, and continues under this one."""

@@ -147,7 +147,8 @@ class Step:
             function of the output that decides this.
         approve_before: Whether a human must approve the step before it runs.
         vote: Runs several samples in each attempt and verifies the winning output. See `Vote`.
-        version: Part of the pipeline's fingerprint. Change it when the function's behavior changes.
+        version: Part of the pipeline's fingerprint. Change it when an edit of the step's code or of
+            the data that it reads changes its results.
         isolate: Pass "process" to run the step in a separate process. Requires a cluster.
         num_cpus: The number of CPUs that Ray reserves for the step. Requires a cluster.
         num_gpus: The number of GPUs that Ray reserves for the step. Requires a cluster.

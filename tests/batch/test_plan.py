@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Coordinator, NonRetryableError, Pipeline, Step, StepContext, Task
+from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.batch import AsyncBatch, Batch
 from agentraft_ray.errors import (
     EffectNotPerformed,
@@ -58,7 +59,12 @@ def amounts(*values: object) -> list[dict[str, Any]]:
 
 
 def writer(prompt: str, name: str = "write", **options: Any) -> Step:
-    return Step(name, lambda ctx: " ".join([*ctx.outputs.values(), prompt]), **options)
+    def write(ctx: StepContext) -> str:
+        return " ".join([*ctx.outputs.values(), prompt])
+
+    return Step(
+        name, step_function(write, "a writer", settings=lambda: {"prompt": prompt}), **options
+    )
 
 
 @pytest.mark.parametrize("command", ["run", "retry"])

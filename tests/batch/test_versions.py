@@ -1,38 +1,23 @@
-"""Tests that a pipeline's version follows its static prompts and models, and nothing else."""
+"""Tests that a pipeline's version follows its declared settings, and that edits cause a warning."""
 
 from __future__ import annotations
 
-import runpy
+import importlib
+import subprocess
 import sys
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from agentraft_ray import Guard, Pipeline, Step, StepContext, Task, agents, llm, recorded
-from agentraft_ray.batch._versions import PipelineVersion
-from tests.batch.shop import coordinator_of
+from agentraft_ray import Guard, InMemoryCheckpointStore, Step, Vote, agents, keys, llm
+from tests.batch.shop import batch_of, coordinator_of, tickets
 
 
-def version_of(function: Any) -> str:
-    return PipelineVersion.of(coordinator_of(Step("ask", function)).compiled).id
-
-
-def plain(text: str, name: str) -> Any:
-    namespace = {"__name__": "application", "RULES": text}
-    exec(f"def ask(ctx): return send()\ndef send(): return dict(a=RULES, b={name!r})", namespace)
-    return recorded(namespace["ask"])
-
-
-def bound(text: str, name: str) -> Any:
-    return partial(lambda prompt, ctx, model: prompt, text, model=name)
-
-
-def child(text: str, name: str) -> Any:
-    pipeline = Pipeline([Step("ask", plain(text, name))])
-    return lambda ctx: ctx.run(pipeline, Task("Ask"))
+def version_of(function: Any, **options: Any) -> str:
+    return coordinator_of(Step("ask", function, **options)).compiled.version
 
 
 def prompt_step(text: str, name: str) -> Any:
@@ -59,16 +44,8 @@ def langgraph(text: str, name: str, *tools: Any) -> Any:
     return agents.langgraph(create_agent(f"openai:{name}", system_prompt=text, tools=tools))
 
 
-def strands(prompt: str, model: str, *tools: Any) -> Any:
-    from strands import Agent, tool
-
-    return agents.strands(lambda: Agent(model, system_prompt=prompt, tools=[*map(tool, tools)]))
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "make", [plain, bound, child, prompt_step, openai_agents, pydantic_ai, langgraph, strands]
-)
+@pytest.mark.parametrize("make", [prompt_step, openai_agents, pydantic_ai, langgraph])
 def test_version_follows_prompt_and_model(
     make: Callable[[str, str], Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,76 +53,13 @@ def test_version_follows_prompt_and_model(
     edits = [("Be very brief.", "one"), ("Be very polite.", "one"), ("Be very brief.", "two")]
     versions = [version_of(make(*edit)) for edit in edits]
     assert len(set(versions)) == 3
+    monkeypatch.setenv("OPENAI_API_KEY", "rotated")
     assert version_of(make(*edits[0])) == versions[0]
 
 
-def test_version_ignores_state_and_credentials() -> None:
-    unbound = type("Proxy", (), {"__class__": property(lambda _: 1 / 0)})()
-    prompts, token = list[str](), "one"
-
-    def ask(ctx: StepContext) -> str:
-        return f"{prompts} {token} {unbound}"
-
-    before, token = version_of(ask), "two"
-    prompts.append("Be very brief.")
-    assert version_of(ask) == before
-
-
-PLACES = {
-    "lower-case global": "rules = TEXT\ndef ask(ctx): return rules",
-    "closure": "ask = (lambda rules: lambda ctx: rules)(TEXT)",
-    "partial": "ask = partial(lambda ctx, rules: rules, rules=TEXT)",
-    "list of literals": "def ask(ctx): return ' '.join(['a', 'b', TEXT])",
-    "class": "class Texts: triage = TEXT\ndef ask(ctx): return Texts.triage",
-    "enum": "class Texts(Enum): A = TEXT\ndef ask(ctx): return Texts.A.value",
-    "method": "class A:\n def __call__(s, ctx): return s.b()\n def b(s): return TEXT\nask = A()",
-    "dict": "config = {'a': {'b': TEXT}}\ndef ask(ctx): return config['a']['b']",
-    "messages": "BASE = [{'role': 'system', 'content': TEXT}]\ndef ask(ctx): return BASE",
-    "cache": "load = cache(lambda: TEXT)\ndef ask(ctx): return load()",
-    "submodule": "import wording.texts\ndef ask(ctx): return wording.texts.A",
-    "local import": "def ask(ctx):\n from wording.texts import A\n return A",
-    "file": "def ask(ctx): return open('prompt.txt').read()",
-    "folder": "def ask(ctx): return (Path(__file__).parent / 'wording' / 'a.md').read_text()",
-}
-
-
-@pytest.mark.parametrize("place", PLACES)
-def test_prompt_is_found(place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "wording").mkdir()
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.syspath_prepend(tmp_path)
-
-    def version(text: str) -> str:
-        for name in ("wording/texts.py", "wording/a.md", "prompt.txt"):
-            Path(name).write_text(f"A = {text!r}")
-        header = "from enum import *\nfrom functools import *\nfrom pathlib import Path\n"
-        Path("app.py").write_text(header + PLACES[place].replace("TEXT", repr(text)))
-        try:
-            return version_of(runpy.run_path("app.py")["ask"])
-        finally:
-            for name in ("wording", "wording.texts"):
-                sys.modules.pop(name, None)
-
-    assert version("Be very brief.") == version("Be very brief.") != version("Be very polite.")
-
-
-def test_version_ignores_the_text_that_a_step_stores(tmp_path: Path) -> None:
-    latest, seen, log = "", dict[str, str](), tmp_path / "prompts.txt"
-
-    class Agent:
-        def __call__(self, text: str) -> None:
-            nonlocal latest
-            latest = seen["prompt"] = self.prompt = text
-            log.write_text(text)
-
-    before = version_of(agent := Agent())
-    agent("The text of a row.")
-    assert version_of(agent) == before
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("make", [openai_agents, pydantic_ai, langgraph, strands])
-def test_effects_among_tools_are_found(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("make", [openai_agents, pydantic_ai, langgraph])
+def test_version_follows_tools(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OPENAI_API_KEY", "key")
 
     @Guard().effect(name="refund")
@@ -153,6 +67,126 @@ def test_effects_among_tools_are_found(make: Any, monkeypatch: pytest.MonkeyPatc
         """Pay an amount."""
         return "paid"
 
-    step = make("Help.", "one", pay)
-    assert "refund" in coordinator_of(Step("ask", step)).compiled.code.references["ask"].effects
-    assert version_of(step) != version_of(make("Help.", "one"))
+    assert version_of(make("Help.", "one", pay)) != version_of(make("Help.", "one"))
+
+
+@pytest.mark.slow
+def test_version_follows_model_settings_but_not_headers() -> None:
+    from agents import Agent, ModelSettings
+
+    def version(**settings: Any) -> str:
+        agent = Agent("a", model="one", model_settings=ModelSettings(**settings))
+        return version_of(agents.openai_agents(agent))
+
+    assert version(temperature=0) != version() == version(extra_headers={"key": "secret"})
+
+
+@pytest.mark.parametrize(
+    ("change", "is_new"),
+    [
+        ({"system": "Be brief."}, True),
+        ({"temperature": 0}, True),
+        ({"max_tokens": 9}, True),
+        ({"output": list[int]}, True),
+        ({"base_url": "http://other/v1"}, True),
+        ({"base_url": "http://user:password@host/v1/?key=secret"}, False),
+        ({"api_key": "rotated"}, False),
+        ({"timeout_s": 1}, False),
+    ],
+)
+def test_settings_of_a_prompt_step(change: dict[str, Any], is_new: bool) -> None:
+    settings: dict[str, Any] = {"model": "openai:a", "base_url": "http://host/v1", "api_key": "old"}
+    before, after = (version_of(llm("{id}", **settings | more)) for more in ({}, change))
+    assert (before != after) is is_new
+
+
+VOTE = Vote(voters=[["a", "b", "c"]], key=keys.fields("sum", unit=keys.text))
+
+
+@pytest.mark.parametrize(
+    ("change", "is_new"),
+    [
+        ({"vote": replace(VOTE, voters=[["a", "b", "d"]])}, True),
+        ({"vote": replace(VOTE, margin=2)}, True),
+        ({"vote": replace(VOTE, key=keys.fields("total", unit=keys.text))}, True),
+        ({"vote": replace(VOTE, key=keys.fields("sum", unit=keys.number))}, True),
+        ({"may_be_empty": True}, True),
+        ({"needs_approval": callable}, True),
+        ({"goal": "Add"}, True),
+        ({"version": "2"}, True),
+        ({"timeout_s": 5, "max_errors": 9}, False),
+    ],
+)
+def test_arguments_of_a_step(change: dict[str, Any], is_new: bool) -> None:
+    options = {"vote": VOTE, "needs_approval": bool}
+    assert (version_of(str, **options) != version_of(str, **options | change)) is is_new
+
+
+APP = "import shop_rules\ndef reply(ctx):\n    return shop_rules.text()\n"
+RULES = "def text():\n    'The reply.'\n    return 'Hello'\n"
+
+
+@pytest.fixture
+def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[str], Any]]:
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def unload() -> None:
+        for name in ("shop_app", "shop_rules"):
+            sys.modules.pop(name, None)
+
+    def load(rules: str) -> Any:
+        unload()
+        (tmp_path / "shop_app.py").write_text(APP)
+        (tmp_path / "shop_rules.py").write_text(rules)
+        importlib.invalidate_caches()
+        return importlib.import_module("shop_app").reply
+
+    yield load
+    unload()
+
+
+@pytest.mark.parametrize(
+    ("rules", "version", "warnings"),
+    [
+        (RULES.replace("Hello", "Goodbye"), "", 1),
+        ('# A comment\n\ndef text( ):\n  """The\n  reply."""\n  return ("Hello")', "", 0),
+        (RULES.replace("Hello", "Goodbye"), "2", 0),
+    ],
+)
+async def test_edited_code_gives_one_warning(
+    load: Any, rules: str, version: str, warnings: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    store = InMemoryCheckpointStore()
+    await batch_of(coordinator_of(Step("reply", load(RULES)), store=store), tickets(1)).run()
+    edited = coordinator_of(Step("reply", load(rules), version=version), store=store)
+    for count in (2, 3):
+        batch = batch_of(edited, tickets(count))
+        status = await batch.run(allow=["mixed_versions"] if version else [])
+    assert (status.succeeded, status.stale) == (3, len(version))
+    assert caplog.text.count("version=") == warnings
+    assert len({row.code_digest for row in await batch.rows()}) == 1 + ("Goodbye" in rules)
+
+
+def test_edit_of_a_file_that_is_already_loaded_is_ignored(load: Any, tmp_path: Path) -> None:
+    step = Step("reply", load(RULES))
+    before = coordinator_of(step).compiled.code
+    (tmp_path / "shop_rules.py").write_text("")
+    assert coordinator_of(step).compiled.code == before
+
+
+@pytest.mark.slow
+def test_script_has_the_digest_of_its_module(tmp_path: Path) -> None:
+    end = (
+        "from agentraft_ray import *\nprint(wrap(Pipeline([reply]), store='memory').compiled.code)"
+    )
+    (tmp_path / "shop_app.py").write_text(APP + end)
+    digests = []
+    for rules, arguments in (
+        (RULES, ["shop_app.py"]),
+        (RULES, ["-c", "import shop_app"]),
+        (RULES + "X = 1", ["shop_app.py"]),
+    ):
+        (tmp_path / "shop_rules.py").write_text(rules)
+        digests.append(subprocess.check_output([sys.executable, *arguments], cwd=tmp_path))
+    assert digests[0] == digests[1] != digests[2]

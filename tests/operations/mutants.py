@@ -11,8 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray._engine import forking
 from agentraft_ray._engine.entities import table
 from agentraft_ray._protocol.plan import StepSpec
-from agentraft_ray._util.static_prompts import References
-from agentraft_ray._worker import pipeline_code
+from agentraft_ray._worker import versions
 from agentraft_ray._worker.effects import effects, guarded_effects
 from agentraft_ray._worker.effects.effects import EffectCall, EffectHistory
 from agentraft_ray._worker.effects.entity_lease import EntityLease
@@ -293,7 +292,7 @@ BUGS |= {
     ),
     "prompt_edit_unnoticed": in_batch(
         "label",
-        (pipeline_code, "references_of", always(References([], set(), set(), set(), set()))),
+        (versions._Survey, "describe", always(None)),
         PAID,
         call("edit_code", "prompt"),
     ),

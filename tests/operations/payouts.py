@@ -12,6 +12,7 @@ from typing import Any, TypedDict
 import pydantic
 
 from agentraft_ray import Coordinator, Limits, NonRetryableError, Pipeline, Step, StepContext, wrap
+from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.batch import AsyncBatch, BatchRow, list_batches
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client
@@ -132,9 +133,16 @@ class Payouts:
                 self._verified.add((request.task.id, release.verifier))
             return True
 
-        steps = [Step("decide", decide, needs_approval=release.needs_approval)]
+        def declaring(function: Any, **settings: object) -> Any:
+            returns = kind if function is decide else str
+            return step_function(function, "a step", returns, settings=lambda: settings)
+
+        steps = [
+            Step("decide", declaring(decide, prompt=prompt), needs_approval=release.needs_approval)
+        ]
         steps += [
-            Step(name, settle if name == release.payer else report) for name in ("pay", "close")
+            Step(name, declaring(settle, pays=True) if name == release.payer else report)
+            for name in ("pay", "close")
         ]
         return wrap(
             Pipeline(steps, "payouts"),

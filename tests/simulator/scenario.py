@@ -14,6 +14,7 @@ from agentraft_ray._protocol.plan import BudgetSpec, Plan, PlanSpec, Policies, S
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.versions import step_versions
 from agentraft_ray.breaker import BreakerPolicy
 from agentraft_ray.limits import Limits
 from agentraft_ray.verifier.base import Verifier
@@ -69,7 +70,9 @@ def draw_child(rng: Random, run_id: str) -> Scenario:
 def compiled(plan: Plan, rules: Verifier) -> CompiledPipeline:
     """Return a pipeline for a plan. The simulated executor never calls its step functions."""
     pipeline = _pipeline(tuple(step.name for step in plan.spec.block), plan.spec.repeats)
-    return CompiledPipeline(pipeline, plan, rules, LIMITS, BreakerPolicy())
+    return CompiledPipeline(
+        pipeline, plan, rules, LIMITS, BreakerPolicy(), step_versions(pipeline, rules)
+    )
 
 
 @lru_cache(maxsize=256)

@@ -148,7 +148,7 @@ class RunAdmitter(Generic[P]):
         # A known run is restored, which detects a lost log.
         is_known = request.run_id in self._held.unloaded or self._known.get(request.run_id)
         owner = "" if is_known else self._owner.id
-        code = request.hosted.owner_code(request.run_id, is_new=True)
+        code = request.hosted.owner_code(request.run_id)
         return PendingSubmission(
             self._logs, request.run_id, request.task, plan, owner, request.trace, tracing(), code
         )

@@ -273,7 +273,7 @@ class RunRestorer(Generic[P]):
         ):
             return watch
         trace, lapses = traced(hosted.plan, run_id, admitted.trace), self._owner.lapses
-        code = hosted.owner_code(run_id, is_new=False)
+        code = hosted.owner_code(run_id)
         answer = await self._recovery.claim(run_id, meta, trace, code)
         if answer.kind is AnswerKind.LEASED:
             return self._wait_for_owner(pending, answer.token.owner)

@@ -37,7 +37,6 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
-from agentraft_ray._util.static_prompts import references_of
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import ChildMode, child_record_id
@@ -343,7 +342,7 @@ class _Moves:
                 return equal
         return []
 
-    async def check(self, call: StepCall, names: set[str]) -> None:
+    async def check(self, call: StepCall) -> None:
         """Ask a human if a new effect or child run may replace an effect of another step.
 
         Raises:
@@ -351,7 +350,7 @@ class _Moves:
         """
         execution, waited_s = self._execution, 0.0
         scope, name = call.scope, call.spec.name
-        found = await self._replaceable(call, names)
+        found = await self._replaceable(call)
         # A parallel step may have requested its effect since this execution started.
         while found and (
             not waited_s
@@ -363,7 +362,7 @@ class _Moves:
             await execution.sleep(IDLE_TICK_S)
             reply = await execution.request(InnerCall(b"", "call", "began", "", b"", inherited=()))
             self.replay, waited_s = reply.replay or self.replay, waited_s + IDLE_TICK_S
-            found = await self._replaceable(call, names)
+            found = await self._replaceable(call)
         if not found:
             return
         listed = abbreviated("; ".join(found.values()), _MAX_LIST_CHARS)
@@ -385,11 +384,10 @@ class _Moves:
                     InnerCall(record.id, "effect", "waived", record.name, record.arguments)
                 )
 
-    async def _replaceable(
-        self, call: StepCall, names: set[str]
-    ) -> dict[KnownEffect | KnownChild, str]:
-        """Describe the effects that their steps have dropped, or that share one of the names."""
+    async def _replaceable(self, call: StepCall) -> dict[KnownEffect | KnownChild, str]:
+        """Describe the effects that their steps have dropped, or that a call may repeat."""
         unclaimed, found = self.unclaimed, {}
+        names, is_child = _names_in(call.details), isinstance(call, ChildCall)
         records = {
             key: await self._execution.read(item.position)
             for key, item in unclaimed.items()
@@ -401,26 +399,14 @@ class _Moves:
                 outer = records[outer].outer
             if outer:  # The effect around it was requested again.
                 continue
-            if item.claim == "kept" and _has_other_arguments(call, record):
-                continue
             text, own = repr(record.name), _names_in(record.details)
             if isinstance(item, KnownChild):
                 text, inner = await self._children.effects_of(item)
                 own.update(inner)
-            if text and (item.claim == "dropped" or not own or own & names):
+            # A child run may perform any effect.
+            if text and (item.claim == "dropped" or is_child or not own or own & names):
                 found[item] = f"{text} in step {item.former_step!r}"
         return found
-
-
-def _has_other_arguments(call: StepCall, record: CallRecorded) -> bool:
-    """Return True if a call has the same function or pipeline as a record, but other arguments."""
-    new, old = call.details, record.details
-    if not new or not old or (new.function or new.name) != (old.function or old.name):
-        return False
-    if new.digests is None or old.digests is None:
-        return new.kind == old.kind and call.spec.arguments != record.arguments
-    shared = (new.digests.keys() & old.digests.keys()) - {"idempotency_key"}
-    return any(new.digests[name] != old.digests[name] for name in shared)
 
 
 def _names_in(details: CallDetails | None) -> set[str]:
@@ -736,13 +722,9 @@ class _RunOnce(StepCall):
             moves = self.history.moves
             # A `ctx.once` name has the same id in every step.
             if is_new and moves.unclaimed and self.effect.id not in moves.unclaimed:
-                await self.bridge.on_host(moves.check(self, self._names()))
+                await self.bridge.on_host(moves.check(self))
             for check in self.history.preconditions if is_new else ():
                 await self.bridge.on_host(check(self.scope))
-
-    def _names(self) -> set[str]:
-        """Return the names by which an earlier effect may be the same action."""
-        return _names_in(self.details)
 
     def _starts_new_effect(self) -> bool:
         """Return True if this call is a new effect, or a new child run, which may have effects."""
@@ -1176,10 +1158,6 @@ class ChildCall(_RunOnce):
         if outcome.error is not None and execution.is_budget_spent:
             await bridge.on_host(execution.budget.wait_for_children())
         return outcome
-
-    def _names(self) -> set[str]:
-        found = (references_of(step.fn) for step in self._pipeline.block)
-        return super()._names().union(*({*one.names, *one.effects} for one in found))
 
     def _intercepted_pipeline(self) -> Pipeline:
         interceptor = self.execution.interceptor

@@ -167,6 +167,14 @@ def langgraph(
             return _default_output(final, initial, messages)
         return output(final) if callable(output) else final.get(output)
 
+    def settings() -> dict[str, object]:
+        graphs = list(graphs_within(graph))
+        return {
+            "agents": [private.prompt_and_model(one) for one in graphs if is_prebuilt_agent(one)],
+            "run": (prompt, output, messages, max_steps),
+            "tools": sorted(name for one in graphs for name in (*one.nodes, *tools_of(one))),
+        }
+
     undeclared = other_tools(
         {
             name: tool
@@ -181,6 +189,7 @@ def langgraph(
         f"the graph {graph.get_name()!r}",
         _output_type(graph, output) if returns is None else returns,
         undeclared,
+        settings,
     )
 
 

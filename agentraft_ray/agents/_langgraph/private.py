@@ -6,7 +6,7 @@ import copy
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
@@ -66,8 +66,19 @@ def runnables_of(graph: Any) -> list[Any]:
 
 def response_format(agent: Any) -> Any:
     """Return the output strategy of a graph from `create_agent`, or None."""
-    variables = inspect.getclosurevars(agent.nodes["model"].bound.func).nonlocals
-    return variables.get("initial_response_format")
+    return _arguments_of(agent).get("initial_response_format")
+
+
+def prompt_and_model(agent: Any) -> tuple[object, object]:
+    """Return the system prompt of a graph from `create_agent`, and the settings of its model."""
+    arguments = _arguments_of(agent)
+    settings: Mapping[str, object] = getattr(arguments.get("model"), "_get_ls_params", dict)()
+    names = ("ls_model_name", "ls_temperature", "ls_max_tokens", "ls_stop")
+    return getattr(arguments.get("system_message"), "content", None), [*map(settings.get, names)]
+
+
+def _arguments_of(agent: Any) -> Mapping[str, Any]:
+    return inspect.getclosurevars(agent.nodes["model"].bound.func).nonlocals
 
 
 def with_answers(

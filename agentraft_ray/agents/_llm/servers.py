@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
+from urllib.parse import urlsplit
 
 from agentraft_ray._providers import PROVIDERS, check_base_url
 from agentraft_ray.agents._voters import split_voter
@@ -41,6 +42,15 @@ class Servers:
     def key_of(self, model: str) -> str | None:
         """Return the key for a model, or None for the SDK's default."""
         return _lookup(self.api_key, model)[1]
+
+    def addresses(self) -> dict[str, str]:
+        """Return the URLs by entry, without the parts that can hold a key."""
+        urls = self.base_url if isinstance(self.base_url, Mapping) else {"": self.base_url}
+        parts = {entry: urlsplit(url) for entry, url in urls.items() if url}
+        return {
+            entry: url.netloc.rpartition("@")[2] + url.path.rstrip("/")
+            for entry, url in parts.items()
+        }
 
     def check(self, models: Collection[str]) -> None:
         """Raise InvalidConfig if a prompt or a key could reach an unintended server.

@@ -18,7 +18,6 @@ from agentraft_ray._providers import (
     generate,
 )
 from agentraft_ray._util.blocking import in_thread
-from agentraft_ray._util.identity import digest
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
 from agentraft_ray.agents._llm.template import check_template, render
@@ -115,16 +114,17 @@ def llm(
 
     if model is not None:
         config_of(model)
-    settings = (
-        prompt if isinstance(prompt, str) else None,
-        instructions,
-        form.request.schema_json,
-        model,
-        max_tokens,
-        temperature,
-    )
-    # A prompt that is a function has no static text, so the digest omits it.
-    vars(step).update(check_voters=check_voters, prompt_digest=digest(ascii(settings).encode()))
+    settings = {
+        "prompt": prompt,
+        "instructions": instructions,
+        "format": form.request.schema_json,
+        "model": model,
+        "max_tokens": max_tokens,
+        "temperature": temperature,
+        "servers": servers.addresses(),
+        "region": region,
+    }
+    vars(step).update(check_voters=check_voters, declared_settings=lambda: settings)
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)

@@ -36,7 +36,7 @@ from agentraft_ray.agents._openai.run import (
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents._voters import new_name
-from agentraft_ray.agents.adapter import awaited, step_function
+from agentraft_ray.agents.adapter import awaited, model_settings_of, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
@@ -162,13 +162,27 @@ def openai_agents(
             run, agent, items, {**options, **chaining, "run_config": own_config}, on_stream
         )
 
+    def settings() -> dict[str, object]:
+        return {
+            "agents": [(one.instructions, one.prompt, *_model_of(one)) for one in reachable],
+            "run": (prompt, max_turns, *_model_of(config)),
+            "tools": sorted(tool.name for one in reachable for tool in one.tools),
+        }
+
     undeclared = other_tools(_function_tools(reachable), effects, guard)
     return step_function(
         run_agent,
         f"the agent {agent.name!r}",
         _output_type(agent) if returns is None else returns,
         undeclared,
+        settings,
     )
+
+
+def _model_of(owner: Agent[Any] | RunConfig) -> tuple[object, object]:
+    """Return the name and the settings of a model."""
+    name = getattr(owner.model, "model", owner.model)
+    return name if isinstance(name, str) else None, model_settings_of(owner.model_settings)
 
 
 def _voter(own: Any, voter: str) -> Any:

@@ -29,9 +29,10 @@ from agentraft_ray.agents._pydantic_ai.capability import (
     install_sub_agent_hook,
 )
 from agentraft_ray.agents._pydantic_ai.outputs import annotation_of, possible_outputs
+from agentraft_ray.agents._pydantic_ai.private import instructions_of
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents._voters import can_call, split_voter
-from agentraft_ray.agents.adapter import awaited, step_function
+from agentraft_ray.agents.adapter import awaited, model_settings_of, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
@@ -200,12 +201,23 @@ def pydantic_ai(
             raise NonRetryableError(f"{type(error).__name__}: {error}") from error
         return result.output
 
+    def settings() -> dict[str, object]:
+        return {
+            "agents": [
+                (instructions_of(one), *_model_of(one.model, getattr(one, "model_settings", None)))
+                for one in (agent, *sub_agents)
+            ],
+            "run": (prompt, instructions, *_model_of(model, model_settings)),
+            "tools": sorted(tools),
+        }
+
     returns = annotation_of(output_spec) if returns is None else returns
     return step_function(
         run,
         f"the PydanticAI agent {agent.name or ''!r}",
         returns,
         other_tools(tools, effects, guard),
+        settings,
     )
 
 
@@ -217,6 +229,13 @@ def _user_prompt(prompt: Any) -> str | Sequence[UserContent] | None:
         for part in prompt
     ]
     return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts
+
+
+def _model_of(model: Model | str | None, settings: object) -> tuple[object, ...]:
+    """Return the name of a model, its own settings and the given ones."""
+    own = getattr(model, "settings", None)
+    name = getattr(model, "model_name", model)
+    return name, model_settings_of(own), model_settings_of(settings)
 
 
 def _voter(own: Any, voter: str) -> Model | str:

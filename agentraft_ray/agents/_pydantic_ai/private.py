@@ -12,7 +12,7 @@ from pydantic_ai._enqueue import PendingMessage
 
 from agentraft_ray.agents._releases import require_private_api
 
-__all__ = ["PendingMessage", "before_each_run", "source_of"]
+__all__ = ["PendingMessage", "before_each_run", "instructions_of", "source_of"]
 
 require_private_api(
     "pydantic_ai:Agent._prepare_run capabilities deps output_type",
@@ -30,6 +30,14 @@ def before_each_run(hook: Callable[[Agent[Any, Any], dict[str, Any]], None]) -> 
         return await prepare_run(agent, *args, **kwargs)
 
     Agent._prepare_run = with_hook
+
+
+def instructions_of(agent: Any) -> list[object]:
+    """Return the instructions and system prompts of an agent, as text or functions."""
+    while hasattr(agent, "wrapped"):
+        agent = agent.wrapped
+    instructions = [item.instruction for item in getattr(agent, "_instructions", ())]
+    return [*instructions, *getattr(agent, "_system_prompts", ())]
 
 
 def source_of(tool: Any) -> Any:

@@ -29,4 +29,6 @@ def smolagents(make: Callable[[], MultiStepAgent], prompt: Prompt = prompt_of) -
         output = result.output
         return str.__str__(output.to_raw()) if isinstance(output, AgentText) else output
 
-    return step_function(recorded(run), "an agent of smolagents")
+    return step_function(
+        recorded(run), "an agent of smolagents", settings=lambda: {"agent": make, "prompt": prompt}
+    )

@@ -168,7 +168,12 @@ def strands(
             _team.reset(token)
             await team.close()
 
-    return step_function(run, "a Strands agent", returns or structured_output_model or Any)
+    return step_function(
+        run,
+        "a Strands agent",
+        returns or structured_output_model or Any,
+        settings=lambda: {"agent": make_agent, "prompt": prompt, "limits": limits},
+    )
 
 
 async def _invoke(

@@ -284,6 +284,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         first_output: The encoded first reply of a graded row, if it is small and not the output.
         grades: The grades of the first reply and of the result, or None until they are determined.
         version: The id of the run's `PipelineVersion`, or several ids joined by "+".
+        code: The digest of the code with which the row last ran.
         kept: The result of an earlier generation, until a later one succeeds.
         is_gone: Whether the latest complete input lacked the row.
         claim: The latest job that has repeated the row, and the content that the job gave it.
@@ -321,6 +322,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     first_output: bytes | None = None
     grades: tuple[Grade, Grade] | None = None
     version: str = ""
+    code: str = ""
     correction: Correction | None = None
     kept: Result | None = None
     is_gone: bool = False
@@ -416,6 +418,7 @@ class Head(Counters):
         source: The location of the latest input, or "" if it was not in files.
         is_source_partial: Whether that input was allowed to lack rows.
         version: The id of the `PipelineVersion` that last ran the batch.
+        code: The digest of the code that last ran the batch.
         mixed_version: The version that the user has allowed to run beside stale rows.
     """
 
@@ -443,6 +446,7 @@ class Head(Counters):
     source: str = ""
     is_source_partial: bool = False
     version: str = ""
+    code: str = ""
     mixed_version: str = ""
 
     def stale(self, version: str) -> int:

@@ -19,7 +19,7 @@ import msgspec
 from agentraft_ray._util.calibration_files import version_of
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray._worker.step_digests import changed_parts, step_digests
+from agentraft_ray._worker.versions import changed_parts
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._answers import Compare, matches_answer
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
@@ -165,7 +165,9 @@ class VoteAudit:
             "size": size,
             "thresholds": None if thresholds is None else list(thresholds),
         }
-        if changed := changed_parts(sample.digests, recorder.step, compiled.verifier) or ", ".join(
+        if changed := changed_parts(
+            sample.digests, compiled.bound_digests(recorder.step)
+        ) or ", ".join(
             name for name, value in given.items() if value not in (None, getattr(sample, name))
         ):
             raise InvalidConfig(
@@ -186,11 +188,6 @@ class VoteAudit:
                     workers.create_task(work())
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
-        if changed := changed_parts(sample.digests, recorder.step, compiled.verifier):
-            raise InvalidConfig(
-                f"The step must not change while it runs, got changes in: {changed}. Start the "
-                "names of its caches and counters with an underscore, and draw a new sample."
-            )
         await self._read()
 
     async def _new(
@@ -211,7 +208,7 @@ class VoteAudit:
         sample = _Sample(
             secrets.token_hex(8),
             recorder.step.name,
-            step_digests(recorder.step, compiled.verifier),
+            compiled.bound_digests(recorder.step),
             recorder.vote.margin,
             candidates(recorder.seats, thresholds),
             baselines(recorder.seats),

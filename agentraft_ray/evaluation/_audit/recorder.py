@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import dis
 import itertools
+import logging
 from dataclasses import fields, replace
 from functools import cached_property
 
@@ -15,9 +15,9 @@ from agentraft_ray._protocol.records import (
     OutputProposed,
     SampleRecorded,
 )
-from agentraft_ray._util.code_parts import Reachable, nested_code
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, plan_of_pipeline
 from agentraft_ray._worker.journal.interception import InterceptedCall, Substitute
+from agentraft_ray._worker.versions import StepVersion
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.evaluation._audit.policies import Draw, seats_of
 from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
@@ -33,6 +33,8 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput
 from agentraft_ray.verifier.calibration._verifier import ScoreLimit
 
 __all__ = ["VoteRecorder"]
+
+_log = logging.getLogger("agentraft_ray")
 
 _RUN_ID = "audit"
 _PASSED, _BLAMED = "audit:passed", "audit:blamed"
@@ -102,7 +104,7 @@ class VoteRecorder:
         for seat in itertools.chain(*self.seats):
             self._chains += [] if seat.retry else [[]]
             self._chains[-1].append([seat.voter])
-        _check_step(self.step, compiled.verifier, has_several_voters=len(self._chains) > 1)
+        _check_step(self.step, compiled.versions[self.step.name])
 
         def parents(position: int) -> list[str]:
             return [pipeline.step_name(parent) for parent in pipeline.parents(position)]
@@ -199,32 +201,22 @@ def _sandbox(compiled: CompiledPipeline, steps: list[Step]) -> Sandbox:
     return Sandbox(_Rejecting(*(getattr(changed, field.name) for field in fields(changed))))
 
 
-def _check_step(step: Step, general: object, *, has_several_voters: bool) -> None:
+def _check_step(step: Step, version: StepVersion) -> None:
     subject = f"To be certified, step {step.name!r} must"
     if callable(step.needs_approval):
         raise InvalidConfig(
             f"{subject} not have a needs_approval function. Use a verifier that abstains instead."
         )
-    found, checks = (
-        Reachable(root, getattr(step.fn, "__module__", ""))
-        for root in (step.fn, (general, step.verifier, step.vote and step.vote.key))
-    )
-    names_of_hidden = ", ".join(sorted(found.hidden | checks.hidden))
-    hidden = "agent" if hasattr(step.fn, "defined_at") else names_of_hidden
-    if hidden and not step.version:
+    if step.version or not version.code:
+        return
+    if not version.has_source:
         raise InvalidConfig(
-            f"{subject} have a version, because a change inside its {hidden} cannot be detected. "
-            "Set Step(version=), and change it whenever the prompt, model, key or verifier changes."
+            f"{subject} have a version, because its code is not in a file. Set Step(version=), and "
+            "change it whenever the code or the data that it reads changes."
         )
-    functions = found.functions
-    contexts = {"ctx", "context", *(functions[0].__code__.co_varnames[:1] if functions else ())}
-    for function in functions if has_several_voters else ():
-        for code in nested_code(function.__code__):
-            for owner, read in itertools.pairwise(dis.get_instructions(code)):
-                names = owner.argval if isinstance(owner.argval, tuple) else (owner.argval,)
-                is_read = read.opname == "LOAD_ATTR" and contexts & {*names[-1:]} - {"self"}
-                if is_read and read.argval in ("attempt", "is_retry", "sample"):
-                    raise InvalidConfig(
-                        f"{subject} not read ctx.{read.argval}, which differs between policies. "
-                        "Use ctx.voter and ctx.hint."
-                    )
+    _log.warning(
+        "Step %r declares no version, so any edit of its module or of the modules that it imports "
+        "will end its error bound, even adding calibration= there. To avoid that, set "
+        "Step(version=) and draw a new sample before you label.",
+        step.name,
+    )

@@ -24,7 +24,9 @@ from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process, job_prefix
+from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.versions import code_digests
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
@@ -53,7 +55,6 @@ from agentraft_ray.errors import (
     InvalidConfig,
     RunExpired,
 )
-from agentraft_ray.evaluation._faults.code import changed_code, module_digests, notebook_digests
 from agentraft_ray.evaluation._faults.fault import Fault
 from agentraft_ray.evaluation._faults.injection import Safety
 from agentraft_ray.evaluation._faults.jobs import (
@@ -331,7 +332,9 @@ async def run_campaign(
         "An evaluation cannot stop effects in other Ray tasks and actors, or in processes that "
         "already exist. If a step passes work to them, their effects really run in every trial."
     )
-    code = notebook_digests() | module_digests(compiled.pipeline)
+    functions = experiment.scorer, experiment.answer, experiment.faults, experiment.safety.stubs
+    code = code_digests(compiled.pipeline, compiled.verifier, *functions)
+    code |= running_digests([experiment.path.partition(":")[0]], ())
     experiment = dataclasses.replace(
         experiment, code=code, controls=0 if experiment.mode == "detect" else experiment.controls
     )
@@ -423,7 +426,6 @@ class _Jobs:
         self.incomplete = ""
         self.is_resumed = self.has_unseen_effect = False
         self.changed: set[str] = set()
-        self._code = dict(experiment.code)
         self._experiment = experiment
         self._campaign = campaign
         self._deploy = deploy
@@ -538,7 +540,8 @@ class _Jobs:
     def _result(self, data: bytes) -> JobResult:
         """Decode the result of a job. Raises InvalidConfig if the code has changed since."""
         result, campaign = msgspec.msgpack.decode(data, type=JobResult), self._campaign
-        self.changed |= changed_code(result.code, self._code)
+        present = self._experiment.code
+        self.changed |= {name for name, old in result.code.items() if present.get(name, old) != old}
         result.code = {}
         if self.changed and not (campaign.ignore_code_changes or campaign.trial):
             raise InvalidConfig(
@@ -637,7 +640,11 @@ def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
         set(experiment.safety.stubs),
     ]
     steps = [step.fn for step in compiled.pipeline.block]
-    functions = [experiment.path, *map(_label, (experiment.scorer, experiment.answer, *steps))]
+    functions = [
+        experiment.path,
+        compiled.version,
+        *map(_label, (experiment.scorer, experiment.answer, *steps)),
+    ]
     numbers = [
         experiment.mode,
         experiment.seed,

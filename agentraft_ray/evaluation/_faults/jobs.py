@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from agentraft_ray._protocol.records import (
     abbreviated,
 )
 from agentraft_ray._util.in_evaluation import evaluation_process, unseen_effects
+from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.outputs import task_copy
@@ -36,7 +36,6 @@ from agentraft_ray.errors import (
     OutputMismatch,
     OutputNotEncodable,
 )
-from agentraft_ray.evaluation._faults.code import Code, module_digests
 from agentraft_ray.evaluation._faults.detection import Detector, guard_objections
 from agentraft_ray.evaluation._faults.excerpts import excerpts
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Fault, FaultContext
@@ -92,7 +91,7 @@ class Experiment:
     safety: Safety = field(default_factory=Safety)
     command: str = ""
     path: str = ""
-    code: Code = field(default_factory=dict)
+    code: dict[str, str] = field(default_factory=dict)
 
     def injects(self, fault: Fault, kind: str) -> bool:
         """Return True if this evaluation injects `fault` at sites of the given kind."""
@@ -156,7 +155,7 @@ class JobResult(msgspec.Struct):
     parts: set[str] = set()
     arguments: set[str] = set()
     has_unseen_effect: bool = False
-    code: Code = {}
+    code: dict[str, str] = {}
 
 
 _jobs = msgspec.msgpack.Decoder(CleanJob | TrialJob)
@@ -178,9 +177,6 @@ class JobStep:
 
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
-        # The cached code digests, with the number of modules that were loaded when they were
-        # computed.
-        self._code: tuple[int, Code] = (0, {})
 
     def __reduce__(self) -> Any:
         return JobStep, (self._experiment,)
@@ -188,6 +184,11 @@ class JobStep:
     @cached_property
     def _sandbox(self) -> Sandbox:
         return Sandbox(self._experiment.compile(), self._experiment.answer)
+
+    @cached_property
+    def _code(self) -> dict[str, str]:
+        """The digests of the application's modules here. A worker may have loaded older ones."""
+        return self._experiment.code | running_digests(self._experiment.code, ())
 
     async def __call__(self, ctx: StepContext) -> bytes:
         """Return the encoded `JobResult` of the job in the task's inputs."""
@@ -207,12 +208,7 @@ class JobStep:
         except Exception as error:
             # A scorer or fault is wrong, and a retry would pay for the runs again.
             raise NonRetryableError(described(error)) from error
-        if self._code[0] != len(sys.modules):
-            self._code = (
-                len(sys.modules),
-                self._experiment.code | module_digests(self._sandbox.compiled.pipeline),
-            )
-        work.result.code = self._code[1]
+        work.result.code = self._code
         return msgspec.msgpack.encode(work.result)
 
 

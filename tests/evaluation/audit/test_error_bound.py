@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import importlib
 import itertools
-import os
 import random
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -24,13 +25,10 @@ from agentraft_ray import (
     VerificationResult,
     Vote,
     keys,
-    llm,
-    recorded,
     wrap,
 )
 from agentraft_ray._util.intervals import Proportion, binomial_cdf
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray._worker.step_digests import step_digests
 from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputRejected
 from agentraft_ray.evaluation import PolicyOutcomes, VoteAudit
 from agentraft_ray.evaluation._audit.certification import LabelledResult
@@ -80,7 +78,7 @@ def bound_for(step: Step, stages: Any, threshold: float | None = None) -> ErrorB
         threshold=threshold,
         wrong=Proportion(0, 100),
         review=Proportion(0, 100),
-        digests=step_digests(step, RULES),
+        digests=coordinator_for(step).compiled.bound_digests(step),
     )
 
 
@@ -232,7 +230,7 @@ async def test_new_sample_has_fresh_rows() -> None:
         await audit.calibrate(0.5)
         with pytest.raises(InvalidConfig, match="size"):
             await audit.draw(coordinator, size=5)
-        with pytest.raises(InvalidConfig, match="prompt"):
+        with pytest.raises(InvalidConfig, match="version"):
             await audit.draw(coordinator_for(replace(STEP, version="2")))
         await audit.draw(coordinator, again=True)
         report = await audit.calibrate(0.5)
@@ -274,22 +272,12 @@ async def delegate(ctx: StepContext) -> Any:
 CHILD = Pipeline([act])
 
 
-def import_late(ctx: StepContext) -> str:
-    from benchmarks import __doc__ as prompt
-
-    return str(prompt)
-
-
 @pytest.mark.parametrize(
     ("change", "message"),
     [
         ({"fn": act}, "no effects"),
         ({"fn": delegate}, "no effects"),
         ({"fn": refuse}, "failed on every sampled row.*no key"),
-        ({"fn": lambda step: step.attempt}, "ctx.attempt"),
-        ({"fn": recorded(lambda _: binom.name)}, "version"),
-        ({"fn": lambda _, file=Path("prompt.txt"): file.read_text()}, "version"),
-        ({"fn": import_late}, "version.*import of benchmarks"),
         ({"vote": None}, "voters="),
         ({"vote": Vote(voters=[["a", "b"], ["a", "b"]])}, "one stage"),
         ({"needs_approval": bool}, "needs_approval"),
@@ -316,110 +304,104 @@ async def test_interrupted_audit_continues() -> None:
 
 
 SOURCE = """
-from decimal import Decimal
-from functools import partial
-examples, _cache = ["one"], {}
-class Rule:
-    def __init__(self): self.limit = Decimal(11)
-    def __call__(self, request): return len(request.output) < self.limit
-def intro(): return "Count"
-def prompt(tone, ctx): return tone + intro() + str(examples) + _cache.get("", "")
-step = Step("count", llm(partial(prompt, "kind"), system="Be brief", api_key="old"),
-    verifier=CallableVerifier(Rule()),
+from dataclasses import dataclass
+from pydantic import BaseModel, field_validator
+from agentraft_ray import Step, Vote, keys, llm
+from agentraft_ray.verifier import CallableVerifier
+@dataclass
+class Sum:
+    sum: int
+class Checked(BaseModel):
+    sum: int
+    _check = field_validator("sum")(lambda value: value)
+LIMIT = 11
+def prompt(ctx): return "Count"
+def key(output, task): return output
+def check(request): return len(request.output) < LIMIT
+step = Step("count", llm("Add {n}", system="Be brief", api_key="old", output=Sum), version="",
     vote=Vote(voters=["openai:a", "openai:b"], key=keys.fields("sum", unit=keys.text)))
 """
+WITH_CODE = {
+    "prompt": ('"Add {n}"', "prompt"),
+    "key": ("keys.text", "key"),
+    "verifier": ("version=", "verifier=CallableVerifier(check), version="),
+    "validator": ("output=Sum", "output=Checked"),
+}
+
+
+@pytest.fixture
+def edited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Return a function that certifies the step of one source, and applies that to another."""
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+
+    def load(source: str) -> Step:
+        (tmp_path / "certified.py").write_text(source)
+        monkeypatch.delitem(sys.modules, "certified", raising=False)
+        importlib.invalidate_caches()
+        return importlib.import_module("certified").step
+
+    def edited(before: str, after: str) -> Step:
+        bound = bound_for(load(before), (("openai:a",),))
+        return under(load(after), bound)
+
+    return edited
 
 
 @pytest.mark.parametrize(
     ("old", "new", "part"),
     [
-        ('"Count"', '"Add"', "prompt or code"),
-        ('"one"', '"two"', "prompt or code"),
-        ("kind", "firm", "prompt or code"),
-        ("brief", "exact", "prompt or code"),
+        ("Add", "Count", "prompt or model settings"),
+        ("brief", "exact", "prompt or model settings"),
+        ("system=", "base_url='http://other', system=", "prompt or model settings"),
         ("openai:b", "openai:c", "models"),
-        ('"sum"', '"total"', "key"),
+        ('fields("sum"', 'fields("total"', "key"),
         ("keys.text", "keys.number", "key"),
-        ("11", "12", "verifier"),
-        ("<", ">", "verifier"),
-        ("def intro", "# A comment\ndef intro", ""),
-        ("{}", "{1: 2}", ""),
+        ("version=", "may_be_empty=True, version=", "output type"),
+        ("version=", "timeout_s=5, version=", "timeout"),
+        ('version=""', 'version="2"', "goal or version"),
+        ("11", "12", ""),  # The step runs none of this code.
         ('"old"', '"rotated"', ""),
         ('"count"', '"renamed"', ""),
     ],
 )
-def test_bound_is_void_after_a_change(old: str, new: str, part: str) -> None:
-    before, after = dict(globals(), llm=llm), dict(globals())
-    exec(SOURCE, before)
-    exec(SOURCE.replace(old, new), after)
-    step = under(after["step"], bound_for(before["step"], (("openai:a",),)))
+def test_bound_is_void_after_a_change(edited: Any, old: str, new: str, part: str) -> None:
+    step = edited(SOURCE, SOURCE.replace(old, new))
     if not part:
         assert coordinator_for(step).compiled.plan.step(0).voters == (("openai:a",),)
     with pytest.raises(InvalidConfig, match=rf"void.*changed: {part or 'verifier'}\."):
         coordinator_for(step, verifier=RULES if part else RulesVerifier(min_length=2))
 
 
-@pytest.mark.parametrize(
-    ("source", "old", "new"),
-    [
-        ("A, B = %s", "[1, 2], [3]", "[1], [2, 3]"),
-        ("A = %s", "(1, 2), (3,)", "(1,), (2, 3)"),
-        ("A, B = %s", "None, 5", "5, None"),
-        ("A = [['kind'], ['firm']]; B = A[%s]", "0", "1"),
-        ("A = enum.Enum('Tone', 'KIND FIRM'); B = A.%s", "KIND", "FIRM"),
-        ("A = {('NO', %s), ('SE', 46)}", "47", "48"),
-        ("A = '%s {}'.format", "Add", "Count"),
-        ("A = re.compile('%s').fullmatch", "a", "b"),
-        ("A = re.compile('a', %s)", "0", "re.I"),
-        ("A = types.MappingProxyType({'prompt': '%s'})", "Add", "Count"),
-        ("A = collections.deque(['%s'])", "Add", "Count"),
-        ("A = argparse.Namespace(prompt='%s')", "Add", "Count"),
-        ("A = operator.%s", "lt", "gt"),
-        ("A = operator.itemgetter('%s')", "net", "gross"),
-        ("A = %s", "int", "float"),
-        ("class A:\n def __str__(self): return '%s'", "Add", "Count"),
-        ("class A:\n def __init__(self): self.prompt = '%s'", "Add", "Count"),
-        ("class A:\n @functools.cached_property\n def text(self): return '%s'", "Add", "Count"),
-        ("@dataclasses.dataclass\nclass A:\n def __post_init__(self): assert %s", "B", "not B"),
-    ],
-)
-def test_digests_follow_a_variable(source: str, old: str, new: str) -> None:
-    def step_with(value: str) -> Step:
-        names: dict[str, Any] = {"__name__": __name__, "B": None}
-        exec("import argparse,collections,dataclasses,enum,functools,operator,re,types", names)
-        exec(f"{source % value}\ndef fn(ctx): return A, B", names)
-        return replace(STEP, fn=names["fn"])
+@pytest.mark.parametrize("part", WITH_CODE)
+def test_edited_code_ends_a_bound_unless_the_step_has_a_version(edited: Any, part: str) -> None:
+    source = SOURCE.replace(*WITH_CODE[part])
+    coordinator_for(edited(source, f"# A comment\n{source}".replace(" = ", "=")))
+    with pytest.raises(InvalidConfig, match=r"changed: code\..*version="):
+        coordinator_for(edited(source, source.replace("11", "12")))
+    source = source.replace('version=""', 'version="1"')
+    coordinator_for(edited(source, source.replace("11", "12")))
 
-    before, same, after = (step_digests(step_with(value), RULES) for value in (old, old, new))
-    assert before == same != after
+
+@pytest.mark.parametrize("version", ["", "1"])
+async def test_audit_warns_about_edits_before_any_label(
+    version: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with audited([1], replace(STEP, version=version)) as (coordinator, audit):
+        await audit.draw(coordinator)
+    assert ("will end its error bound" in caplog.text) is not bool(version)
+
+
+async def test_step_of_a_notebook_requires_a_version() -> None:
+    notebook: dict[str, Any] = {"__name__": "notebook"}
+    exec("def count(ctx): return '1'", notebook)
+    async with audited([1], step := replace(STEP, fn=notebook["count"])) as (coordinator, audit):
+        with pytest.raises(InvalidConfig, match="must have a version"):
+            await audit.draw(coordinator)
+        await audit.draw(coordinator_for(replace(step, version="1")))
 
 
 @pytest.mark.parametrize("hard", [0, 8])
 async def test_drifting_review_share_warns(hard: int, caplog: pytest.LogCaptureFixture) -> None:
     async with audited(range(-hard, 10), under(STEP, bound_for(STEP, VOTE.stages))):
         assert ("may not hold" in caplog.text) is bool(hard)
-
-
-def read_setting(*_: Any) -> str:
-    return os.environ.get("SETTING", "1")
-
-
-def read_file(*_: Any) -> bool:
-    with open(__file__) as file:
-        return bool(file.read())
-
-
-@pytest.mark.parametrize(
-    "change",
-    [
-        {"fn": read_setting},
-        {"fn": read_file},
-        {"verifier": CallableVerifier(read_file)},
-        {"vote": replace(VOTE, key=read_setting)},
-    ],
-)
-async def test_files_and_variables_require_a_version(change: dict[str, Any]) -> None:
-    async with audited(range(2), step := replace(STEP, **change)) as (coordinator, audit):
-        with pytest.raises(InvalidConfig, match="must have a version"):
-            await audit.draw(coordinator)
-        await audit.draw(coordinator_for(replace(step, version="1")))

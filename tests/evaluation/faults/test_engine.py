@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import linecache
 import sys
 import threading
 from collections import Counter
@@ -834,14 +835,17 @@ async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.Mon
     monkeypatch.setitem(sys.modules, "__main__", notebook := ModuleType("__main__"))
 
     async def evaluated(cell: str) -> None:
-        exec(cell, vars(notebook))
+        # Like IPython, keep the source of each cell.
+        monkeypatch.setitem(
+            linecache.cache, name := f"<cell {cell}>", (0, None, cell.splitlines(True), name)
+        )
+        exec(compile(cell, name, "exec"), vars(notebook))
         await evaluate(Pipeline([notebook.step]), TASKS[:1], **options)
 
     await evaluated("PROMPT = 'a'\ndef step(ctx): return PROMPT")
     del options["trial"]
-    for cell in ("PROMPT = 'b'", "PROMPT = 'a'\ndef step(ctx): return PROMPT * 2"):
-        with pytest.raises(InvalidConfig, match=r"results were stored: __main__\.step"):
-            await evaluated(cell)
+    with pytest.raises(InvalidConfig, match=r"results were stored: __main__\.step"):
+        await evaluated("def step(ctx): return PROMPT * 2")
     await evaluated("other = 1\ndef step(ctx): return PROMPT")
 
 

@@ -250,5 +250,7 @@ async def test_fork_with_new_keys_repeats_inherited_effects() -> None:
         first = await coordinator.fork(TASK.id, "book")
         assert (await coordinator.resume(first)).output == "pay 2"
         second = await coordinator.fork(first, "pay", new_keys=True)
+        await coordinator.resume(second)
+        await coordinator.answer(second, "continue")  # The kept step called the same function.
         assert (await coordinator.resume(second)).output == "pay 3"
     assert service.calls == ["book", "pay", "pay"]

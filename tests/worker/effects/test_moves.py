@@ -120,7 +120,9 @@ async def test_two_steps_may_call_the_same_function(route: str, at: str) -> None
     bank = Bank()
     await bank.run(bank.step("a", 1, route), Step("b", broken))
     steps = bank.step("a", 1, route), bank.step("b", 2, route)
-    assert (await bank.fork(at, *steps), await bank.fork(at, *steps), bank.paid) == (0, 0, [1, 2])
+    # Only a step that runs again shows that it has kept its effect.
+    questions = [await bank.fork(at, *steps, answer="continue") for _ in range(2)]
+    assert (questions, bank.paid) == ([int(at == "b"), 0], [1, 2])
 
 
 @pytest.mark.parametrize("route", ROUTES)
@@ -220,7 +222,6 @@ async def test_effect_moves_twice() -> None:
         await coordinator.answer(TASK.id, "yes")
         assert (await coordinator.resume(TASK.id)).status == "failed"
     assert (await bank.fork("c", idle("a"), idle("b"), bank.step("c", 2)), bank.paid) == (1, [1])
-    assert await bank.fork("c", *steps[:2], bank.step("c", 2)) == 0
 
 
 @pytest.mark.parametrize("route", ROUTES)
@@ -354,3 +355,14 @@ async def test_two_steps_may_perform_equal_effects(route: str) -> None:
         for at in "ba":
             assert (await coordinator.resume(await coordinator.fork(TASK.id, at))).success
     assert switch.paid == [1, 1]
+
+
+@pytest.mark.parametrize(("effect", "status"), [("pay", "waiting"), ("mail", "succeeded")])
+async def test_resume_after_an_edit_of_a_later_step(effect: str, status: str) -> None:
+    bank = Bank()
+    earlier = bank.step("a", 1), replace(idle("review"), needs_approval=True)
+    await bank.run(*earlier, idle("b"))
+    edited = bank.step("b", 2, effect=effect)
+    async with coordinator_for(*earlier, edited, store=bank.store) as coordinator:
+        await coordinator.approve(TASK.id, "review")
+        assert (await coordinator.resume(TASK.id)).status == status

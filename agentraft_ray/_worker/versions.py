@@ -1,0 +1,242 @@
+"""The declared version of each step, and the digest of its code. See decision 0104.
+
+Neither is part of the pipeline's fingerprint, which determines whether a run can resume.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Set
+from dataclasses import dataclass
+from enum import Enum
+from functools import cache, partial
+from pathlib import PurePath
+from typing import Any
+
+from agentraft_ray._util.identity import digest
+from agentraft_ray._util.source_digests import (
+    function_digest,
+    has_source,
+    is_application,
+    running_digests,
+)
+from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.checkpoint._log.outputs import output_types
+from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.verifier.base import Verifier
+
+__all__ = [
+    "StepVersion",
+    "bound_digests",
+    "changed_parts",
+    "code_digests",
+    "short_digest",
+    "step_versions",
+]
+
+_MAX_DEPTH = 12  # The depth to which settings are compared. It also ends cycles.
+_SCALARS = (str, bytes, int, float)
+
+
+@dataclass(frozen=True, slots=True)
+class StepVersion:
+    """The digests that describe a step.
+
+    Attributes:
+        settings: A digest of each group of declared settings, by its name in messages.
+        code: A digest of the step's module and the application's modules that it imports, or "" if
+            the step runs none of the user's code.
+        has_source: Whether all that code is in files, so that `code` changes with it.
+        definition: A digest of the step's own function and the names of its agent's tools.
+    """
+
+    settings: dict[str, str]
+    code: str
+    has_source: bool
+    definition: str
+
+
+def step_versions(pipeline: Pipeline, general: Verifier | None) -> dict[str, StepVersion]:
+    """Return the version of each step by name. `general` is the pipeline's verifier."""
+    read = cache(running_digests)
+    return {
+        step.name: _version(step, output, general, read)
+        for step, output in zip(pipeline.block, output_types(pipeline), strict=True)
+    }
+
+
+def code_digests(pipeline: Pipeline, general: Verifier, *others: object) -> dict[str, str]:
+    """Return the digests of the code of all steps and of `others`, by module or function."""
+    survey = _Survey(step.fn for step in pipeline.block)
+    for step, output in zip(pipeline.block, output_types(pipeline), strict=True):
+        survey.settings(step, output, general)
+    survey.describe(others)
+    return survey.digests(running_digests)
+
+
+def bound_digests(step: Step, version: StepVersion, general: Verifier) -> dict[str, str]:
+    """Return a digest of each part of a voting step on which its error bound depends."""
+    assert step.vote is not None
+    identities = general.identity, step.verifier and step.verifier.identity
+    return version.settings | {
+        "goal or version": short_digest(step.goal, step.version),
+        "models": short_digest(step.vote.voters, step.vote.margin),
+        "verifier": short_digest(identities, step.criticality.value),
+        "timeout": short_digest(step.timeout_s),
+        "code": "" if step.version else version.code,
+    }
+
+
+def changed_parts(measured: Mapping[str, str], present: Mapping[str, str]) -> str:
+    """Return the names of the parts that differ between two results of `bound_digests`, or ""."""
+    return ", ".join(name for name in present if present[name] != measured.get(name))
+
+
+def short_digest(*parts: object) -> str:
+    """Return a digest of plain values."""
+    return digest(ascii(parts).encode()).hex()[:12]
+
+
+_Reader = Callable[[frozenset[str], frozenset[str]], dict[str, str]]
+
+
+def _version(
+    step: Step, output: OutputType, general: Verifier | None, read: _Reader
+) -> StepVersion:
+    survey = _Survey([step.fn])
+    settings = survey.settings(step, output, general)
+    # The names of modules are omitted, because a script has another name when it is imported.
+    code = sorted(set(survey.digests(read).values())), survey.names
+    return StepVersion(
+        settings,
+        short_digest(code) if survey.code else "",
+        all(map(has_source, survey.modules)),
+        short_digest(survey.definition),
+    )
+
+
+class _Survey:
+    """A reader of declared settings, which also collects the user's code among them.
+
+    Attributes:
+        code: The user's functions, classes and callable objects.
+        names: Their names, and the plain arguments that are bound to a step's function.
+        definition: The parts of `StepVersion.definition`.
+    """
+
+    def __init__(self, functions: Iterable[object]) -> None:
+        layers = [layer for function in functions for layer in _layers(function)]
+        self._homes = {_module_of(layer) for layer in layers}
+        self._packages = frozenset(name.partition(".")[0] for name in self._homes)
+        self.code: list[object] = []
+        self.names: list[object] = []
+        self.definition: list[object] = []
+
+    @property
+    def modules(self) -> frozenset[str]:
+        """The modules of the steps and of `code`, or none if there is no such code."""
+        names = {*self._homes, *map(_module_of, self.code)} if self.code else ()
+        return frozenset(name for name in names if is_application(name, self._packages))
+
+    def digests(self, read: _Reader) -> dict[str, str]:
+        """Return the digests of the modules, and of the functions that have no module file."""
+        return read(self.modules, self._packages) | {
+            f"{_module_of(item)}.{_name_of(item)}": function_digest(item)
+            for item in self.code
+            if not has_source(_module_of(item))
+        }
+
+    def settings(self, step: Step, output: OutputType, general: Verifier | None) -> dict[str, str]:
+        """Return the settings of a step that the fingerprint omits, except for its limits."""
+        declared = self._function(step.fn)
+        for verifier in (general, step.verifier):
+            self._verifier(verifier, _MAX_DEPTH)
+        for kind in output.validating_classes:
+            self._note(kind)
+        return {
+            "prompt or model settings": short_digest(declared),
+            "output type": short_digest(output.schema, output.field_names, step.may_be_empty),
+            "key": short_digest(self.describe(step.vote and step.vote.key)),
+            "approval": short_digest(
+                callable(step.needs_approval) and self.describe(step.needs_approval)
+            ),
+        }
+
+    def describe(self, value: Any, depth: int = _MAX_DEPTH) -> object:
+        """Return a setting as plain data. A function is described by its name."""
+        if isinstance(value, Enum | PurePath):
+            return str(value)
+        if value is None or isinstance(value, _SCALARS):
+            return value
+        inner = partial(self.describe, depth=depth - 1)
+        if not depth:
+            return None
+        if isinstance(value, partial):
+            return inner((value.func, value.args, value.keywords))
+        if callable(value):
+            self._note(value)
+        elif (fields := fields_of(value)) is not None:
+            names = sorted(
+                (name for name in fields if fields[name] is not None or isinstance(value, Mapping)),
+                key=str,
+            )
+            return [(str(name), inner(fields[name])) for name in names]
+        elif isinstance(value, list | tuple | Set):
+            return [*map(inner, sorted(value, key=str) if isinstance(value, Set) else value)]
+        return _name_of(value)
+
+    def _function(self, function: object) -> object:
+        """Note a step's function, and return the settings that `llm` or an adapter declares."""
+        *wrappers, innermost = _layers(function)
+        marks = getattr(innermost, "__dict__", {})
+        settings = marks.get("declared_settings", dict)()
+        # Only the function of `llm` is known to contain none of the user's code.
+        is_prompt = "declared_settings" in marks and "defined_at" not in marks
+        start = len(self.code)
+        for layer in wrappers if is_prompt else (*wrappers, innermost):
+            if isinstance(layer, partial):
+                bound = (*layer.args, *layer.keywords.values())
+                self.names += [item for item in bound if isinstance(item, _SCALARS)]
+            else:
+                self.code.append(layer)
+                self.names.append(_name_of(layer))
+        described = self.describe(settings)
+        own = [
+            item for item in self.code[start:] if "defined_at" not in getattr(item, "__dict__", ())
+        ]
+        self.definition += [*map(function_digest, own), settings.get("tools")]
+        return described
+
+    def _verifier(self, value: object, depth: int) -> None:
+        """Note the user's verifiers, and the functions in built-in ones."""
+        if isinstance(value, Verifier) and depth:
+            self._note(type(value))
+            self._verifier(list(getattr(value, "__dict__", {}).values()), depth)
+        elif isinstance(value, list | tuple) and depth:
+            for item in value:
+                self._verifier(item, depth - 1)
+        elif callable(value) and not isinstance(value, type):
+            self._note(_layers(value)[-1])
+
+    def _note(self, item: object) -> None:
+        if is_application(_module_of(item), self._packages):
+            self.code.append(item)
+            self.names.append(_name_of(item))
+
+
+def _layers(function: Any) -> list[object]:
+    """Return a callable, followed by the callables that it wraps."""
+    if isinstance(function, partial | Step):
+        return [function, *_layers(function.fn if isinstance(function, Step) else function.func)]
+    marks = getattr(function, "__dict__", {})
+    inner = marks.get("recorded_function") or marks.get("__wrapped__")
+    return [function, *([] if inner is None else _layers(inner))]
+
+
+def _module_of(item: object) -> str:
+    return str(getattr(item, "__module__", None) or "")
+
+
+def _name_of(item: object) -> str:
+    name = getattr(item, "__qualname__", None)
+    return name if isinstance(name, str) else type(item).__qualname__
