@@ -73,8 +73,8 @@ async def test_index_entry_uses_retention_of_the_store_that_wrote_it(
         await writer.write(b"end", status="finished", outcome="failed")
     with server.client() as client:
         await until(
-            lambda: asyncio.to_thread(lambda: not client.keys("alone:*")),
-            "all keys of an idle store to expire",
+            lambda: asyncio.to_thread(lambda: client.keys("alone:*") == [b"alone:{runs}:format"]),
+            "all keys of an idle store except its mark to expire",
         )
         await pens[3].write(b"end", status="finished", outcome="failed")
         for key in set(store.keys.index) - {store.keys.open, store.keys.parts["cancelled"]}:
