@@ -6,10 +6,15 @@ A recorded path lets other processes resume the pipeline's runs.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any
 
-from agentraft_ray._engine.definitions import Definition, definition_in, document_name
+from agentraft_ray._engine.definitions import (
+    Definition,
+    definition_in,
+    document_name,
+    importable_part,
+)
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._providers.process_permits import checked_rate_limits
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
@@ -17,45 +22,28 @@ from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint._log.run_log import RunLogs, changed_between
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import FingerprintMismatch, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
-    "PipelineReference",
     "budget_of",
     "keep",
-    "load_reference",
-    "reference_of_run",
+    "load_pipeline",
+    "pipeline_of_run",
     "with_settings",
 ]
 
 _BUDGET = ("attempts", "tokens", "usd", "seconds", "reserve_tokens", "reserve_usd")
 
 
-@dataclass(frozen=True, slots=True)
-class PipelineReference:
-    """A loaded pipeline, with its import path and its encoded definition."""
-
-    path: str
-    verifier: str
-    definition: bytes
-    compiled: CompiledPipeline
-
-    @property
-    def fingerprint(self) -> bytes:
-        """The fingerprint of the pipeline's plan."""
-        return self.compiled.plan.fingerprint
-
-
-def load_reference(
+def load_pipeline(
     path: Pipeline | str, verifier: str = "", settings: RunSettings | None = None
-) -> PipelineReference:
+) -> CompiledPipeline:
     """Import and compile a pipeline, and optionally a verifier, by import path.
 
-    The reference to a pipeline object has no path, so it must not be passed to `keep`.
+    The definition of a pipeline object has no path, so it must not be passed to `keep`.
 
     Raises:
         InvalidConfig: A path cannot be imported.
@@ -63,20 +51,20 @@ def load_reference(
         VerifierUnavailable: The verifier cannot be used in this process.
     """
     if isinstance(path, Pipeline):
-        return _loaded(Definition("", verifier, settings or RunSettings()), path)
-    return _loaded(definition_of(path, verifier or None, settings or RunSettings()))
+        return load_compiled(encode(Definition("", verifier, settings or RunSettings())), path)
+    return load_compiled(encode(definition_of(path, verifier or None, settings or RunSettings())))
 
 
-async def keep(store: RunStore, known: PipelineReference) -> None:
+async def keep(store: RunStore, known: CompiledPipeline) -> None:
     """Record a pipeline's import path in the store, so that others can resume its runs."""
-    name = document_name(known.fingerprint)
+    name = document_name(known.plan.fingerprint)
     if await store.document(name) != known.definition:
         await store.put_document(name, known.definition)
 
 
-async def reference_of_run(
-    store: RunStore, cipher: Cipher, run_id: str, others: Iterable[PipelineReference] = ()
-) -> PipelineReference:
+async def pipeline_of_run(
+    logs: RunLogs, run_id: str, others: Iterable[CompiledPipeline] = ()
+) -> CompiledPipeline:
     """Load the pipeline that a run was created with.
 
     The import path recorded in the store is tried first. If that fails, the matching pipeline in
@@ -86,22 +74,24 @@ async def reference_of_run(
         RunNotFound: The run does not exist.
         FingerprintMismatch: The pipeline is unknown or has changed.
     """
-    logs = RunLogs(store, cipher)
     admitted = await logs.admitted_plan(run_id)
-    stored = await definition_in(store, admitted.fingerprint)
+    stored = await definition_in(logs.store, admitted.fingerprint)
     try:
         found = _recorded(run_id, stored)
     except (FingerprintMismatch, InvalidConfig):
         for other in others:
-            if other.fingerprint == admitted.fingerprint:
-                await keep(store, other)
+            if other.plan.fingerprint == admitted.fingerprint:
+                await keep(logs.store, other)
                 return other
         raise
     # A finished run is read from its log, so a changed pipeline does not matter.
-    if found.fingerprint != admitted.fingerprint and (await logs.meta(run_id)).status != "finished":
+    if (
+        found.plan.fingerprint != admitted.fingerprint
+        and (await logs.meta(run_id)).status != "finished"
+    ):
         raise FingerprintMismatch(
-            f"Pipeline {found.path!r} has changed since run {run_id} was created: "
-            f"{changed_between(admitted, found.compiled.plan)}. Restore the original pipeline, or "
+            f"Pipeline {importable_part(found).pipeline!r} has changed since run {run_id} was "
+            f"created: {changed_between(admitted, found.plan)}. Restore the original pipeline, or "
             "fork the run.",
             run_id=run_id,
         )
@@ -151,18 +141,11 @@ def with_settings(base: RunSettings, given: Mapping[str, Any]) -> RunSettings:
     return replace(base, **changes)
 
 
-def _recorded(run_id: str, definition: Definition | None) -> PipelineReference:
+def _recorded(run_id: str, definition: Definition | None) -> CompiledPipeline:
     if definition is None:
         raise FingerprintMismatch(
             f"The pipeline of run {run_id} is not recorded in the store or in [serve.pipelines] "
             "in agentraft.toml. Pass it with --pipeline package.module:attribute.",
             run_id=run_id,
         )
-    return _loaded(definition)
-
-
-def _loaded(definition: Definition, pipeline: Pipeline | None = None) -> PipelineReference:
-    data = encode(definition)
-    return PipelineReference(
-        definition.pipeline, definition.verifier, data, load_compiled(data, pipeline)
-    )
+    return load_compiled(encode(definition))

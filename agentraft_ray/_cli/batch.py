@@ -15,6 +15,7 @@ import click
 from agentraft_ray._cli.batch_audit import audit_command
 from agentraft_ray._cli.batch_definition import last_definition
 from agentraft_ray._cli.cancel import cancel_rows, pause
+from agentraft_ray._cli.coordinators import as_ctrl_c, cluster_of, in_process, resolve_pipeline
 from agentraft_ray._cli.options import (
     Command,
     RunOptions,
@@ -46,7 +47,6 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.row_options import filter_options
-from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
 from agentraft_ray._util.import_paths import add_project_to_path
@@ -61,6 +61,7 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
+from agentraft_ray.cluster._pipeline_references import budget_of
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
 
@@ -292,8 +293,6 @@ class _Job:
         deployment: ClusterSettings,
         **limits: Any,
     ) -> None:
-        from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
-
         self._verifier, self._settings, self._prompt = verifier, settings, prompt
         self._name, self._output, self._printer, self._deployment = (
             name,
@@ -319,25 +318,23 @@ class _Job:
             return self._print_plan(pipeline, plan, source)
         with (
             only_results_on_stdout(),
-            _sigterm_as_ctrl_c(),
+            as_ctrl_c(signal.SIGTERM),
             file_errors(),
             self._warnings(),
             self._coordinator(pipeline) as coordinator,
         ):
             opened = coordinator.batch(name=self._name, **source, **self._limits).aio
             if self._output is not None:
-                coordinator.connection.block_on(
-                    opened.check_export(self._output), may_block_loop=False
-                )
+                coordinator.connection.block_on(opened.check_export(self._output))
             try:
                 (status, causes, report), is_interrupted = (
-                    coordinator.connection.block_on(self._run(opened, start), may_block_loop=False),
+                    coordinator.connection.block_on(self._run(opened, start)),
                     False,
                 )
             except KeyboardInterrupt:
                 try:
                     (status, causes, report), is_interrupted = (
-                        coordinator.connection.block_on(_summary(opened), may_block_loop=False),
+                        coordinator.connection.block_on(_summary(opened)),
                         True,
                     )
                 except BatchNotFound:
@@ -371,7 +368,7 @@ class _Job:
 
         with only_results_on_stdout(), file_errors(), self._coordinator(pipeline) as coordinator:
             opened = coordinator.batch(name=self._name, **source, **self._limits).aio
-            plan = coordinator.connection.block_on(read(opened), may_block_loop=False)
+            plan = coordinator.connection.block_on(read(opened))
         if self._printer.as_json:
             self._printer.document(plan.to_dict())
         else:
@@ -419,31 +416,13 @@ class _Job:
 
     @contextmanager
     def _coordinator(self, pipeline: str) -> Iterator[Coordinator]:
-        from agentraft_ray._settings import cipher_of, store_of  # noqa: PLC0415
-        from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
-        from agentraft_ray.coordinator._notify.destinations import notifications_of  # noqa: PLC0415
-        from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415 - slow import
-
-        deployment = self._deployment
         path, verifier, settings = self._definition(pipeline)
-        if self._on_cluster:
-            with cluster_of(deployment) as cluster:
-                yield cluster.coordinator(path, verifier or None, settings, None)
-            return
-        found, store = load_reference(path, verifier, settings), store_of(deployment)
-        coordinator = coordinator_of(
-            found.compiled,
-            store,
-            cipher_of(deployment),
-            owns_store=True,
-            lease_ttl_s=deployment.lease_ttl_s,
-            notify=None if self._is_dry else notifications_of(deployment).checked(),
-        )
-        if found.path and not self._is_dry:
-            coordinator.connection.block_on(
-                coordinator.connection.call(keep(store, found)), may_block_loop=False
-            )
-        yield coordinator
+        with (
+            cluster_of(self._deployment)
+            if self._on_cluster
+            else in_process(self._deployment, is_dry=self._is_dry)
+        ) as host:
+            yield host.coordinator(path, verifier or None, settings, None)
 
     def _definition(self, pipeline: str) -> tuple[Pipeline | str, str, RunSettings]:
         """Return the pipeline, verifier and settings, by default those that the batch last used."""
@@ -458,13 +437,8 @@ class _Job:
                 raise
             last = None
         if pipeline or self._prompt:
-            work = resolve_invocation(
-                pipeline,
-                self._verifier,
-                self._settings,
-                self._deployment,
-                None,
-                last.settings if last else None,
+            work = resolve_pipeline(
+                pipeline, self._verifier, self._settings, last.settings if last else None
             )
             found = self._prompt.pipeline if self._prompt else work.pipeline
             return found, work.verifier or (last.verifier if last else ""), work.settings
@@ -500,15 +474,6 @@ class _FirstWarnings(logging.Handler):
                 else ""
             )
         )
-
-
-@contextmanager
-def _sigterm_as_ctrl_c() -> Iterator[None]:
-    previous = signal.signal(signal.SIGTERM, signal.default_int_handler)
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGTERM, previous)
 
 
 def _list_batches(printer: Printer, deployment: ClusterSettings) -> int:

@@ -157,7 +157,7 @@ async def _run_voters(
     **sample: Any,
 ) -> VoteAudit:
     """Load the batch's pipeline, and draw or continue the sample for an error bound."""
-    from agentraft_ray.cluster._pipeline_references import load_reference  # noqa: PLC0415
+    from agentraft_ray.cluster._pipeline_references import load_pipeline  # noqa: PLC0415
     from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
     from agentraft_ray.evaluation import VoteAudit  # noqa: PLC0415 - slow import
 
@@ -168,7 +168,7 @@ async def _run_voters(
             f"The store has no import path for the pipeline of batch {name!r}. Pass --pipeline "
             "MODULE:NAME, and --verifier if it has one."
         )
-    compiled = load_reference(pipeline, verifier or last.verifier, last.settings).compiled
+    compiled = load_pipeline(pipeline, verifier or last.verifier, last.settings)
     audit, line = VoteAudit(client, name), ProgressLine()
     await audit.draw(
         coordinator_of(compiled, client.store, client.logs.cipher),

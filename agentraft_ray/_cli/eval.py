@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.coordinators import cluster_of, resolve_pipeline
 from agentraft_ray._cli.options import (
     RunOptions,
     applicable_options,
@@ -38,15 +39,15 @@ from agentraft_ray._cli.output import (
     file_errors,
     only_results_on_stdout,
 )
-from agentraft_ray._cli.run import cluster_of, resolve_invocation
 from agentraft_ray._util.display import price_text
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
+from agentraft_ray.cluster._pipeline_references import budget_of, load_pipeline
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
-    from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
+    from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
     from agentraft_ray.batch import BatchStatus
     from agentraft_ray.coordinator._coordinator import Coordinator
     from agentraft_ray.evaluation import EvaluationReport, Fault
@@ -238,8 +239,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
           --budget usd=5 --max-silent-rate 0.05
       agentraft eval support:guard --chats chats.jsonl
     """  # noqa: D301
-    from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415 - slow import
-    from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415
+    from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415 - slow import
     from agentraft_ray.evaluation._faults.engine import Campaign, new_name, run_campaign  # noqa: PLC0415
     from agentraft_ray.evaluation._training.guard_replay import replay_chats  # noqa: PLC0415
 
@@ -259,10 +259,8 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
         options["name"] or new_name(),
         {} if options["max_retries"] is None else {"max_retries": options["max_retries"]},
     )
-    work = resolve_invocation(
-        options["pipeline"], options["verifier"], RunOptions(retries), deployment, None
-    )
-    compile_pipeline = partial(_compiled, work.pipeline, work.verifier, work.settings)
+    work = resolve_pipeline(options["pipeline"], options["verifier"], RunOptions(retries))
+    compile_pipeline = partial(load_pipeline, work.pipeline, work.verifier, work.settings)
     on_cluster = options["on_cluster"]
     with only_results_on_stdout(), file_errors():
         recent = (
@@ -310,12 +308,6 @@ def _check_reports(paths: Sequence[Path]) -> None:
             raise click.UsageError(
                 f"--report must be writable, got {path}: {error.strerror}."
             ) from None
-
-
-def _compiled(pipeline: str, verifier: str, settings: RunSettings) -> CompiledPipeline:
-    from agentraft_ray.cluster._pipeline_references import load_reference  # noqa: PLC0415
-
-    return load_reference(pipeline, verifier, settings).compiled
 
 
 def _experiment(

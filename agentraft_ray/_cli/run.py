@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import json
-from collections.abc import Callable, Mapping, Sequence
+import signal
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from agentraft_ray._cli.coordinators import as_ctrl_c, cluster_of, in_process, resolve_pipeline
 from agentraft_ray._cli.options import (
     RunOptions,
     by_option,
@@ -37,24 +39,26 @@ from agentraft_ray._cli.output import (
     worst,
 )
 from agentraft_ray._cli.show import event_line
+from agentraft_ray._engine.window import refused
 from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.errors import AgentRaftError, InvalidConfig
+from agentraft_ray.cluster._pipeline_references import budget_of, keep, load_pipeline
+from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunResult
 
 if TYPE_CHECKING:
-    from agentraft_ray._cli.local_runs import RetryOptions
+    from agentraft_ray._engine.definitions import Definition
     from agentraft_ray._protocol.plan import Plan
     from agentraft_ray._settings import ClusterSettings
-    from agentraft_ray._worker.compiled_pipeline import RunSettings
     from agentraft_ray.client import Client
-    from agentraft_ray.cluster import Cluster
+    from agentraft_ray.coordinator import Coordinator
     from agentraft_ray.events import Event
 
-__all__ = ["cluster_of", "resolve_invocation", "resume", "retry", "run"]
+__all__ = ["resume", "retry", "run"]
 
 _DECISIONS = {
     "approval": "agentraft show {0} --outputs; agentraft review {0} approve",
@@ -121,11 +125,16 @@ def run(
             "--goal is required. For a file of tasks, use `agentraft batch run`."
         )
     add_project_to_path()
-    work = resolve_invocation(
-        pipeline, verifier, settings, deployment, None if quiet or printer.as_json else _print_event
+    task = _task(goal, inputs, run_id)
+    return _execute(
+        printer,
+        deployment,
+        resolve_pipeline(pipeline, verifier, settings),
+        [task.id],
+        lambda coordinator, _: coordinator.run(task),
+        on_cluster=on_cluster,
+        quiet=quiet,
     )
-    results, interrupted = _execute(work, [_task(goal, inputs, run_id)], on_cluster=on_cluster)
-    return _report(printer, results, is_single=True, interrupted=interrupted)
 
 
 @click.command()
@@ -160,10 +169,15 @@ def resume(
     """  # noqa: D301
     _require_pipeline(pipeline, verifier, settings.given)
     add_project_to_path()
-    hook = None if quiet or printer.as_json else _print_event
-    work = resolve_invocation(pipeline, verifier, settings, deployment, hook)
-    results, interrupted = _execute(work, run_ids, on_cluster=on_cluster)
-    return _report(printer, results, is_single=len(run_ids) == 1, interrupted=interrupted)
+    return _execute(
+        printer,
+        deployment,
+        resolve_pipeline(pipeline, verifier, settings),
+        run_ids,
+        lambda coordinator, run_id: coordinator.resume(run_id),
+        on_cluster=on_cluster,
+        quiet=quiet,
+    )
 
 
 @click.command()
@@ -215,31 +229,32 @@ def retry(
       agentraft retry memo-17 --step draft --id memo-17b
       agentraft retry memo-17 --step check --pipeline memos:pipeline
     """  # noqa: D301
-    from agentraft_ray._cli.local_runs import RetryOptions  # noqa: PLC0415 - slow import
-    from agentraft_ray.cluster._pipeline_references import budget_of  # noqa: PLC0415
-
     if fresh if step is not None else new_id or new_keys:
         raise click.UsageError("--id and --new-keys require --step, and --fresh excludes it.")
-    given, retry_options = dict(settings.given), None
-    if step is None:  # The budget belongs to this run, and not to its pipeline.
-        retry_options = RetryOptions(budget_of(given.pop("budget", {})), by, fresh)
+    given = dict(settings.given)
+    # The budget of a retry belongs to the run, and not to its pipeline.
+    budget = budget_of(given.pop("budget", {})) if step is None else None
     _require_pipeline(pipeline, verifier, given)
     add_project_to_path()
-    hook = None if quiet or printer.as_json else _print_event
-    work = resolve_invocation(pipeline, verifier, RunOptions(given), deployment, hook)
-    work.retry_options = retry_options
+    definition = resolve_pipeline(pipeline, verifier, RunOptions(given))
 
     async def fork(client: Client, step: str) -> str:
-        plan = await _current_plan(client, work) if pipeline else None
+        plan = await _current_plan(client, definition) if pipeline else None
         return await client.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys, by=by)
+
+    async def start(coordinator: Coordinator, started: str) -> RunResult:
+        if step is not None:
+            return await coordinator.resume(started)
+        return await coordinator.retry(started, budget=budget, by=by, fresh=fresh)
 
     started = run_id
     if step is not None:
         with only_results_on_stdout():
             started = with_client(deployment, lambda client: fork(client, step))
         printer.note(f"{started} is a copy of {run_id}")
-    results, interrupted = _execute(work, [started], on_cluster=on_cluster)
-    return _report(printer, results, is_single=True, interrupted=interrupted)
+    return _execute(
+        printer, deployment, definition, [started], start, on_cluster=on_cluster, quiet=quiet
+    )
 
 
 def _require_pipeline(pipeline: str, verifier: str, settings: Mapping[str, Any]) -> None:
@@ -250,154 +265,59 @@ def _require_pipeline(pipeline: str, verifier: str, settings: Mapping[str, Any])
         )
 
 
-async def _current_plan(client: Client, work: _Invocation) -> Plan:
+async def _current_plan(client: Client, definition: Definition) -> Plan:
     """Return the plan of a pipeline's current code, and record its import path in the store."""
-    from agentraft_ray.cluster._pipeline_references import keep, load_reference  # noqa: PLC0415
-
-    found = load_reference(work.pipeline, work.verifier, work.settings)
+    found = load_pipeline(definition.pipeline, definition.verifier, definition.settings)
     await keep(client.store, found)
-    return found.compiled.plan
-
-
-class _Invocation:
-    """The pipeline, verifier and settings that a command line selects."""
-
-    def __init__(
-        self,
-        pipeline: str,
-        verifier: str,
-        settings: RunSettings,
-        deployment: ClusterSettings,
-        hook: Callable[[Event], None] | None,
-    ) -> None:
-        self.pipeline = pipeline
-        self.verifier = verifier
-        self.settings = settings
-        self.deployment = deployment
-        self.hook = hook
-        self.retry_options: RetryOptions | None = None
-
-
-def resolve_invocation(
-    pipeline: str,
-    verifier: str,
-    settings: RunOptions,
-    deployment: ClusterSettings,
-    hook: Callable[[Event], None] | None,
-    base: RunSettings | None = None,
-) -> _Invocation:
-    """Resolve a pipeline's import path or configured name, with its verifier and settings.
-
-    An import path that appears exactly once under [serve.pipelines] uses that entry's verifier and
-    settings, unless `verifier` is given. `base` supplies the settings that neither the options nor
-    the file set.
-
-    Raises:
-        InvalidConfig: `pipeline` is neither an import path nor a configured name.
-    """
-    from agentraft_ray._settings import load_settings  # noqa: PLC0415
-    from agentraft_ray._worker.compiled_pipeline import RunSettings  # noqa: PLC0415
-    from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415 - slow import
-
-    known = load_settings(ServeSettings).pipelines if pipeline else {}
-    found = (
-        [known[pipeline]]
-        if pipeline in known
-        else [entry for entry in known.values() if entry.path == pipeline and not verifier]
-    )
-    if len(found) == 1:
-        [named] = found
-        return _Invocation(
-            named.path,
-            verifier or named.verifier,
-            settings.over(named.run_settings(base)),
-            deployment,
-            hook,
-        )
-    if ":" in pipeline or not pipeline:
-        return _Invocation(
-            pipeline, verifier, settings.over(base or RunSettings()), deployment, hook
-        )
-    names = ", ".join(sorted(known)) or "none"
-    raise InvalidConfig(
-        "PIPELINE must be module:variable or a name under [serve.pipelines] in agentraft.toml, "
-        f"got {pipeline!r}. Configured names: {names}"
-    )
+    return found.plan
 
 
 def _execute(
-    work: _Invocation, items: Sequence[Task | str], *, on_cluster: bool
-) -> tuple[list[RunResult], bool]:
-    """Run tasks or resume run ids.
+    printer: Printer,
+    deployment: ClusterSettings,
+    definition: Definition,
+    run_ids: Sequence[str],
+    start: Callable[[Coordinator, str], Coroutine[Any, Any, RunResult]],
+    *,
+    on_cluster: bool,
+    quiet: bool,
+) -> int:
+    """Call `start` for one run after another, print the results, and return the exit code.
 
-    Return the results in order of completion, and whether the command was interrupted.
+    If `definition` has no pipeline, each run uses the pipeline that the store has recorded.
     """
-    with only_results_on_stdout():
-        return _on_cluster(work, items) if on_cluster else asyncio.run(_in_process(work, items))
-
-
-async def _in_process(
-    work: _Invocation, items: Sequence[Task | str]
-) -> tuple[list[RunResult], bool]:
-    from agentraft_ray._cli.local_runs import LocalDriver  # noqa: PLC0415 - slow import
-
-    async with LocalDriver(work.deployment, work.settings, work.hook) as driver:
-        if work.pipeline:  # An invalid pipeline would fail every run, so report it first.
-            await driver.named(work.pipeline, work.verifier)
-        if len(items) == 1:
-            return [
-                await driver.drive(items[0], work.pipeline, work.verifier, work.retry_options)
-            ], driver.is_interrupted
-        results = await driver.drive_all(items, work.pipeline, work.verifier)
-        return results, driver.is_interrupted
-
-
-def cluster_of(deployment: ClusterSettings) -> Cluster:
-    """Connect to the configured deployment, or launch it."""
-    from agentraft_ray._cli.cluster import use_local_ray  # noqa: PLC0415
-
-    deployment = use_local_ray(deployment)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
-
-    return Cluster.auto(
-        **{
-            name: value
-            for name in deployment.model_fields_set
-            if (value := getattr(deployment, name)) is not None
-        }
-    )
-
-
-def _on_cluster(work: _Invocation, items: Sequence[Task | str]) -> tuple[list[RunResult], bool]:
-    from agentraft_ray._engine.window import refused  # noqa: PLC0415
-
-    results: list[RunResult] = []
-    with cluster_of(work.deployment) as cluster:
-        try:
-            named = (
-                cluster.coordinator(work.pipeline, work.verifier or None, work.settings, work.hook)
-                if work.pipeline
-                else None
+    hook = None if quiet or printer.as_json else _print_event
+    results, interrupted = list[RunResult](), False
+    with (
+        only_results_on_stdout(),
+        as_ctrl_c(signal.SIGINT),  # A background job starts with this signal ignored.
+        as_ctrl_c(signal.SIGTERM),
+        cluster_of(deployment) if on_cluster else in_process(deployment, hook) as host,
+    ):
+        # An invalid pipeline would fail every run, so report it first.
+        named = (
+            host.coordinator(
+                definition.pipeline, definition.verifier or None, definition.settings, hook
             )
-            if named is not None and isinstance(items[0], Task):
-                return [named.run_sync(items[0])], False
-            for run_id in map(str, items):
-                try:
-                    coordinator = named or cluster.coordinator_of(run_id)
-                    retry_options = work.retry_options
-                    call = (
-                        coordinator.resume(run_id)
-                        if retry_options is None
-                        else coordinator.retry(run_id, **retry_options._asdict())
-                    )
-                    results.append(cluster.background.run(call))
-                except AgentRaftError as error:
-                    if len(items) == 1:
-                        raise
-                    results.append(refused(run_id, error))
-        except KeyboardInterrupt:
-            return results, True
-    return results, False
+            if definition.pipeline
+            else None
+        )
+        for run_id in run_ids:
+            coordinator = named
+            try:
+                coordinator = named or host.coordinator_of(check_run_id(run_id))
+                results.append(coordinator.connection.block_on(start(coordinator, run_id)))
+            except AgentRaftError as error:
+                if len(run_ids) == 1:
+                    raise
+                results.append(refused(run_id, error))
+            except KeyboardInterrupt:
+                interrupted = True
+                if coordinator is not None:
+                    with contextlib.suppress(AgentRaftError):  # The run may not exist yet.
+                        results.append(coordinator.connection.block_on(coordinator.result(run_id)))
+                break
+    return _report(printer, results, is_single=len(run_ids) == 1, interrupted=interrupted)
 
 
 def _task(goal: str, inputs: Sequence[str], run_id: str | None) -> Task:

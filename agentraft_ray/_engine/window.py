@@ -1,4 +1,4 @@
-"""Execution of many runs with limited concurrency, for `map` and the command line."""
+"""Execution of many runs with limited concurrency, for `Coordinator.map`."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class RunWindow:
     result when nothing else is running, or when a thousand runs are waiting.
 
     Args:
-        follow: Runs a task, or resumes a run by its id; see `ManagerConnection.run`.
+        follow: Runs a task; see `ManagerConnection.run`.
         undecided: Returns the ids of the given waiting runs that have not received a decision.
         max_concurrency: The maximum number of runs in progress.
             None selects the default, and logs a warning when that is reached.
@@ -69,7 +69,7 @@ class RunWindow:
 
     def __init__(
         self,
-        follow: Callable[[Task | str, OnWaiting], Awaitable[RunResult]],
+        follow: Callable[[Task, OnWaiting], Awaitable[RunResult]],
         undecided: Callable[[Sequence[str]], Awaitable[set[str]]],
         max_concurrency: int | None,
     ) -> None:
@@ -83,14 +83,14 @@ class RunWindow:
         # A None in this queue only wakes the consumer.
         self._ended: deque[RunResult | BaseException | None] = deque()
         self._has_changed = asyncio.Event()
-        self._tasks: dict[asyncio.Task[RunResult], Task | str] = {}
+        self._tasks: dict[asyncio.Task[RunResult], Task] = {}
         self._waiting: dict[asyncio.Task[RunResult], Callable[[], None]] = {}
         self._check: asyncio.Task[None] | None = None
 
     # --- the consumer ---
 
     async def results(
-        self, items: Iterable[Task | str] | AsyncIterable[Task | str]
+        self, items: Iterable[Task] | AsyncIterable[Task]
     ) -> AsyncGenerator[RunResult, None]:
         """Follow the runs on the current event loop, and yield each result as its run ends."""
         may_start = asyncio.Event()
@@ -112,7 +112,7 @@ class RunWindow:
             await asyncio.gather(starter, *self._cancel(), return_exceptions=True)
 
     async def _start_all(
-        self, items: Iterable[Task | str] | AsyncIterable[Task | str], may_start: asyncio.Event
+        self, items: Iterable[Task] | AsyncIterable[Task], may_start: asyncio.Event
     ) -> None:
         async for item in items if isinstance(items, AsyncIterable) else _each(items):
             self._start(item)
@@ -148,16 +148,16 @@ class RunWindow:
 
     # --- the runs ---
 
-    def _start(self, item: Task | str) -> None:
+    def _start(self, item: Task) -> None:
         task = asyncio.create_task(self._run(item))
         self._tasks[task] = item
         task.add_done_callback(self._task_done)
 
-    async def _run(self, item: Task | str) -> RunResult:
+    async def _run(self, item: Task) -> RunResult:
         try:
             return await self._follow(item, partial(self._note_wait, asyncio.current_task()))
         except AgentRaftError as error:
-            return refused(item, error)
+            return refused(str(item.id), error)
 
     def _note_wait(self, task: asyncio.Task[RunResult] | None, wait: RunWait) -> None:
         if task is None or task not in self._tasks:
@@ -174,7 +174,7 @@ class RunWindow:
         if task.cancelled():
             self._put(
                 refused(
-                    item,
+                    str(item.id),
                     StoreUnavailable(
                         "the cluster was closed before the run had finished. Map the same tasks "
                         "again."
@@ -201,7 +201,7 @@ class RunWindow:
         Nothing is stopped if any waiting run has received a decision, unless `_MAX_WAITING` runs
         are waiting.
         """
-        waiting = [(task, _run_id(self._tasks[task]), stop) for task, stop in self._waiting.items()]
+        waiting = [(task, self._tasks[task].id, stop) for task, stop in self._waiting.items()]
         run_ids = [run_id for _, run_id, _ in waiting]
         try:
             undecided = await self._undecided(run_ids)
@@ -220,12 +220,12 @@ class RunWindow:
         return tasks
 
 
-def refused(item: Task | str, error: AgentRaftError) -> RunResult:
+def refused(run_id: str, error: AgentRaftError) -> RunResult:
     """Return the result for a run that could not start or resume.
 
     Its status is "waiting" if the store is unavailable, and "failed" otherwise.
     """
-    result = error_result(_run_id(item), error, 0, time.perf_counter())
+    result = error_result(run_id, error, 0, time.perf_counter())
     return (
         result
         if isinstance(error, StoreUnavailable)
@@ -246,10 +246,6 @@ async def undecided(store: RunStore, run_ids: Sequence[str]) -> set[str]:
     }
 
 
-def _run_id(item: Task | str) -> str:
-    return str(item.id) if isinstance(item, Task) else item
-
-
-async def _each(items: Iterable[Task | str]) -> AsyncGenerator[Task | str, None]:
+async def _each(items: Iterable[Task]) -> AsyncGenerator[Task, None]:
     for item in items:
         yield item

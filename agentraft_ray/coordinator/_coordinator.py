@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
-import functools
 import time
 from collections.abc import (
     AsyncIterable,
@@ -45,7 +44,6 @@ __all__ = [
     "Rewrap",
     "RunHandle",
     "background_result",
-    "follow_item",
 ]
 
 T = TypeVar("T")
@@ -230,8 +228,13 @@ class Coordinator(DecisionVerbs):
         Raises:
             InvalidConfig: An item is not a `Task`, or `max_concurrency` is less than 1.
         """
+
+        async def follow(task: Task, on_waiting: OnWaiting) -> RunResult:
+            run_id = check_new_run_id(task.id)
+            return await self.connection.run(run_id, task, None, self.on_event, on_waiting)
+
         window = RunWindow(
-            functools.partial(follow_item, self),
+            follow,
             lambda run_ids: self.connection.call(undecided(self.client.store, run_ids)),
             max_concurrency,
         )
@@ -520,16 +523,6 @@ class Coordinator(DecisionVerbs):
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()
-
-
-async def follow_item(
-    coordinator: Coordinator, item: Task | str, on_waiting: OnWaiting | None
-) -> RunResult:
-    """Run a task, or resume a run by its id. See `ManagerConnection.run`."""
-    run_id, task = (check_new_run_id(item.id), item) if isinstance(item, Task) else (item, None)
-    return await coordinator.connection.run(
-        check_run_id(run_id), task, None, coordinator.on_event, on_waiting
-    )
 
 
 def _checked(task: Task) -> Task:

@@ -25,7 +25,7 @@ from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.client import Client
-from agentraft_ray.cluster._pipeline_references import PipelineReference, keep, load_reference
+from agentraft_ray.cluster._pipeline_references import keep, load_pipeline
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.coordinator._wrap import pipeline_factory
@@ -88,7 +88,7 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
     """
     notify = notifications_of(store).checked()
     references = {
-        name: load_reference(entry.path, entry.verifier, entry.run_settings())
+        name: load_pipeline(entry.path, entry.verifier, entry.run_settings())
         for name, entry in settings.pipelines.items()
     }
 
@@ -211,7 +211,7 @@ class LocalHost:
     def __init__(
         self,
         client: Client,
-        references: Mapping[str, PipelineReference],
+        references: Mapping[str, CompiledPipeline],
         *,
         max_runs: int = 20_000,
         adopt_s: float = 15.0,
@@ -219,11 +219,9 @@ class LocalHost:
         self._client = client
         self._references = dict(references)
         self._adopt_s = adopt_s
-        check_distinct_fingerprints(
-            {name: known.compiled for name, known in self._references.items()}
-        )
+        check_distinct_fingerprints(self._references)
         self._pipelines = {
-            known.fingerprint: pipeline_factory(known.compiled, client, self._note_child)()
+            known.plan.fingerprint: pipeline_factory(known, client, self._note_child)()
             for known in self._references.values()
         }
         self._manager: RunManager[LocalPipeline] = RunManager(
@@ -264,17 +262,17 @@ class LocalHost:
 
     def plans(self) -> Mapping[str, PlanSpec]:
         """Return the plans of the served pipelines, by name."""
-        return {name: known.compiled.plan.spec for name, known in self._references.items()}
+        return {name: known.plan.spec for name, known in self._references.items()}
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
         """Store and start a run. Raises StoreUnavailable if `max_runs` runs are in progress."""
         known = self._references.get(name)
         if known is None:
             raise not_served(name, self._references)
-        record = task_record(task, known.compiled.limits)
+        record = task_record(task, known.limits)
         submission = RunRequest(
             check_new_run_id(run_id),
-            self._pipelines[known.fingerprint],
+            self._pipelines[known.plan.fingerprint],
             record,
             trace=current_trace(),
             passive=True,

@@ -9,9 +9,8 @@ from msgspec import msgpack
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray.actors.pipelines import LoadedPipelines
-from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.cluster._pipeline_references import reference_of_run
+from agentraft_ray.cluster._pipeline_references import pipeline_of_run
 from agentraft_ray.errors import FingerprintMismatch
 
 PIPELINE = Pipeline([Step("reply", lambda ctx: "On its way.")])
@@ -19,7 +18,7 @@ Load = Callable[[InMemoryCheckpointStore], Awaitable[Pipeline]]
 
 
 async def from_command_line(store: InMemoryCheckpointStore) -> Pipeline:
-    return (await reference_of_run(store, NoCipher(), "r")).compiled.pipeline
+    return (await pipeline_of_run(Client(store).logs, "r")).pipeline
 
 
 async def from_coordinator(store: InMemoryCheckpointStore) -> Pipeline:

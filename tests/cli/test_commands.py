@@ -508,9 +508,9 @@ def test_resume_on_cluster_uses_given_pipeline(
             asked.append((run_id, pipeline, verifier, settings.retry.max_retries))
             return result
 
-        return SimpleNamespace(resume=resume)
+        return SimpleNamespace(resume=resume, connection=SimpleNamespace(block_on=asyncio.run))
 
-    cluster = SimpleNamespace(coordinator=coordinator, background=SimpleNamespace(run=asyncio.run))
+    cluster = SimpleNamespace(coordinator=coordinator)
     monkeypatch.setattr(Cluster, "auto", lambda **_: nullcontext(cluster))
     named = ("--pipeline", "more:gated", "--verifier", "more:lenient", "--max-retries", "1")
     assert agentraft("resume", "r1", "nowhere", "r2", "--cluster", *named, code=1).out.startswith(

@@ -25,7 +25,7 @@ from agentraft_ray import (
     VerifyInput,
 )
 from agentraft_ray.client import Client
-from agentraft_ray.cluster._pipeline_references import load_reference
+from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.serve._auth import Approval, new_token
 from agentraft_ray.serve._server import ListenAddress, serving
 from agentraft_ray.serve._services import Host, LocalHost, ReadOnlyHost, Services
@@ -261,7 +261,7 @@ async def served(
         client = Client(kept)
         client.change_feed._update_s = client.change_feed._scan_s = 0.02
         offers = {
-            name: load_reference(entry.path, entry.verifier, entry.run_settings())
+            name: load_pipeline(entry.path, entry.verifier, entry.run_settings())
             for name, entry in chosen.pipelines.items()
         }
         host: Host = (

@@ -29,7 +29,7 @@ from agentraft_ray import (
 from agentraft_ray._settings import load_settings
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.client import Client, Decision
-from agentraft_ray.cluster._pipeline_references import load_reference
+from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._auth import (
     VISITOR,
@@ -69,8 +69,8 @@ def refused(answer: httpx.Response, status: int, kind: str) -> str:
 
 def test_pipelines_with_same_fingerprint_are_rejected() -> None:
     offers = {
-        "careful": load_reference(f"{HERE}:memo"),
-        "patient": load_reference(f"{HERE}:memo", settings=RunSettings(failure_threshold=9)),
+        "careful": load_pipeline(f"{HERE}:memo"),
+        "patient": load_pipeline(f"{HERE}:memo", settings=RunSettings(failure_threshold=9)),
     }
     with pytest.raises(InvalidConfig, match="'careful' and 'patient' have the same steps"):
         LocalHost(Client(InMemoryCheckpointStore()), offers)
@@ -78,7 +78,7 @@ def test_pipelines_with_same_fingerprint_are_rejected() -> None:
 
 def test_local_host_rejects_isolated_steps() -> None:
     with pytest.raises(InvalidConfig, match="sets isolate=, which requires a cluster"):
-        LocalHost(Client(InMemoryCheckpointStore()), {"alone": load_reference(f"{HERE}:alone")})
+        LocalHost(Client(InMemoryCheckpointStore()), {"alone": load_pipeline(f"{HERE}:alone")})
 
 
 # Runs.

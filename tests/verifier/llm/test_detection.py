@@ -6,7 +6,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, wrap
 from agentraft_ray._providers import registry
-from agentraft_ray.cluster._pipeline_references import load_reference
+from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.verifier import DEFAULT_MODELS, detect
 
@@ -155,5 +155,5 @@ def test_provider_warning_names_aws_profile_region(host, monkeypatch, tmp_path, 
     if host == "process":
         wrap(PIPELINE, store="memory")
     else:
-        load_reference(f"{__name__}:PIPELINE")
+        load_pipeline(f"{__name__}:PIPELINE")
     assert "region ap-south-1" in caplog.text
