@@ -30,7 +30,6 @@ from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.controller.spec import DeploymentSpec
 from agentraft_ray.actors.coordinator import CoordinatorSettings
 from agentraft_ray.actors.rpc import names
@@ -57,8 +56,9 @@ from agentraft_ray.checkpoint._log.notices import Notices
 from agentraft_ray.checkpoint._log.outputs import PastType, RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.checkpoint._log.traces import CallReader
+from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.checkpoint.encryption import Cipher, cipher_for
+from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Budget
@@ -430,9 +430,6 @@ def error_of(name: str, message: str, fields: dict[str, Any]) -> AgentRaftError:
     return kind(message, **fields)
 
 
-_MAX_READ_RECORDS = 5_000
-
-
 class Subscriber:
     """A receiver of one run's events and result, used on the cluster's event loop.
 
@@ -533,14 +530,14 @@ class Subscriber:
         state = RunState(self.run_id)
         commits = Commits()
         while True:
-            batch = self._store.read_blocking(self.run_id, state.index, _MAX_READ_RECORDS)
+            batch = self._store.read_blocking(self.run_id, state.index, MAX_READ_RECORDS)
             for stored in batch:
                 record = decode_record(
                     self._cipher.decrypt(self.run_id, state.index, stored, state.head)
                 )
                 state.apply(record, stored)
                 commits.note(record)
-            if len(batch) < _MAX_READ_RECORDS:
+            if len(batch) < MAX_READ_RECORDS:
                 break
         outputs = RunOutputs(
             state, types_in_log(state, self._compiled.output_types), self._store, self._cipher
@@ -565,19 +562,18 @@ def _note_wait(
 class ClusterClient:
     """This program's connection to the coordinators of a deployment.
 
-    Unless noted otherwise, the async methods must run on the `background` event loop.
+    The async methods must run on the `background` event loop.
     """
 
-    def __init__(self, spec: CoordinatorSettings) -> None:
+    def __init__(self, spec: CoordinatorSettings, store: RunStore, cipher: Cipher) -> None:
         self.name = spec.deployment
         self.background = EventLoopThread(f"agentraft {self.name}", CLOSED, uvloop.new_event_loop())
         self.is_closed = False  # Set as soon as closing starts.
-        self._spec = spec
-        self._client = secrets.token_hex(8)
-        self._cipher = cipher_for(spec.encryption_key or None)
-        self._store = self._new_store()
         self.notices = Notices()
-        self._controller = self._peer(names.controller(self.name))
+        self.controller = ray_session.peer(names.controller(self.name))
+        self._is_elastic = "coordinator" in spec.elastic
+        self._client = secrets.token_hex(8)
+        self._store, self._cipher = store, cipher
         self._coordinator_clients: list[CoordinatorClient] = []
         self._add_clients(spec.coordinators)
         self._refreshing: asyncio.Task[None] | None = None
@@ -590,7 +586,9 @@ class ClusterClient:
     def _add_clients(self, coordinators: int) -> None:
         self._coordinator_clients += [
             CoordinatorClient(
-                self._client, self._peer(names.coordinator(self.name, index)), notices=self.notices
+                self._client,
+                ray_session.peer(names.coordinator(self.name, index)),
+                notices=self.notices,
             )
             for index in range(self.coordinators, coordinators)
         ]
@@ -599,10 +597,11 @@ class ClusterClient:
         """Learn of added coordinators. Any coordinator can follow a run that another one owns."""
         await asyncio.sleep(_REFRESH_S)
         with contextlib.suppress(AgentRaftError):
-            spec: DeploymentSpec = decode(await self._controller.call("describe"), DeploymentSpec)
+            spec: DeploymentSpec = decode(await self.controller.call("describe"), DeploymentSpec)
             self._add_clients(spec.shared.coordinators)
 
-    async def _disconnect(self) -> None:
+    async def disconnect(self) -> None:
+        """Stop following runs. The runs themselves continue."""
         if self._refreshing is not None:
             self._refreshing.cancel()
         for client in self._coordinator_clients:
@@ -645,9 +644,7 @@ class ClusterClient:
             until_waiting=until_waiting,
             on_waiting=on_waiting,
         )
-        if "coordinator" in self._spec.elastic and (
-            not self._refreshing or self._refreshing.done()
-        ):
+        if self._is_elastic and (not self._refreshing or self._refreshing.done()):
             self._refreshing = asyncio.create_task(self._refresh())
         await subscriber.accepted(self._client_for(run_id))
         return subscriber
@@ -658,20 +655,14 @@ class ClusterClient:
         subscriber.client.forget(subscriber.subscription)
         return subscriber.subscription.accepted.result().created
 
-    async def adopt(self, fingerprints: list[bytes]) -> int:
-        """Resume the runs of these pipelines that have no owner, and return their number.
-
-        This method may be called on any event loop.
-        """
-        return await self.background.wait(self._resume_all(fingerprints))
+    async def adopt(self, fingerprints: list[bytes] | None) -> int:
+        """Resume the runs of these or all pipelines that have no owner, and return their number."""
+        clients = list(self._coordinator_clients)
+        return sum([await one.call("resume_all", fingerprints, len(clients)) for one in clients])
 
     async def wake(self, run_id: str) -> None:
         """Resume a run that is waiting or has no owner."""
         await self._client_for(run_id).call("resume", [run_id])
-
-    async def end(self, subscriber: Subscriber) -> RunResult:
-        """Wait for the result of a followed run."""
-        return await subscriber.result()
 
     async def restart(self, compiled: CompiledPipeline, run_id: str) -> None:
         """Make the coordinator resume a waiting run, using the code of `compiled`."""
@@ -684,24 +675,3 @@ class ClusterClient:
     def _client_for(self, run_id: str) -> CoordinatorClient:
         clients = self._coordinator_clients
         return clients[names.shard_of(run_id, len(clients))]
-
-    def new_store(self) -> ClusterStore:
-        """Create a store client for another event loop, where the caller must open and close it."""
-        return self._new_store()
-
-    @property
-    def cipher(self) -> Cipher:
-        """The cipher for this deployment's logs."""
-        return self._cipher
-
-    def _new_store(self) -> ClusterStore:
-        store = ClusterStore(self._spec.store, self._peer(names.store(self.name)))
-        store.use_cipher(self._cipher)
-        return store
-
-    def _peer(self, name: str) -> Peer:
-        return ray_session.peer(name)
-
-    async def _resume_all(self, fingerprints: list[bytes] | None) -> int:
-        clients = list(self._coordinator_clients)
-        return sum([await one.call("resume_all", fingerprints, len(clients)) for one in clients])

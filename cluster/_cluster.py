@@ -21,6 +21,7 @@ from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.source_digests import source_digests
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.actors import options
+from agentraft_ray.actors.checkpoint_store import ClusterStore
 from agentraft_ray.actors.controller.client import call_controller, changed_sources, compare_sources
 from agentraft_ray.actors.controller.ray_platform import actor_names
 from agentraft_ray.actors.controller.spec import DeploymentSpec
@@ -29,6 +30,7 @@ from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from agentraft_ray.checkpoint.encryption import cipher_for
 from agentraft_ray.client._client import Client
 from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.cluster import _ray_session as ray_session
@@ -55,7 +57,7 @@ _CLOSE_S = 30.0
 _STATS_S = 5.0  # A call to an actor that waits for a node does not fail.
 
 
-class Cluster(ClusterClient):
+class Cluster:
     """A deployment of AgentRaft on a Ray cluster.
 
     Create one with `launch`, `connect` or `auto`, use it as a sync or async context manager, and
@@ -71,10 +73,18 @@ class Cluster(ClusterClient):
     Args:
         spec: The description of the deployment.
         owns_ray: Whether closing this object also disconnects from Ray.
+
+    Attributes:
+        name: The name of the deployment.
+        cipher: The cipher of its logs.
     """
 
     def __init__(self, spec: DeploymentSpec, *, owns_ray: bool) -> None:
-        super().__init__(spec.shared)
+        self.name = spec.shared.deployment
+        self.cipher = cipher_for(spec.shared.encryption_key or None)
+        self._spec = spec.shared
+        self._store = self.new_store()
+        self._client = ClusterClient(spec.shared, self._store, self.cipher)
         ray_session.keep_sigterm_graceful()
         self._deployment = spec
         self._owned: object = None  # The controller's handle, if `close` stops the deployment.
@@ -119,7 +129,7 @@ class Cluster(ClusterClient):
             spec = deployment.spec_of(config)
             is_detached = spec.is_named and not ray_session.ends_with_program()
             cluster = cls(spec, owns_ray=owns_ray)
-            cluster.background.run(cluster._store.open())
+            cluster._client.background.run(cluster._store.open())
             cluster._owned = deployment.start(spec, is_detached=is_detached)
             cluster._wait_until_started()
             if is_detached:
@@ -152,7 +162,7 @@ class Cluster(ClusterClient):
         try:
             spec = deployment.describe(names.check_deployment(name or deployment.nearest()))
             cluster = cls(spec, owns_ray=owns_ray)
-            cluster.background.run(cluster._store.open())
+            cluster._client.background.run(cluster._store.open())
         except BaseException:
             if owns_ray:
                 ray_session.stop()
@@ -216,8 +226,8 @@ class Cluster(ClusterClient):
     def _wait_until_started(self) -> None:
         timeout_s = self._deployment.supervision.startup_timeout_s
         try:
-            self.background.run(
-                call_controller(self._controller, "wait_until_started", timeout_s=timeout_s)
+            self._client.background.run(
+                call_controller(self._client.controller, "wait_until_started", timeout_s=timeout_s)
             )
         except AgentRaftError as error:
             raise InvalidConfig(
@@ -237,9 +247,9 @@ class Cluster(ClusterClient):
     def _check_fleet_change(self, modules: Collection[str]) -> None:
         self._check_runtime_env()  # Ray Serve gives replicas the environment of the calling job.
         comparison = compare_sources(
-            self._controller, source_digests(modules, ()), are_required=True
+            self._client.controller, source_digests(modules, ()), are_required=True
         )
-        if changed := self.background.run(comparison):
+        if changed := self._client.background.run(comparison):
             raise InvalidConfig(changed)
 
     def close(self) -> None:
@@ -262,7 +272,7 @@ class Cluster(ClusterClient):
         Raises:
             InvalidConfig: This object is closed.
         """
-        if self.is_closed:
+        if self._client.is_closed:
             raise InvalidConfig(
                 "The cluster is closed. Call shutdown on Cluster.connect(name=...)."
             )
@@ -277,20 +287,20 @@ class Cluster(ClusterClient):
 
     def _end(self, wait_s: float | None) -> None:
         with self._closing:  # A concurrent caller waits.
-            if self.is_closed:
+            if self._client.is_closed:
                 return
-            self.is_closed = True
+            self._client.is_closed = True
             stops, store = self._owned is not None or wait_s is not None, self._spec.store
             has_exited = False
             try:
-                self.background.run(self._disconnect(), timeout_s=_CLOSE_S)
+                self._client.background.run(self._client.disconnect(), timeout_s=_CLOSE_S)
                 stops = stops and not self._has_successor()
                 pids = deployment.stop(self.name, wait_s) if stops else []
                 # The last user stops the embedded server, so the actors must exit first.
                 has_exited = store.kind == "embedded" and bool(pids) and deployment.until_gone(pids)
-                self.background.run(self._store.close(), timeout_s=_CLOSE_S)
+                self._client.background.run(self._store.close(), timeout_s=_CLOSE_S)
             finally:
-                self.background.stop()
+                self._client.background.stop()
                 self._owned = None
                 if self._owns_ray:
                     ray_session.stop()
@@ -343,7 +353,7 @@ class Cluster(ClusterClient):
             on_event: A hook that receives the events of runs, or None.
         """
         rewrap = partial(self.coordinator, verifier=verifier, settings=settings, on_event=on_event)
-        return self.background.run(
+        return self._client.background.run(
             self._hosted(encode(definition_of(pipeline, verifier, settings)), on_event, rewrap)
         )
 
@@ -355,7 +365,7 @@ class Cluster(ClusterClient):
             FingerprintMismatch: The run's pipeline has no import path and was not wrapped in this
                 program.
         """
-        return self.background.run(self._coordinator_of(run_id))
+        return self._client.background.run(self._coordinator_of(run_id))
 
     async def _hosted(
         self, definition: bytes, on_event: EventHook | None, rewrap: Rewrap | None = None
@@ -371,7 +381,7 @@ class Cluster(ClusterClient):
             self._check_runtime_env()
             for step in filter(ray_options_of, compiled.pipeline.block):
                 options.check(step.name, ray_options_of(step))
-            if changed := await changed_sources(self._controller, compiled):
+            if changed := await changed_sources(self._client.controller, compiled):
                 raise InvalidConfig(changed)
         self._definitions[compiled.plan.fingerprint] = definition
         if compiled.engines:
@@ -385,10 +395,10 @@ class Cluster(ClusterClient):
         *,
         is_prepared: bool = True,
     ) -> Coordinator:
-        client = Client(self._store, self._cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
+        client = Client(self._store, self.cipher, lease_ttl_s=self._store.limits.lease_ttl_s)
         join = partial(_joined_coordinator, self.name, compiled.definition)
         check = None if is_prepared else partial(self._prepare, compiled)
-        connection = ClusterConnection(self, compiled, client, join, check)
+        connection = ClusterConnection(self._client, compiled, client, join, check)
         return Coordinator(compiled, client, connection, on_event, rewrap)
 
     # --- The deployment ---
@@ -404,11 +414,22 @@ class Cluster(ClusterClient):
         Returns:
             The number of runs that were resumed.
         """
-        return self.background.run(self._resume_all(None))
+        return self._client.background.run(self._client.adopt(None))
 
     def stats(self) -> dict[str, dict[str, Any]]:
         """Return the statistics of every responsive actor, by actor name."""
-        return self.background.run(self._stats())
+        return self._client.background.run(self._stats())
+
+    @property
+    def coordinators(self) -> int:
+        """The number of coordinators among which this program divides its runs."""
+        return self._client.coordinators
+
+    def new_store(self) -> ClusterStore:
+        """Create a client for the deployment's store, which the caller must open and close."""
+        store = ClusterStore(self._spec.store, ray_session.peer(names.store(self.name)))
+        store.use_cipher(self.cipher)
+        return store
 
     @property
     def fleet(self) -> Fleet:
@@ -418,7 +439,7 @@ class Cluster(ClusterClient):
     # --- Helpers ---
 
     async def _coordinator_of(self, run_id: str) -> Coordinator:
-        plan = await RunLogs(self._store, self._cipher).admitted_plan(run_id)
+        plan = await RunLogs(self._store, self.cipher).admitted_plan(run_id)
         known = self._definitions.get(plan.fingerprint)
         if known is None and (stored := await definition_in(self._store, plan.fingerprint)):
             known = encode(stored)
@@ -435,7 +456,7 @@ class Cluster(ClusterClient):
 
         async def add(name: str) -> None:
             with contextlib.suppress(AgentRaftError, TimeoutError):
-                found[name] = await asyncio.wait_for(self._peer(name).call("stats"), _STATS_S)
+                found[name] = await asyncio.wait_for(ray_session.peer(name).call("stats"), _STATS_S)
 
         await asyncio.gather(*map(add, actor_names(self.name)))
         return dict(sorted(found.items()))
@@ -467,4 +488,4 @@ os.register_at_fork(after_in_child=_launched.clear)
 def _joined_coordinator(name: str, definition: bytes) -> Coordinator:
     """Join a deployment from a Ray worker, and return a coordinator for an encoded definition."""
     cluster = Cluster.connect(name=name)
-    return cluster.background.run(cluster._hosted(definition, None))
+    return cluster._client.background.run(cluster._hosted(definition, None))

@@ -137,7 +137,7 @@ class ClusterConnection:
                     budget=budget,
                     on_waiting=on_waiting,
                 )
-                return await cluster.end(subscriber)
+                return await subscriber.result()
             except StoreError as error:
                 if task is None:
                     raise
@@ -157,7 +157,7 @@ class ClusterConnection:
 
     async def _end(self, subscriber: Subscriber) -> RunResult:
         with self._following(subscriber.run_id):
-            return await self.cluster.end(subscriber)
+            return await subscriber.result()
 
     async def submit(
         self, run_id: str, task: Task | None, budget: Budget | None, hook: EventHook | None

@@ -15,6 +15,7 @@ from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.breaker.actor import statuses_in
 from agentraft_ray.client import Client
+from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._cluster import Cluster
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -41,7 +42,7 @@ class ClusterHost:
 
     def __init__(
         self,
-        cluster: Cluster,
+        cluster: ClusterClient,
         client: Client,
         coordinators: Mapping[str, Coordinator],
         *,
@@ -63,7 +64,7 @@ class ClusterHost:
             coordinator.compiled.plan.fingerprint for coordinator in self._coordinators.values()
         ]
         await repeat(
-            lambda: self._cluster.adopt(fingerprints),
+            lambda: self._cluster.background.wait(self._cluster.adopt(fingerprints)),
             every_s=self._adopt_s,
             retry_on=AgentRaftError,
             name="resume runs without an owner",
@@ -139,7 +140,7 @@ def cluster_services(settings: ServeSettings, cluster_settings: ClusterSettings)
             await store.open()
             client = Client(store, cluster.cipher)
             coordinators = await runtime_threads.run(_coordinators, cluster, settings)
-            host = ClusterHost(cluster, client, coordinators, adopt_s=settings.adopt_s)
+            host = ClusterHost(cluster._client, client, coordinators, adopt_s=settings.adopt_s)
             try:
                 await host.open()
                 yield Services(client, host, settings)

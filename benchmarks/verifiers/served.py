@@ -154,6 +154,6 @@ def _on_cluster(
             # Wrapping the pipeline starts the verifier's engine.
             wrap(Pipeline([Step("judged", str)]), verifier=verifier, cluster=cluster)
             engines = FleetMember(cluster.fleet._applications)
-            return cluster.background.run(
+            return cluster._client.background.run(
                 _loads("a Ray Serve replica", verifier, engines, cases, counts, seconds)
             )

@@ -80,12 +80,12 @@ async def test_output_that_no_longer_matches_type_is_plain_data() -> None:
 async def test_handle_follows_run_after_coordinator_recovers() -> None:
     peer = FakeCoordinator()
     with cluster_of(peer) as cluster:
-        cluster._coordinator_clients = [client_of(peer, max_lost_s=0.01)]
+        cluster._client._coordinator_clients = [client_of(peer, max_lost_s=0.01)]
         run = coordinator_of(cluster).handle("run")
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(run.result(), 0.05)
         peer.is_gone = True
-        cluster.background.call(peer.disconnect)
+        cluster._client.background.call(peer.disconnect)
         with pytest.raises(StoreUnavailable, match="gone"):
             await asyncio.wait_for(run.result(), WAIT_S)
         peer.is_gone, peer.outcomes = False, [Outcome("run", "succeeded")]
@@ -141,6 +141,6 @@ def test_events_reach_hook_after_submitter_loop_ends(
 
     with cluster_of(peer) as cluster:
         handle = asyncio.run(cluster._coordinator(COMPILED, hook).submit(ONE))
-        cluster.background.run(finish())
+        cluster._client.background.run(finish())
         assert asyncio.run(handle.result()).success
     assert len(seen) == 1

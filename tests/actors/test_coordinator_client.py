@@ -248,7 +248,7 @@ def cluster_of(peer: FakeCoordinator) -> Cluster:
         ray_session, job_id=str, node_id=str, actor_name=str, runtime_env=dict
     ):
         cluster = Cluster(spec_of(settings_of(coordinators=1)), owns_ray=False)
-    cluster._coordinator_clients = [client_of(peer)]
+    cluster._client._coordinator_clients = [client_of(peer)]
     return cluster
 
 
@@ -297,7 +297,7 @@ def test_concurrent_close_waits_until_cluster_is_closed() -> None:
         await asyncio.to_thread(may_end.wait, WAIT_S)
         ended.append("the first")
 
-    cluster._disconnect = close  # type: ignore[method-assign]
+    cluster._client.disconnect = close  # type: ignore[method-assign]
     first = threading.Thread(target=cluster.close)
     first.start()
     assert begun.wait(WAIT_S)
@@ -321,9 +321,9 @@ async def close():
 
 def work():
     closes.wait(0.3)
-    left.background.run(asyncio.to_thread(os.write, 1, b"worked "))
+    left._client.background.run(asyncio.to_thread(os.write, 1, b"worked "))
 
-left._disconnect = close
+left._client.disconnect = close
 cluster._launched.add(left)
 threading.Thread(target=work).start()
 pool = ThreadPoolExecutor(1)

@@ -47,6 +47,7 @@ from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._providers.base import ProviderConfig, SdkClient
 from agentraft_ray._providers.models import Thinking, traits_of
 from agentraft_ray._settings import ClusterOptions, ClusterSettings, settings_of
+from agentraft_ray._util.event_loop import run_sync_loop
 from agentraft_ray._worker.compiled_pipeline import RunSettings
 from agentraft_ray.actors.checkpoint_store import open_store
 from agentraft_ray.actors.controller.spec import DeploymentSpec
@@ -774,6 +775,8 @@ async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
     calls = []
 
     class Unreliable:
+        background = run_sync_loop()
+
         async def adopt(self, fingerprints: list[bytes]) -> int:
             calls.append(fingerprints)
             raise StoreUnavailable("unavailable", url="")

@@ -243,4 +243,4 @@ def test_another_process_can_join_follow_approve_and_map(
 
 def test_exception_in_an_actor_arrives_with_its_traceback(cluster: Cluster) -> None:
     with pytest.raises(AgentRaftError, match=r"(?s)failed in arguments: ValueError.*spec\.py"):
-        cluster.background.run(cluster._controller.call("arguments", "no role"))
+        cluster._client.background.run(cluster._client.controller.call("arguments", "no role"))

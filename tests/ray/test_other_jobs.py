@@ -105,7 +105,7 @@ ROUTES = {
 def test_coordinator_of_a_run_rejects_edited_code(joined: Cluster, route: str) -> None:
     coordinator = joined.coordinator_of("failed")
     with pytest.raises(InvalidConfig, match="runs other code for job_edited"):
-        joined.background.run(ROUTES[route](coordinator))
+        joined._client.background.run(ROUTES[route](coordinator))
     handle = coordinator.handle("failed")
     assert asyncio.run(handle.status()).status == asyncio.run(handle.result()).status == "failed"
 

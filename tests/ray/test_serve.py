@@ -27,7 +27,9 @@ async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) ->
     await store.open()
     client = Client(store, cluster.cipher)
     host = ClusterHost(
-        cluster, client, {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)}
+        cluster._client,
+        client,
+        {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)},
     )
 
     @asynccontextmanager
