@@ -16,7 +16,7 @@ from pydantic import AfterValidator
 
 from agentraft_ray import __version__
 from agentraft_ray._engine.observers import location_of
-from agentraft_ray._protocol.plan import PlanSpec, fingerprint_of
+from agentraft_ray._protocol.plan import PlanSpec
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray.checkpoint._log.commands import push, wake_command
 from agentraft_ray.client import (
@@ -166,7 +166,9 @@ async def deliver(
     missing = await decide(client, services.approvers, principal, decision, command_id)
     await notify(services, run_id)
     root = await client.logs.first_record([run_id, *await client.ancestors(run_id)][-1])
-    is_served = root.fingerprint in map(fingerprint_of, services.host.plans().values())
+    is_served = any(
+        root.fingerprint == one.plan.fingerprint for one in services.host.pipelines.values()
+    )
     next_step = "" if missing or is_served else await client.next_step(run_id)
     return Done(run_id=run_id, missing=missing, next_step=next_step)
 
@@ -294,8 +296,11 @@ async def submit_run(
     With an `Idempotency-Key` or a `run_id`, the request is safe to repeat and never creates a
     second run.
     """
-    if principal.pipelines and (plan := services.host.plans().get(payload.pipeline)) is not None:
-        check_pipeline_access(principal, plan.name)
+    if (
+        principal.pipelines
+        and (served := services.host.pipelines.get(payload.pipeline)) is not None
+    ):
+        check_pipeline_access(principal, served.plan.spec.name)
     run_id = payload.run_id or key_id(principal, idempotency_key, "submit") or uuid.uuid4().hex
     created = await services.host.start(
         payload.pipeline, Task(payload.goal, payload.inputs, run_id), run_id
@@ -574,7 +579,10 @@ store_router = APIRouter(prefix="/v1", tags=["store"])
 @store_router.get("/pipelines", response_model=list[PipelineView], responses=problems())
 async def list_pipelines(services: Serving, _: Reader) -> list[PipelineView]:
     """List the pipelines that clients may submit."""
-    return [_pipeline(name, spec) for name, spec in sorted(services.host.plans().items())]
+    return [
+        _pipeline(name, compiled.plan.spec)
+        for name, compiled in sorted(services.host.pipelines.items())
+    ]
 
 
 @store_router.get("/verifiers", response_model=list[MeasuredScore], responses=problems())

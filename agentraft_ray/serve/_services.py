@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Literal, Protocol
+from typing import Literal
 
 from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._engine.managed_run import RunRequest
 from agentraft_ray._engine.manager import AtCapacity, RunManager
-from agentraft_ray._protocol.plan import Plan, PlanSpec
+from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._settings import ClusterSettings, cipher_of, store_of
 from agentraft_ray._util.identity import check_new_run_id
 from agentraft_ray._util.outages import SCOPE
@@ -33,7 +34,6 @@ from agentraft_ray.errors import (
     AgentRaftError,
     FingerprintMismatch,
     InvalidConfig,
-    StoreError,
     StoreUnavailable,
 )
 from agentraft_ray.events import Event
@@ -48,12 +48,9 @@ __all__ = [
     "Host",
     "LocalHost",
     "Opening",
-    "ReadOnlyHost",
     "Services",
     "breaker_views",
-    "check_distinct_fingerprints",
     "local_services",
-    "not_served",
 ]
 
 _MAX_HEAVY_REQUESTS = 4  # Concurrent requests that read a whole log or a large output.
@@ -87,7 +84,7 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
     InvalidConfig, InvalidPipeline or VerifierUnavailable.
     """
     notify = notifications_of(store).checked()
-    references = {
+    pipelines = {
         name: load_pipeline(entry.path, entry.verifier, entry.run_settings())
         for name, entry in settings.pipelines.items()
     }
@@ -97,11 +94,7 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
         opened = store_of(store)
         await opened.open()
         client = Client(opened, cipher_of(store), lease_ttl_s=store.lease_ttl_s)
-        host: Host = (
-            LocalHost(client, references, max_runs=settings.max_runs, adopt_s=settings.adopt_s)
-            if references
-            else ReadOnlyHost()
-        )
+        host = LocalHost(client, pipelines, max_runs=settings.max_runs, adopt_s=settings.adopt_s)
         try:
             await host.open()
             async with Notifier(client.logs, notify).running() if notify else nullcontext():
@@ -129,100 +122,97 @@ class BreakerView:
     outcomes: int
 
 
-class Host(Protocol):
-    """The component that executes a server's runs. Any method may raise StoreError."""
+class Host(ABC):
+    """The component that executes a server's runs. Any method may raise StoreError.
+
+    `pipelines` maps names to the served pipelines. The host adopts their ownerless runs when it
+    opens, and then every `adopt_s` seconds, wherever those runs started.
+
+    Raises:
+        InvalidConfig: Two different pipelines have the same fingerprint. A log identifies its
+            pipeline only by fingerprint, so a run could resume with the wrong code.
+    """
+
+    def __init__(
+        self, client: Client, pipelines: Mapping[str, CompiledPipeline], adopt_s: float
+    ) -> None:
+        names: dict[bytes, str] = {}
+        for name, compiled in pipelines.items():
+            other = names.setdefault(compiled.plan.fingerprint, name)
+            if pipelines[other].identity != compiled.identity:
+                raise InvalidConfig(
+                    f"The pipelines {other!r} and {name!r} have the same steps. Give them "
+                    "different names with Pipeline(name=)."
+                )
+        self.client = client
+        self.pipelines = pipelines
+        self._adopt_s = adopt_s
+        self._adopter: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
-        """Start the host, and resume runs that have no owner."""
+        """Start adopting runs that have no owner."""
+        if self.pipelines:
+            adopting = repeat(
+                self._adopt,
+                every_s=self._adopt_s,
+                retry_on=AgentRaftError,
+                name="resume runs without an owner",
+            )
+            self._adopter = asyncio.create_task(adopting, name="adopting runs")
 
     async def close(self) -> None:
-        """Suspend the runs in progress."""
-
-    def plans(self) -> Mapping[str, PlanSpec]:
-        """Return the plans of the served pipelines, by name."""
+        """Stop adopting runs."""
+        if self._adopter is not None:
+            self._adopter.cancel()
+            await asyncio.wait([self._adopter])
 
     async def start(self, name: str, task: Task, run_id: str) -> bool:
         """Store and start a run, and return whether it was newly created.
 
         Raises InvalidConfig for an unknown pipeline, and RunIdConflict if the id has another task.
         """
+        if name not in self.pipelines:
+            served = ", ".join(sorted(self.pipelines)) or "none"
+            raise InvalidConfig(
+                f"pipeline {name!r:.200} is not served here. Served pipelines: {served}. Add it "
+                "under [serve.pipelines] in agentraft.toml."
+            )
+        return await self._submit(self.pipelines[name], check_new_run_id(run_id), task)
 
+    @abstractmethod
     async def resume(self, run_id: str) -> bool:
         """Resume an unfinished run, and return whether this host executes it."""
 
+    @abstractmethod
     async def wake(self, run_id: str) -> None:
         """Resume a run that has received a command, unless a coordinator already holds it."""
 
+    @abstractmethod
     async def breakers(self) -> list[BreakerView]:
         """Return the states of the circuit breakers, open breakers first."""
 
+    @abstractmethod
+    async def _submit(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool: ...
 
-class ReadOnlyHost:
-    """A `Host` that executes no runs, for a server that only reads and reviews them."""
-
-    async def open(self) -> None:
-        """Do nothing."""
-
-    async def close(self) -> None:
-        """Do nothing."""
-
-    def plans(self) -> Mapping[str, PlanSpec]:
-        """Return no plans, because no pipeline is served."""
-        return {}
-
-    async def start(self, name: str, task: Task, run_id: str) -> bool:
-        """Raise InvalidConfig, because no pipeline is served."""
-        raise not_served(name, ())
-
-    async def resume(self, run_id: str) -> bool:
-        """Return False, because this host cannot execute the run."""
-        return False
-
-    async def wake(self, run_id: str) -> None:
-        """Do nothing. The command stays in the run's inbox."""
-
-    async def breakers(self) -> list[BreakerView]:
-        """Return an empty list."""
-        return []
+    @abstractmethod
+    async def _adopt(self) -> None: ...
 
 
-def check_distinct_fingerprints(served: Mapping[str, CompiledPipeline]) -> None:
-    """Raise InvalidConfig if two different pipelines have the same fingerprint.
-
-    A log identifies its pipeline only by fingerprint, so a run could resume with the wrong code.
-    """
-    names: dict[bytes, str] = {}
-    for name, compiled in served.items():
-        other = names.setdefault(compiled.plan.fingerprint, name)
-        if served[other].identity != compiled.identity:
-            raise InvalidConfig(
-                f"The pipelines {other!r} and {name!r} have the same steps. Give them different "
-                "names with Pipeline(name=)."
-            )
-
-
-class LocalHost:
-    """A `Host` that executes runs in this process.
-
-    `references` maps names to the served pipelines. The host adopts their ownerless runs when it
-    opens, and then every `adopt_s` seconds, wherever those runs started.
-    """
+class LocalHost(Host):
+    """A `Host` that executes runs in this process. Without pipelines, it executes none."""
 
     def __init__(
         self,
         client: Client,
-        references: Mapping[str, CompiledPipeline],
+        pipelines: Mapping[str, CompiledPipeline],
         *,
         max_runs: int = 20_000,
         adopt_s: float = 15.0,
     ) -> None:
-        self._client = client
-        self._references = dict(references)
-        self._adopt_s = adopt_s
-        check_distinct_fingerprints(self._references)
-        self._pipelines = {
-            known.plan.fingerprint: pipeline_factory(known, client, self._note_child)()
-            for known in self._references.values()
+        super().__init__(client, pipelines, adopt_s)
+        self._hosted = {
+            compiled.plan.fingerprint: pipeline_factory(compiled, client, self._note_child)()
+            for compiled in pipelines.values()
         }
         self._manager: RunManager[LocalPipeline] = RunManager(
             client.logs,
@@ -233,47 +223,30 @@ class LocalHost:
             max_runs=max_runs,
             on_event=lambda run_id, announce: self._note(run_id, announce.position),
         )
-        self._adopter: asyncio.Task[None] | None = None
 
     async def open(self) -> None:
         """Store the pipelines' definitions, and start adopting runs that have no owner."""
-        for known in self._references.values():
-            await keep(self._client.store, known)
-        await self._manager.owner.enter()
-        self._adopter = asyncio.create_task(
-            repeat(
-                self._adopt,
-                every_s=self._adopt_s,
-                retry_on=StoreError,
-                name="resume runs without an owner",
-            ),
-            name="adopting runs",
-        )
+        if self.pipelines:
+            for compiled in self.pipelines.values():
+                await keep(self.client.store, compiled)
+            await self._manager.owner.enter()
+        await super().open()
 
     async def close(self) -> None:
         """Stop adopting runs, and suspend the runs in progress."""
-        adopter, self._adopter = self._adopter, None
-        if adopter is not None:
-            adopter.cancel()
-            await asyncio.wait([adopter])
+        await super().close()
+        if self._adopter is not None:
+            self._adopter = None
             await self._manager.close()
             await self._manager.owner.leave()
-            await asyncio.gather(*(hosted.children.close() for hosted in self._pipelines.values()))
+            await asyncio.gather(*(hosted.children.close() for hosted in self._hosted.values()))
 
-    def plans(self) -> Mapping[str, PlanSpec]:
-        """Return the plans of the served pipelines, by name."""
-        return {name: known.plan.spec for name, known in self._references.items()}
-
-    async def start(self, name: str, task: Task, run_id: str) -> bool:
+    async def _submit(self, compiled: CompiledPipeline, run_id: str, task: Task) -> bool:
         """Store and start a run. Raises StoreUnavailable if `max_runs` runs are in progress."""
-        known = self._references.get(name)
-        if known is None:
-            raise not_served(name, self._references)
-        record = task_record(task, known.limits)
         submission = RunRequest(
-            check_new_run_id(run_id),
-            self._pipelines[known.plan.fingerprint],
-            record,
+            run_id,
+            self._hosted[compiled.plan.fingerprint],
+            task_record(task, compiled.limits),
             trace=current_trace(),
             passive=True,
         )
@@ -286,10 +259,12 @@ class LocalHost:
 
     async def resume(self, run_id: str) -> bool:
         """Resume a run, or return False if its pipeline is not served here."""
-        hosted = self._pipelines.get((await self._client.logs.admitted_plan(run_id)).fingerprint)
+        if not self._hosted:
+            return False
+        hosted = self._hosted.get((await self.client.logs.admitted_plan(run_id)).fingerprint)
         if hosted is None:
             return False
-        await self._client.check_pipeline_unchanged(run_id, hosted.compiled)
+        await self.client.check_pipeline_unchanged(run_id, hosted.compiled)
         self._manager.recover([run_id], hosted, passive=True)
         return True
 
@@ -306,14 +281,14 @@ class LocalHost:
         return breaker_views(
             {
                 scope: status
-                for hosted in self._pipelines.values()
+                for hosted in self._hosted.values()
                 for scope, status in hosted.statuses(now).items()
             },
             now,
         )
 
     async def _find(self, admitted: Plan) -> LocalPipeline:
-        hosted = self._pipelines.get(admitted.fingerprint)
+        hosted = self._hosted.get(admitted.fingerprint)
         if hosted is None:
             raise FingerprintMismatch(
                 f"this server does not have the run's version of pipeline {admitted.spec.name!r}"
@@ -322,8 +297,8 @@ class LocalHost:
 
     def _note(self, run_id: str, position: int) -> None:
         if position >= 0:
-            self._client.change_feed.moved(run_id)
-            self._client.watch.nudge(run_id)
+            self.client.change_feed.moved(run_id)
+            self.client.watch.nudge(run_id)
 
     def _note_child(self, event: Event) -> None:
         self._note(event.run_id, event.position)
@@ -334,15 +309,6 @@ class LocalHost:
         await manager.adopt_orphans(
             lambda run_id, _: run_id not in manager.stuck, watch_waiting=True
         )
-
-
-def not_served(name: str, known: Iterable[str]) -> InvalidConfig:
-    """Return the error for a pipeline that this server does not serve."""
-    served = ", ".join(sorted(known)) or "none"
-    return InvalidConfig(
-        f"pipeline {name!r:.200} is not served here. Served pipelines: {served}. Add it under "
-        "[serve.pipelines] in agentraft.toml."
-    )
 
 
 def breaker_views(

@@ -782,7 +782,7 @@ async def test_server_on_a_cluster_resumes_runs_periodically() -> None:
             raise StoreUnavailable("unavailable", url="")
 
     offered = wrap(Pipeline([fresh]), store="memory")
-    host = ClusterHost(Unreliable(), offered.client, {"pipeline": offered}, adopt_s=0.001)  # type: ignore[arg-type]
+    host = ClusterHost(Unreliable(), offered.client, {"pipeline": offered.compiled}, adopt_s=0.001)  # type: ignore[arg-type]
     await host.open()
     await until(lambda: len(calls) >= 3, "three sweeps")
     await host.close()

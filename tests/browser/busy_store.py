@@ -30,7 +30,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.limits import Limits
 from agentraft_ray.serve._server import serving
-from agentraft_ray.serve._services import ReadOnlyHost, Services
+from agentraft_ray.serve._services import LocalHost, Services
 from agentraft_ray.serve.settings import ServeSettings
 
 STEPS = 7
@@ -66,7 +66,7 @@ async def _serve(runs: int, records_per_s: float) -> None:
 
     @asynccontextmanager
     async def opening() -> AsyncIterator[Services]:
-        yield Services(client, ReadOnlyHost(), settings)
+        yield Services(client, LocalHost(client, {}), settings)
 
     async with serving(settings, opening) as address:
         print(address.link, flush=True)

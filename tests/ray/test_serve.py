@@ -29,7 +29,7 @@ async def test_answer_to_child_resumes_parent(cluster: Cluster, through: str) ->
     host = ClusterHost(
         cluster._client,
         client,
-        {"delegating": await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)},
+        {"delegating": (await asyncio.to_thread(wrap, DELEGATING, cluster=cluster)).compiled},
     )
 
     @asynccontextmanager

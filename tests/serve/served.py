@@ -28,7 +28,7 @@ from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.serve._auth import Approval, new_token
 from agentraft_ray.serve._server import ListenAddress, serving
-from agentraft_ray.serve._services import Host, LocalHost, ReadOnlyHost, Services
+from agentraft_ray.serve._services import LocalHost, Services
 from agentraft_ray.serve.settings import ServeSettings
 from agentraft_ray.verifier import CallableVerifier
 
@@ -264,11 +264,7 @@ async def served(
             name: load_pipeline(entry.path, entry.verifier, entry.run_settings())
             for name, entry in chosen.pipelines.items()
         }
-        host: Host = (
-            LocalHost(client, offers, max_runs=chosen.max_runs, adopt_s=chosen.adopt_s)
-            if drives
-            else ReadOnlyHost()
-        )
+        host = LocalHost(client, offers, max_runs=chosen.max_runs, adopt_s=chosen.adopt_s)
         await host.open()
         services = Services(client, host, chosen)
         opened.append(services)
