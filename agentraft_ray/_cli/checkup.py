@@ -24,6 +24,7 @@ from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._settings import ClusterSettings, store_of
 from agentraft_ray._util.extras import EXTRAS, describe_missing, install_command, missing_modules
 from agentraft_ray.checkpoint._run_store import RunMeta
+from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
@@ -229,7 +230,7 @@ async def _speed(store: RedisCheckpointStore) -> Check:
     for _ in range(10):
         started = time.perf_counter()
         # `put_document` would decide whether a new store is encrypted.
-        await store._put_document("doctor", b"")
+        await store.change_table(DOCUMENT_TABLE, TableChange({}, {"doctor": b""}))
         taken.append((time.perf_counter() - started) * 1e3)
     median = sorted(taken)[len(taken) // 2]
     if median <= _SLOW_FSYNC_MS:

@@ -64,7 +64,6 @@ __all__ = [
     "RunPlace",
     "RunStatus",
     "RunStore",
-    "check_document",
     "check_entries",
     "revoked",
 ]
@@ -759,10 +758,14 @@ class RunStore(ABC):
         if isinstance(cipher := self.cipher, EncryptingCipher):
             name = _ENCRYPTED + cipher.blob_name(digest(name.encode())).hex()
             data = cipher.encrypt_blob("", name.encode(), data)
-        await self._put_document(name, data)
-
-    async def _put_document(self, name: str, data: bytes) -> None:
-        check_document(name, data)
+        if len(data) > MAX_DOCUMENT_BYTES:
+            raise PayloadTooLarge(
+                f"document {name!r} must be at most {MAX_DOCUMENT_BYTES:,} bytes, got "
+                f"{len(data):,}.",
+                document=name,
+                size_bytes=len(data),
+                limit_bytes=MAX_DOCUMENT_BYTES,
+            )
         await self.change_table(DOCUMENT_TABLE, TableChange({}, {name: data}))
 
     async def document(self, name: str) -> bytes | None:
@@ -890,22 +893,6 @@ def check_entries(entries: Sequence[AppendEntry]) -> None:
         raise InvalidConfig(
             "A call must not contain several appends by one owner to one run. Send each append "
             "after the previous one has completed."
-        )
-
-
-def check_document(name: str, data: bytes) -> None:
-    """Raise `PayloadTooLarge` if a document exceeds the size limit.
-
-    Args:
-        name: The name of the document.
-        data: The content of the document.
-    """
-    if len(data) > MAX_DOCUMENT_BYTES:
-        raise PayloadTooLarge(
-            f"document {name!r} must be at most {MAX_DOCUMENT_BYTES:,} bytes, got {len(data):,}.",
-            document=name,
-            size_bytes=len(data),
-            limit_bytes=MAX_DOCUMENT_BYTES,
         )
 
 

@@ -211,9 +211,9 @@ ACTOR_METRICS: Final = (
     _actor_metric(
         "counter",
         "store_refused",
-        "coordinator store",
+        "coordinator",
         "refused",
-        "appends, submissions and calls that were rejected",
+        "appends that were rejected",
     ),
     _actor_metric(
         "counter", "store_sent_bytes", "coordinator store", "sent_bytes", "bytes sent to the server"

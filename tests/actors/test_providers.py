@@ -216,6 +216,8 @@ async def test_open_provider_breaker_survives_actor_crashes(
     client = await cluster.client()
     compiled = client.host([draft()], verified_by(model, "limited"))
     assert (await client.run(compiled, "run0", until_waiting=True)).status == "waiting"
+    breaker = cluster.actor(names.breaker(cluster.name))
+    await until(lambda: breaker._statistics()["writes"] > 0, "the open breaker is saved")
     cluster.kill(names.breaker(cluster.name))  # Its state is in the store.
     for verifier in cluster.verifiers:
         cluster.kill(verifier)

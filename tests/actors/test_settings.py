@@ -267,7 +267,7 @@ def isolated_keys(deployed: DeploymentSpec) -> tuple[str, ...]:
 
 
 def store_limit(name: str) -> Callable[[DeploymentSpec], Any]:
-    return lambda deployed: deployed.shared.store.limits[name]  # type: ignore[index]
+    return lambda deployed: getattr(deployed.shared.store.limits, name)
 
 
 FAILS_FAST = {"on_breaker_open": "fail"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator
@@ -32,7 +31,6 @@ from tests.conformance.stores import (
     LogWriter,
     StoreConformance,
     create_run,
-    get_meta,
     new_run_id,
 )
 
@@ -78,10 +76,6 @@ async def store(peer: ActorPeer) -> AsyncIterator[ClusterStore]:
     await created.close()
 
 
-def sent(peer: ActorPeer, method: str) -> list[bytes]:
-    return [args[0] for name, args in peer.calls if name == method]
-
-
 def new_runs(count: int, size: int = 5) -> list[NewRun]:
     record = b"x" * size
     return [
@@ -96,29 +90,20 @@ async def test_lost_actor_call_is_retried_and_applied_once(
 ) -> None:
     peer.restart_when_lost = restart
     losses = getattr(peer, where)
-    run_id, record = new_run_id(), b"first"
-    await store.admit(NewRun(run_id, digest(b"task"), record, chain(GENESIS, record)))
-    losses["put_document"] = losses["renew_lease"] = losses["revoke_lease"] = 1
-    await store.put_document("breaker", b"open")
+    losses["renew_lease"] = losses["revoke_lease"] = 1
     await store.renew_lease("zombie", 60)
     await store.revoke_lease("zombie")
     with pytest.raises(OwnershipLost, match="zombie"):
         await store.renew_lease("zombie", 60)
-    assert await store.read(run_id) == [b"first"]
-    assert await store.document("breaker") == b"open"
-    writer = LogWriter(store, run_id, OwnerToken(0, "first"))
-    await writer.claim(await get_meta(store, run_id))
-    await writer.write(b"end", status="finished")
-    losses["delete_run"] = 1
-    await store.delete_run(run_id)
-    assert (await get_meta(store, run_id)).expired
 
 
 async def test_appends_continue_but_leases_fail_without_store_actor(
     peer: ActorPeer,
 ) -> None:
     store = ClusterStore(peer.spec, peer)
-    impatient = ClusterStore(msgspec.structs.replace(peer.spec, limits={"store_wait_s": 0.2}), peer)
+    impatient = ClusterStore(
+        msgspec.structs.replace(peer.spec, limits=Limits(store_wait_s=0.2)), peer
+    )
     writers = [await create_run(store) for _ in range(3)]
     peer.lose_before.update({"renew_lease": 1_000})
     writers.append(await create_run(store))
@@ -130,6 +115,7 @@ async def test_appends_continue_but_leases_fail_without_store_actor(
         AnswerKind.APPENDED
     ] * 4
     assert await store.push_command(writers[0].run_id, Command("c", b"body"))
+    await store.put_document("breaker", b"open")
     await store.close()
 
 
@@ -201,33 +187,11 @@ async def test_large_append_batch_returns_result_per_entry(store: ClusterStore) 
     assert found == [2 if kind == "appended" else 1 for kind in expected]
 
 
-async def test_call_to_draining_actor_is_served_by_successor(
-    store: ClusterStore, peer: ActorPeer
-) -> None:
+async def test_draining_actor_keeps_serving_leases(store: ClusterStore, peer: ActorPeer) -> None:
     await peer.call("drain")
     await store.renew_lease("first", 60)
-    putting = asyncio.create_task(store.put_document("name", b"data"))
-    while len(sent(peer, "put_document")) < 2:  # Wait until the call has been rejected and retried.
-        await asyncio.sleep(0.01)
-    assert not putting.done()
-    peer.restart()
-    await putting
-    assert await store.document("name") == b"data"
-
-
-async def test_statistics_count_calls_and_round_trips(store: ClusterStore, peer: ActorPeer) -> None:
-    await store.put_document("first", b"data")
-    before = await peer.call("stats")
-    await store.put_document("second", b"data")
-    statistics = await peer.call("stats")
-    gained = {
-        name: statistics[name] - before[name]
-        for name in ("calls", "batches", "items", "round_trips", "refused")
-    }
-    assert gained == {"calls": 1, "batches": 1, "items": 1, "round_trips": 1, "refused": 0}
-    assert statistics["sent_bytes"] > before["sent_bytes"]
-    assert statistics["server_s"] > before["server_s"]
-    assert statistics["in_flight"] == 0
+    assert await store.lease_alive("first")
+    assert (await peer.call("stats"))["batches"] == 0
 
 
 async def test_killed_embedded_server_restarts_on_first_use(
@@ -238,7 +202,7 @@ async def test_killed_embedded_server_restarts_on_first_use(
         [
             store.read(writer.run_id),
             writer.write(b"by an append"),
-            store.put_document("d", b"by the actor"),
+            store.renew_lease("through the actor", 60),
         ]
     ):
         pid = server.pid

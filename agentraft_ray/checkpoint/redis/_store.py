@@ -1016,8 +1016,6 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             owner for owner, held in zip(owners, found, strict=True) if held not in {None, REVOKED}
         }
 
-    # --- Documents ---
-
     # --- Retention ---
 
     async def lifetimes(self, run_ids: Sequence[str]) -> dict[str, Lifetime]:
