@@ -1,79 +1,69 @@
-"""The in-process circuit breakers for the model endpoints that verifiers call."""
+"""The circuit breakers for the model endpoints that verifiers call."""
 
 from __future__ import annotations
 
 import itertools
-import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from agentraft_ray._protocol.messages import AcquirePermit, Call, PermitDenied, PermitGranted
 from agentraft_ray._providers.endpoint import Outcome
-from agentraft_ray.breaker import (
-    BreakerPolicy,
-    BreakerState,
-    Permit,
-    ScopedBreakers,
-    provider_policy,
-)
+from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._worker.compiled_pipeline import Breakers
+from agentraft_ray._worker.local_breakers import LocalBreakers
+from agentraft_ray.breaker import BreakerPolicy, provider_policy
 from agentraft_ray.limits import ProviderLimits
 
 __all__ = ["ProcessGuard"]
 
-_SOON_S = 1.0  # the retry delay for other requests while one request probes a provider
+_MIN_RETRY_S = 0.01
 
 
 class _HeldPermit(NamedTuple):
-    breakers: ScopedBreakers
-    permit: Permit
+    breakers: Breakers
+    permit: object
 
 
 class ProcessGuard:
-    """A set of breakers with one per endpoint.
+    """A set of breakers with one per endpoint, whose state is kept in this process.
 
     All event loops of the process share it, because providers limit accounts rather than loops.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+    def __init__(self, clock: Callable[[], float] = time.time, owner: str = "process") -> None:
         self._clock = clock
-        self._breakers: dict[BreakerPolicy, ScopedBreakers] = {}
-        self._lock = threading.Lock()
-        self._numbers = itertools.count()
+        self._token = OwnerToken(1, owner)
+        self._breakers: dict[BreakerPolicy, Breakers] = {}
+        self._numbers = itertools.count(1)
 
     async def enter(self, endpoint: str, limits: ProviderLimits) -> object | float:
         """Return a permit to call the endpoint, or the seconds to wait before retrying."""
-        now_s = self._clock()
-        with self._lock:
-            breakers = self._of(limits)
-            answer = breakers.acquire(endpoint, str(next(self._numbers)), "process", "", now_s)
-            if isinstance(answer, Permit):
-                return _HeldPermit(breakers, answer)
-            left_s = max(0.0, answer.retry_at_s - now_s)
-            return (
-                min(_SOON_S, left_s)
-                if breakers.state(endpoint, now_s) is BreakerState.HALF_OPEN
-                else left_s
-            )
+        breakers, number = self._of(limits), next(self._numbers)
+        call = Call(self._token, number)
+        command = AcquirePermit(call, endpoint, f"{self._token.owner}/{number}")
+        answer = breakers.acquire(command, "", self._clock()) or await self._reply(breakers, call)
+        if isinstance(answer, PermitGranted):
+            return _HeldPermit(breakers, answer.permit)
+        return max(_MIN_RETRY_S, answer.retry_at - self._clock())
 
     def leave(self, held: object, outcome: Outcome) -> None:
         """Report the outcome of a call made under a permit from `enter`."""
         assert isinstance(held, _HeldPermit)
-        with self._lock:
-            held.breakers.settle(held.permit, outcome, self._clock())
+        held.breakers.settle(held.permit, outcome, self._clock())
 
     def open_for(self, endpoint: str, limits: ProviderLimits, for_s: float) -> None:
         """Open the endpoint's breaker for `for_s` seconds."""
-        with self._lock:
-            self._of(limits).open_for(endpoint, for_s, self._clock())
+        self._of(limits).open_for(endpoint, for_s)
 
-    def state(self, endpoint: str, limits: ProviderLimits | None = None) -> BreakerState:
-        """Return the state of an endpoint's breaker."""
-        with self._lock:
-            return self._of(limits or ProviderLimits()).state(endpoint, self._clock())
-
-    def _of(self, limits: ProviderLimits) -> ScopedBreakers:
+    def _of(self, limits: ProviderLimits) -> Breakers:
         policy = provider_policy(limits)
-        found = self._breakers.get(policy)
-        if found is None:
-            found = self._breakers[policy] = ScopedBreakers(policy)
-        return found
+        # If two threads create the breakers concurrently, both use the same object.
+        return self._breakers.get(policy) or self._breakers.setdefault(policy, self._create(policy))
+
+    def _create(self, policy: BreakerPolicy) -> Breakers:
+        return LocalBreakers(policy, None, self._clock)
+
+    async def _reply(self, breakers: Breakers, call: Call) -> PermitGranted | PermitDenied:
+        """Wait for the reply of remote breakers. Local breakers always reply immediately."""
+        raise NotImplementedError

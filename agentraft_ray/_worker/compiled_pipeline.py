@@ -507,7 +507,7 @@ class Breakers(Protocol):
     """
 
     def acquire(
-        self, command: AcquirePermit, run_id: str, now: float
+        self, command: AcquirePermit, run_id: str, now: float, /
     ) -> PermitGranted | PermitDenied | None: ...
 
     def settle(self, permit: object, outcome: str, now: float, /) -> None: ...

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
 from agentraft_ray._protocol.messages import (
@@ -16,6 +17,7 @@ from agentraft_ray.breaker import (
     BreakerPolicy,
     BreakerState,
     CircuitBreaker,
+    Denied,
     LocalPermit,
     Permit,
     ScopedBreakers,
@@ -36,9 +38,15 @@ _PLAIN_FAILURES = frozenset({"failure", "rejected", "exhausted", "disputed", "er
 class LocalBreakers:
     """The circuit breakers of one process, by scope, plus any `CircuitBreaker` from the user."""
 
-    def __init__(self, policy: BreakerPolicy, plain: CircuitBreaker | None) -> None:
+    def __init__(
+        self,
+        policy: BreakerPolicy,
+        plain: CircuitBreaker | None,
+        clock: Callable[[], float] | None = None,
+    ) -> None:
         self._scoped = ScopedBreakers(policy)
         self._plain = plain
+        self._clock = clock
         self._health = StepHealth(policy)
         self._turn = threading.Lock()  # Event loops in several threads may share the breakers.
 
@@ -53,17 +61,13 @@ class LocalBreakers:
                     self._plain.check()
                 except CircuitBreakerOpen as refused:
                     return PermitDenied(command.call, "run", now + refused.fields["retry_after_s"])
-            generation = self._scoped.closed_generation(command.scope)
-            if generation is not None:
-                permit = LocalPermit(command.scope, generation, command.attempt_id, run_id)
-                if not command.is_retry:
-                    self._health.start(permit)
-                return PermitGranted(command.call, permit)
             answer = self._scoped.acquire(
                 command.scope, command.attempt_id, command.call.token.owner, run_id, now
             )
-            if isinstance(answer, Permit):
-                return PermitGranted(command.call, answer, answer.probe)
+            if isinstance(answer, LocalPermit) and not command.is_retry:
+                self._health.start(answer)
+            if not isinstance(answer, Denied):
+                return PermitGranted(command.call, answer, isinstance(answer, Permit))
             # The current probe may close the breaker at any moment.
             if self._scoped.state(command.scope, now) is BreakerState.HALF_OPEN:
                 return PermitDenied(
@@ -79,21 +83,10 @@ class LocalBreakers:
     def settle(self, permit: Any, outcome: Any, now: float) -> None:
         """Record the outcome of an attempt."""
         with self._turn:
-            if type(permit) is not LocalPermit:
-                self._scoped.settle(permit, outcome, now)
-            elif self._health.settle(permit, outcome):
+            if type(permit) is LocalPermit and self._health.settle(permit, outcome):
                 self._scoped.open_for(permit.scope, self._scoped.policy.cooldown_s, now)
-            elif (failed := self._scoped.policy.is_failure(outcome)) or (
-                outcome == "success" and not self._scoped.is_healthy(permit.scope)
-            ):
-                self._scoped.observe(
-                    permit.scope,
-                    permit.generation,
-                    permit.attempt_id,
-                    permit.run_id,
-                    failed,
-                    now,
-                )
+            elif outcome != "success" or not self._scoped.is_healthy(permit.scope):
+                self._scoped.settle(permit, outcome, now)
             if self._plain is not None and outcome == "success":
                 self._plain.record_success()
             elif self._plain is not None and outcome in _PLAIN_FAILURES:
@@ -102,4 +95,4 @@ class LocalBreakers:
     def open_for(self, scope: str, for_s: float) -> None:
         """Open the breaker of `scope` for `for_s` seconds."""
         with self._turn:
-            self._scoped.open_for(scope, for_s, time.time())
+            self._scoped.open_for(scope, for_s, (self._clock or time.time)())

@@ -65,7 +65,7 @@ class BreakerPolicy:
         min_runs: The minimum number of different runs that must have failed. A single run can open
             the breaker only if this is 1.
         failure_share: The share of failures in the window that opens the breaker.
-        permit_ttl_s: How long a permit is valid, in seconds.
+        permit_ttl_s: The longest time for which a probe is valid, in seconds.
         probe_ttl_s: How long the first probe of a half-open breaker is valid, in seconds.
         max_scopes: The maximum number of scopes to track.
         max_counted: The number of attempts to remember, so that none is counted twice.
@@ -77,7 +77,7 @@ class BreakerPolicy:
     cooldown_s: float = 30.0
     min_runs: int = 3
     failure_share: float = 0.5
-    # Longer than any reasonable step. It only bounds the memory that lost permits occupy.
+    # Longer than any reasonable step.
     permit_ttl_s: float = 3600.0
     # Doubles after each consecutive lost probe, so that a slower step can still report its outcome.
     probe_ttl_s: float = 60.0
@@ -144,12 +144,11 @@ def provider_policy(limits: ProviderLimits) -> BreakerPolicy:
 
 
 class Permit(msgspec.Struct, frozen=True, gc=False):
-    """Permission for one attempt to work in a scope.
+    """Permission for one attempt to probe a half-open scope.
 
     A scope is the name of one breaker. Its generation is a number that changes when the breaker
-    opens, closes or grants a probe, and is never reused. Each permit has a unique `number`. The
-    attempt's outcome counts only before `expires_at_s` on the host's clock, and only while the
-    scope is in `generation`.
+    opens, closes or grants a probe, and is never reused. The attempt's outcome counts only before
+    `expires_at_s` on the host's clock, and only while the scope is in `generation`.
     """
 
     scope: str
@@ -157,15 +156,13 @@ class Permit(msgspec.Struct, frozen=True, gc=False):
     attempt_id: str
     owner: str
     expires_at_s: float
-    probe: bool
-    number: int
 
 
 class LocalPermit(msgspec.Struct, frozen=True, gc=False):
-    """Permission for one attempt while a breaker is closed, issued without calling `acquire`.
+    """Permission for one attempt while a breaker is closed.
 
-    `ScopedBreakers` keeps no record of this permit. Report the attempt's outcome with
-    `ScopedBreakers.observe`.
+    `ScopedBreakers` keeps no record of this permit, so a remote host can issue it too. The
+    attempt's outcome counts only while the scope is in `generation`.
     """
 
     scope: str
@@ -248,8 +245,6 @@ class _Scope:
     tripped_at_s: float | None = None
     probe: Permit | None = None
     probes_lost: int = 0
-    # The permit and run id of each attempt, oldest first. Used only while the scope is closed.
-    granted: dict[str, tuple[Permit, str]] = field(default_factory=dict)
     window: Window = field(default_factory=Window)
     open_s: float | None = None
     has_retried: bool = False
@@ -275,7 +270,6 @@ class ScopedBreakers:
         self._scopes: dict[str, _Scope] = {}
         self._generations = after_generation
         self._first_generation = after_generation
-        self._permits = 0
         self._counted: set[_Counted] = set()
         self._counted_in_order: deque[_Counted] = deque()
 
@@ -299,24 +293,16 @@ class ScopedBreakers:
             scope: The name of the scope.
             now_s: The current time, in seconds.
         """
-        found = self._scopes.get(scope)
-        if found is None or found.tripped_at_s is None:
-            return BreakerState.CLOSED
-        return (
-            BreakerState.OPEN
-            if now_s < found.tripped_at_s + self._open_s(found)
-            else BreakerState.HALF_OPEN
-        )
+        return self.status(scope, now_s).state
 
     def acquire(
         self, scope: str, attempt_id: str, owner: str, run_id: str, now_s: float
-    ) -> Permit | Denied:
+    ) -> LocalPermit | Permit | Denied:
         """Request a permit for an attempt.
 
         A closed scope always grants it, an open scope denies it, and a half-open scope grants one
-        probe at a time. If the same owner repeats a request, it receives the same permit while that
-        is valid. In a closed scope, a new owner of the attempt receives a new permit, which
-        invalidates the old one.
+        probe at a time. If the same owner repeats a request, it receives the same probe while that
+        is valid.
 
         Args:
             scope: The name of the scope.
@@ -329,40 +315,23 @@ class ScopedBreakers:
             The permit, or a denial with the time at which to retry.
         """
         found = self._scopes.get(scope) or self._create_scope(scope)
-        if found.tripped_at_s is not None:
-            # If the clock has jumped back, restart the cooldown. Otherwise the scope would stay
-            # open until the clock catches up.
-            found.tripped_at_s = min(found.tripped_at_s, now_s)
-            retry_at_s = found.tripped_at_s + self._open_s(found)
-            if now_s < retry_at_s:
-                return Denied(scope, retry_at_s)
-            return self._acquire_probe(found, scope, attempt_id, owner, now_s)
-        if found.granted:
-            self._drop_expired(found, now_s)
-        known = found.granted.pop(attempt_id, None)
-        if known is not None and known[0].owner == owner:
-            found.granted[attempt_id] = known
-            return known[0]
-        permit = self._issue(
-            found, scope, attempt_id, owner, now_s + self.policy.permit_ttl_s, probe=False
-        )
-        found.granted[attempt_id] = (permit, run_id)
-        return permit
+        if found.tripped_at_s is None:
+            return LocalPermit(scope, found.generation, attempt_id, run_id)
+        # If the clock has jumped back, restart the cooldown. Otherwise the scope would stay open
+        # until the clock catches up.
+        found.tripped_at_s = min(found.tripped_at_s, now_s)
+        retry_at_s = found.tripped_at_s + self._open_s(found)
+        if now_s < retry_at_s:
+            return Denied(scope, retry_at_s)
+        return self._acquire_probe(found, scope, attempt_id, owner, now_s)
 
-    def closed_generation(self, scope: str) -> int | None:
-        """Return the generation of a scope's breaker if it is closed, and otherwise None.
-
-        The caller puts this number in a `LocalPermit`, so that the attempt's outcome is ignored
-        if the breaker has opened in the meantime.
-        """
-        found = self._scopes.get(scope) or self._create_scope(scope)
-        return found.generation if found.tripped_at_s is None else None
-
-    def settle(self, permit: Permit, outcome: Outcome, now_s: float) -> BreakerState | None:
+    def settle(
+        self, permit: LocalPermit | Permit, outcome: Outcome, now_s: float
+    ) -> BreakerState | None:
         """Report the outcome of the work done under a permit.
 
-        A permit is ignored if it is expired, invalidated, already settled or from an earlier
-        generation. An attempt counts once in each generation, however many permits it had.
+        A permit is ignored if it is from an earlier generation, or is an expired or settled
+        probe. An attempt counts once in each generation, however many permits it had.
 
         Args:
             permit: The permit that `acquire` returned.
@@ -372,19 +341,14 @@ class ScopedBreakers:
         Returns:
             OPEN or CLOSED if this outcome changed the scope to that state, and otherwise None.
         """
-        found = self._scopes.get(permit.scope)
-        if found is None or found.generation != permit.generation:
-            return None
-        if found.tripped_at_s is not None:
-            return self._settle_probe(found, permit, outcome, now_s)
-        known = found.granted.get(permit.attempt_id)
-        if known is None or known[0] != permit:
-            return None
-        del found.granted[permit.attempt_id]
+        if isinstance(permit, Permit):
+            return self._settle_probe(permit, outcome, now_s)
         failed = self.policy.is_failure(outcome)
-        if not (failed or outcome == "success") or now_s >= permit.expires_at_s:
+        if not failed and outcome != "success":
             return None
-        return self._count(found, permit.scope, permit.attempt_id, known[1], failed, now_s)
+        return self.observe(
+            permit.scope, permit.generation, permit.attempt_id, permit.run_id, failed, now_s
+        )
 
     def observe(
         self, scope: str, generation: int, attempt_id: str, run_id: str, failed: bool, now_s: float
@@ -410,7 +374,17 @@ class ScopedBreakers:
             found = self._create_scope(scope)
         if found is None or found.generation != generation or found.tripped_at_s is not None:
             return None
-        return self._count(found, scope, attempt_id, run_id, failed, now_s)
+        key = scope, found.generation, attempt_id
+        if key in self._counted:
+            return None
+        self._counted.add(key)
+        self._counted_in_order.append(key)
+        if len(self._counted_in_order) > self.policy.max_counted:
+            self._counted.discard(self._counted_in_order.popleft())
+        found.window.add(run_id, failed, self.policy)
+        if not failed or not found.window.is_cascade(self.policy):
+            return None
+        return self._trip(scope, now_s)
 
     def open_for(self, scope: str, for_s: float, now_s: float) -> None:
         """Open a scope's breaker because its step is broken or its service requested a pause.
@@ -494,7 +468,6 @@ class ScopedBreakers:
             "version": _SNAPSHOT_VERSION,
             "generations": self._generations,
             "first_generation": self._first_generation,
-            "permits": self._permits,
             "counted": [list(entry) for entry in self._counted_in_order],
             "scopes": {name: _scope_to_plain(found) for name, found in self._scopes.items()},
         }
@@ -512,7 +485,6 @@ class ScopedBreakers:
             )
         self._generations = data["generations"]
         self._first_generation = data["first_generation"]
-        self._permits = data["permits"]
         self._counted_in_order = deque(
             (scope, generation, attempt_id) for scope, generation, attempt_id in data["counted"]
         )
@@ -533,22 +505,6 @@ class ScopedBreakers:
             ):
                 self._scopes[name] = found
         self._generations = max(self._generations, earlier._generations)
-        self._permits = max(self._permits, earlier._permits)
-
-    def _count(
-        self, found: _Scope, scope: str, attempt_id: str, run_id: str, failed: bool, now_s: float
-    ) -> BreakerState | None:
-        key = scope, found.generation, attempt_id
-        if key in self._counted:
-            return None
-        self._counted.add(key)
-        self._counted_in_order.append(key)
-        if len(self._counted_in_order) > self.policy.max_counted:
-            self._counted.discard(self._counted_in_order.popleft())
-        found.window.add(run_id, failed, self.policy)
-        if not failed or not found.window.is_cascade(self.policy):
-            return None
-        return self._trip(scope, now_s)
 
     def _acquire_probe(
         self, found: _Scope, scope: str, attempt_id: str, owner: str, now_s: float
@@ -560,13 +516,12 @@ class ScopedBreakers:
             found.probes_lost += 1
         found.generation = self._next_generation()
         expires_at_s = now_s + self._probe_ttl_s(found)
-        found.probe = self._issue(found, scope, attempt_id, owner, expires_at_s, probe=True)
+        found.probe = Permit(scope, found.generation, attempt_id, owner, expires_at_s)
         return found.probe
 
-    def _settle_probe(
-        self, found: _Scope, permit: Permit, outcome: Outcome, now_s: float
-    ) -> BreakerState | None:
-        if found.probe != permit or now_s >= permit.expires_at_s:
+    def _settle_probe(self, permit: Permit, outcome: Outcome, now_s: float) -> BreakerState | None:
+        found = self._scopes.get(permit.scope)
+        if found is None or found.probe != permit or now_s >= permit.expires_at_s:
             return None
         found.probe = None
         if outcome in _UNCOUNTED_OUTCOMES:
@@ -596,29 +551,6 @@ class ScopedBreakers:
         del self._scopes[next(closed, next(iter(self._scopes)))]
         self._first_generation = self._next_generation()
 
-    def _issue(
-        self,
-        found: _Scope,
-        scope: str,
-        attempt_id: str,
-        owner: str,
-        expires_at_s: float,
-        *,
-        probe: bool,
-    ) -> Permit:
-        self._permits += 1
-        return Permit(
-            scope, found.generation, attempt_id, owner, expires_at_s, probe, self._permits
-        )
-
-    def _drop_expired(self, found: _Scope, now_s: float) -> None:
-        # All permits of a closed scope have the same lifetime, so the oldest expire first.
-        while found.granted:
-            attempt_id = next(iter(found.granted))
-            if now_s < found.granted[attempt_id][0].expires_at_s:
-                return
-            del found.granted[attempt_id]
-
     def _open_s(self, found: _Scope) -> float:
         return self.policy.cooldown_s if found.open_s is None else found.open_s
 
@@ -645,9 +577,6 @@ def _scope_to_plain(found: _Scope) -> dict[str, Any]:
         "probe": None if found.probe is None else msgspec.to_builtins(found.probe),
         "has_retried": found.has_retried,
         "probes_lost": found.probes_lost,
-        "granted": [
-            [msgspec.to_builtins(permit), run_id] for permit, run_id in found.granted.values()
-        ],
         "in_a_row": found.window.in_a_row,
         "runs_in_a_row": sorted(found.window.runs_in_a_row),
         "outcomes": [list(outcome) for outcome in found.window.outcomes],
@@ -656,15 +585,13 @@ def _scope_to_plain(found: _Scope) -> dict[str, Any]:
 
 def _scope_from_plain(plain: dict[str, Any]) -> _Scope:
     outcomes = deque((run_id, failed) for run_id, failed in plain["outcomes"])
-    granted = [(msgspec.convert(permit, Permit), run_id) for permit, run_id in plain["granted"]]
     return _Scope(
         generation=plain["generation"],
         tripped_at_s=plain["tripped_at_s"],
         open_s=plain["open_s"],
         probe=None if plain["probe"] is None else msgspec.convert(plain["probe"], Permit),
-        has_retried=plain.get("has_retried", False),
+        has_retried=plain["has_retried"],
         probes_lost=plain["probes_lost"],
-        granted={permit.attempt_id: (permit, run_id) for permit, run_id in granted},
         window=Window(
             in_a_row=plain["in_a_row"],
             runs_in_a_row=set(plain["runs_in_a_row"]),

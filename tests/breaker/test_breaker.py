@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 import statistics
+from typing import Any
 
 import pytest
 from hypothesis import given, settings
@@ -16,6 +17,7 @@ from agentraft_ray.breaker import (
     BreakerState,
     CircuitBreaker,
     Denied,
+    LocalPermit,
     Outcome,
     Permit,
     RetryPolicy,
@@ -110,15 +112,13 @@ class Host:
 
     def ask(
         self, run: str = "run", *, attempt: str | None = None, owner: str = "owner"
-    ) -> Permit | Denied:
+    ) -> LocalPermit | Permit | Denied:
         self.attempts += 1
         return self.breakers.acquire(SCOPE, attempt or f"a{self.attempts}", owner, run, self.now_s)
 
-    def permit(
-        self, run: str = "run", *, attempt: str | None = None, owner: str = "owner"
-    ) -> Permit:
+    def permit(self, run: str = "run", *, attempt: str | None = None, owner: str = "owner") -> Any:
         answer = self.ask(run, attempt=attempt, owner=owner)
-        assert isinstance(answer, Permit)
+        assert not isinstance(answer, Denied)
         return answer
 
     def end(self, permit: Permit, outcome: Outcome) -> BreakerState | None:
@@ -222,7 +222,7 @@ def test_open_breaker_denies_permits_during_cooldown() -> None:
     assert isinstance(host.ask(), Denied)
     host.now_s += 0.1
     assert host.state is HALF_OPEN
-    assert host.permit().probe
+    assert isinstance(host.permit(), Permit)
 
 
 def test_half_open_allows_one_probe_and_closes_on_success() -> None:
@@ -234,7 +234,7 @@ def test_half_open_allows_one_probe_and_closes_on_success() -> None:
     assert host.ask() == Denied(SCOPE, probe.expires_at_s)
     assert isinstance(host.ask(attempt="probe", owner="another owner"), Denied)
     assert host.end(probe, "success") is CLOSED
-    assert not host.permit().probe
+    assert isinstance(host.permit(), LocalPermit)
 
 
 def test_failed_probe_restarts_cooldown() -> None:
@@ -253,7 +253,7 @@ def test_released_probe_frees_slot_and_stays_half_open() -> None:
     assert host.end(first, "released") is None
     assert host.end(first, "success") is None
     second = host.permit(attempt="same")
-    assert second.probe
+    assert isinstance(second, Permit)
     assert second.generation != first.generation
     assert host.end(first, "failure") is None
     assert host.state is HALF_OPEN
@@ -301,7 +301,6 @@ def test_permits_from_before_opening_are_ignored() -> None:
     host = Host()
     early = [host.permit(f"run{n}") for n in range(4)]
     host.trip()
-    assert host.breakers.snapshot()["scopes"][SCOPE]["granted"] == []
     assert host.breakers.snapshot()["scopes"][SCOPE]["generation"] > early[0].generation
     opened_at_s = host.now_s
     host.now_s += 10
@@ -328,22 +327,6 @@ def test_attempt_still_counts_after_released_permit() -> None:
     host = Host(BreakerPolicy(failure_threshold=1, min_runs=1))
     assert host.end(host.permit(attempt="a"), "released") is None
     assert host.end(host.permit(attempt="a"), "failure") is OPEN
-
-
-def test_new_owner_invalidates_old_permit() -> None:
-    host = Host(BreakerPolicy(failure_threshold=1, min_runs=1))
-    old = host.permit(attempt="a", owner="old")
-    new = host.permit(attempt="a", owner="new")
-    assert host.end(old, "failure") is None
-    assert host.end(new, "failure") is OPEN
-
-
-def test_expired_permit_is_ignored() -> None:
-    host = Host(BreakerPolicy(failure_threshold=1, min_runs=1))
-    permit = host.permit()
-    host.now_s = permit.expires_at_s
-    assert host.end(permit, "failure") is None
-    assert host.state is CLOSED
 
 
 def test_backward_clock_jump_delays_at_most_one_cooldown() -> None:
@@ -423,7 +406,7 @@ def test_remote_and_local_outcomes_open_breaker_alike(
         asked = host.ask(run)
         moved = (
             host.end(asked, "failure" if failed else "success")
-            if isinstance(asked, Permit)
+            if isinstance(asked, LocalPermit)
             else None
         )
         assert observe(remote, generation, f"a{number}", run, failed) is moved
@@ -495,8 +478,8 @@ class BreakerInvariants(RuleBasedStateMachine):
         )
         self.now_s = 0.0
         self.attempts = 0
-        self.permits: list[Permit] = []
-        self.over: set[int] = set()  # The numbers of settled or replaced permits.
+        self.permits: list[LocalPermit | Permit] = []
+        self.over: set[LocalPermit | Permit] = set()  # Settled probes and counted permits.
 
     @rule(
         scope=st.sampled_from("xy"),
@@ -514,21 +497,16 @@ class BreakerInvariants(RuleBasedStateMachine):
             assert answer.retry_at_s > self.now_s
             return
         assert before is not OPEN
-        assert answer.probe == (before is HALF_OPEN)
-        assert (answer.scope, answer.attempt_id, answer.owner) == (scope, attempt, owner)
-        assert answer.expires_at_s > self.now_s
-        if answer in self.permits:
-            assert answer.number not in self.over
-            return
-        assert answer.number not in {known.number for known in self.permits}
-        if answer.probe:
-            live = [
-                p
-                for p in self.permits
-                if p.probe and p.scope == scope and p.number not in self.over
-            ]
+        assert isinstance(answer, Permit) == (before is HALF_OPEN)
+        assert (answer.scope, answer.attempt_id) == (scope, attempt)
+        if isinstance(answer, Permit):
+            assert answer.owner == owner
+            assert answer.expires_at_s > self.now_s
+            assert answer not in self.over
+            others = {p for p in self.permits if isinstance(p, Permit)} - {answer}
+            live = [p for p in others - self.over if p.scope == scope]
             assert all(p.expires_at_s <= self.now_s for p in live), "two live probes"
-            assert answer.generation not in {p.generation for p in self.permits}, (
+            assert answer.generation not in {p.generation for p in others}, (
                 "two probes in one generation"
             )
         self.permits.append(answer)
@@ -539,19 +517,14 @@ class BreakerInvariants(RuleBasedStateMachine):
             return
         permit = data.draw(st.sampled_from(self.permits))
         before = self.breakers.snapshot()
-        dead = permit.number in self.over or self.now_s >= permit.expires_at_s
+        is_probe = isinstance(permit, Permit)
+        dead = permit in self.over or (is_probe and self.now_s >= permit.expires_at_s)
         moved = self.breakers.settle(permit, outcome, self.now_s)
         if dead:
-            after = self.breakers.snapshot()
-            # Dropping an expired permit is not an observable change.
-            for item in (before, after):
-                for plain in item["scopes"].values():
-                    plain["granted"] = [
-                        kept for kept in plain["granted"] if kept[0]["number"] != permit.number
-                    ]
             assert moved is None
-            assert after == before, "a stale outcome changed something"
-        self.over.add(permit.number)
+            assert self.breakers.snapshot() == before, "a stale outcome changed something"
+        if is_probe or outcome != "released":
+            self.over.add(permit)
         if moved is not None:
             assert moved is (OPEN if outcome == "failure" else CLOSED)
             assert self.breakers.state(permit.scope, self.now_s) is moved
@@ -569,12 +542,9 @@ class BreakerInvariants(RuleBasedStateMachine):
         self.breakers = restarted
 
     @invariant()
-    def generations_and_numbers_only_grow(self) -> None:
+    def generations_only_grow(self) -> None:
         plain = self.breakers.snapshot()
-        assert all(
-            permit.generation <= plain["generations"] and permit.number <= plain["permits"]
-            for permit in self.permits
-        )
+        assert all(permit.generation <= plain["generations"] for permit in self.permits)
 
 
 class TooFewRuns(RuleBasedStateMachine):
@@ -610,7 +580,7 @@ def test_forced_open_period_overrides_cooldown_then_allows_probe() -> None:
     breakers.open_for(SCOPE, 3600.0, 10.0)
     assert breakers.acquire(SCOPE, "a2", "o", "r", 3609.0) == Denied(SCOPE, 3610.0)
     assert breakers.status(SCOPE, 100.0).retry_at_s == 3610.0
-    assert isinstance(permit, Permit)
+    assert isinstance(permit, LocalPermit)
     # A permit from before the breaker opened is ignored.
     assert breakers.settle(permit, "success", 20.0) is None
     assert breakers.state(SCOPE, 3600.0) is OPEN

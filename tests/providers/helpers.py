@@ -5,6 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from agentraft_ray import Step, Task
+from agentraft_ray._engine.provider_guard import ProcessGuard
+from agentraft_ray._worker.local_breakers import LocalBreakers
+from agentraft_ray.breaker import BreakerState
+from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import DEFAULT_MODELS, LLMVerifier, VerifyInput
@@ -33,3 +37,10 @@ async def answered(
     left = list(replies)
     server.script = lambda asked: left.pop(0) if len(left) > 1 else left[0]
     return await verifier(server, provider, **options).verify(request())
+
+
+def breaker_state(guard: ProcessGuard, endpoint: str, limits: ProviderLimits) -> BreakerState:
+    """Return the state of an endpoint's circuit breaker."""
+    breakers = guard._of(limits)
+    assert isinstance(breakers, LocalBreakers)
+    return breakers._scoped.state(endpoint, guard._clock())

@@ -17,7 +17,7 @@ from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
-from tests.providers.helpers import PROVIDERS, request, verifier
+from tests.providers.helpers import PROVIDERS, breaker_state, request, verifier
 
 WAIT_S = 20.0
 
@@ -159,7 +159,7 @@ async def test_breaker_opens_on_failures_and_sends_one_probe(
     server.script = lambda asked: Reply(status=500)
     kinds = [(await llm.verify(request())).failure.kind for _ in range(5)]  # type: ignore[union-attr]
     assert kinds == [FaultKind.SERVER_ERROR] * 3 + [FaultKind.CLOSED] * 2
-    assert guard.state(endpoint, limits) is BreakerState.OPEN
+    assert breaker_state(guard, endpoint, limits) is BreakerState.OPEN
     assert (
         await verifier(server, "openai", model="another", limits=limits).verify(request())
     ).failure.kind is FaultKind.SERVER_ERROR  # type: ignore[union-attr]
@@ -172,7 +172,7 @@ async def test_breaker_opens_on_failures_and_sends_one_probe(
     assert len(server.requests) == before + 1  # the other requests wait for the probe's outcome
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
-    assert guard.state(endpoint, limits) is BreakerState.CLOSED
+    assert breaker_state(guard, endpoint, limits) is BreakerState.CLOSED
 
 
 async def test_bad_model_replies_do_not_open_the_breaker(
@@ -190,7 +190,7 @@ async def test_bad_model_replies_do_not_open_the_breaker(
     ) * 2:
         server.script = lambda asked, reply=reply: reply
         assert not (await llm.verify(request())).passed
-    assert guard.state(llm._config.endpoint, limits) is BreakerState.CLOSED
+    assert breaker_state(guard, llm._config.endpoint, limits) is BreakerState.CLOSED
 
 
 async def test_concurrency_ramps_up_after_a_pause(server: ModelServer) -> None:

@@ -26,7 +26,7 @@ from agentraft_ray.breaker import BreakerState
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.testing.model_server import PASS, ModelServer, ProviderRequest, Reply
-from tests.providers.helpers import verifier
+from tests.providers.helpers import breaker_state, verifier
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -246,7 +246,7 @@ async def test_open_breaker_is_shared_and_spares_other_providers(
     ):
         waiting = asyncio.gather(*(ill.run(Task("t", id=f"down{n}")) for n in range(20)))
         async with asyncio.timeout(30):
-            while guard.state(endpoint, provider_limits) is BreakerState.CLOSED:
+            while breaker_state(guard, endpoint, provider_limits) is BreakerState.CLOSED:
                 await asyncio.sleep(0.005)
         assert all(
             result.success
@@ -263,4 +263,4 @@ async def test_open_breaker_is_shared_and_spares_other_providers(
             results = await waiting
     assert all(result.success for result in results)
     assert down.ran == [0] * 20
-    assert guard.state(endpoint, provider_limits) is BreakerState.CLOSED
+    assert breaker_state(guard, endpoint, provider_limits) is BreakerState.CLOSED

@@ -15,7 +15,7 @@ from agentraft_ray.breaker import Permit
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
 from tests.simulator.invariants import EXECUTION_INVARIANTS, RECORD_INVARIANTS
 from tests.simulator.log_model import LogModel
-from tests.simulator.tally import Execution, Tally, Violation
+from tests.simulator.tally import Execution, Grant, Tally, Violation
 
 __all__ = ["Checkers"]
 
@@ -205,36 +205,38 @@ class Checkers:
 
     # --- the breaker ---
 
-    def granted(self, permit: Permit, now: float) -> None:
+    def granted(self, grant: Grant, now: float) -> None:
         """Check that a breaker scope never has two live probes."""
-        self.tally.permits[permit.number] = permit
-        self._granted.setdefault((permit.attempt_id, permit.owner), set()).add(permit.number)
-        if not permit.probe:
+        permit = grant.permit
+        self.tally.permits[grant.number] = grant
+        self._granted.setdefault((permit.attempt_id, grant.owner), set()).add(grant.number)
+        if not isinstance(permit, Permit):
             return
         self.seen["probe"] += 1
         self.tally.probes.add(permit.attempt_id)
         live = [
             item
             for item in self.tally.permits.values()
-            if item.probe
-            and item.scope == permit.scope
-            and item.number != permit.number
-            and now < item.expires_at_s
+            if isinstance(item.permit, Permit)
+            and item.permit.scope == permit.scope
+            and item.number != grant.number
+            and now < item.permit.expires_at_s
         ]
         if live:
             raise Violation(
                 "one half-open probe", f"{permit} was granted while {live[0]} is still live"
             )
 
-    def settled(self, permit: Permit, outcome: str) -> None:
+    def settled(self, grant: Grant, outcome: str) -> None:
         """Check that a permit is not released while its attempt is running."""
+        permit = grant.permit
         run, *numbers = permit.attempt_id.split("/")
         step, lineage, attempt = map(int, numbers)
         # An attempt can get several permits if a reply is late. It uses only one, and the checker
         # cannot tell which.
-        if outcome == "released" and len(self._granted[permit.attempt_id, permit.owner]) == 1:
+        if outcome == "released" and len(self._granted[permit.attempt_id, grant.owner]) == 1:
             for execution in self.tally.executed(run):
-                its_owner = f"{execution.token.epoch}.{execution.token.owner}" == permit.owner
+                its_owner = f"{execution.token.epoch}.{execution.token.owner}" == grant.owner
                 if (
                     execution.running
                     and its_owner
@@ -244,7 +246,7 @@ class Checkers:
                     raise Violation(
                         "a permit is held while its attempt runs", f"{permit} was released"
                     )
-        self.tally.permits.pop(permit.number, None)
+        self.tally.permits.pop(grant.number, None)
 
     # --- the end ---
 

@@ -24,10 +24,10 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import StepCommitted
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._worker.compiled_pipeline import HostedPipeline
-from agentraft_ray.breaker import Permit
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
+from tests.simulator.tally import Grant
 
 if TYPE_CHECKING:
     from tests.simulator.nodes import Node
@@ -169,7 +169,7 @@ class SimulatedBreakers:
             self._world.services.return_permit(event)
 
     def settle(self, permit: object, outcome: str, now: float, /) -> None:
-        assert isinstance(permit, Permit)
+        assert isinstance(permit, Grant)
         if self._loop.is_alive:
             self._world.guarded(self._world.services.release_permit, permit, outcome)
 

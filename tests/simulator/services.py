@@ -37,7 +37,7 @@ from agentraft_ray.taxonomy import (
 from tests.simulator.agents import Agent
 from tests.simulator.log_model import digest_of
 from tests.simulator.scenario import MAX_STEP_TOKENS, VERDICT_TOKENS, key_of, output_needs_approval
-from tests.simulator.tally import Execution, Judgement
+from tests.simulator.tally import Execution, Grant, Judgement
 
 if TYPE_CHECKING:
     from tests.simulator.nodes import Node
@@ -57,6 +57,7 @@ class Services:
         self._bad: dict[tuple[str, int, bytes], list[bytes]] = {}
         self._away: dict[str, tuple[float, Outage]] = {}  # service -> end of its outage
         self._verdicts = 0
+        self._grants = 0
         self._disowned: list[tuple[str, Call]] = []
         # Lost verdicts, which arrive when their step runs again.
         self._overdue: dict[tuple[str, int], Callable[[], None]] = {}
@@ -432,10 +433,11 @@ class Services:
     def acquire(self, run: str, command: AcquirePermit) -> PermitGranted | PermitDenied:
         """Return the breaker's reply to a request for a permit."""
         world, call = self.world, command.call
+        owner = f"{call.token.epoch}.{call.token.owner}"
         answer = world.breakers.acquire(
             command.scope,
             command.attempt_id,
-            f"{call.token.epoch}.{call.token.owner}",
+            owner,
             run,
             world.now,
         )
@@ -448,8 +450,14 @@ class Services:
                 world.breakers.state(answer.scope, world.now) is BreakerState.HALF_OPEN,
             )
         else:
-            world.checkers.granted(answer, world.now)
-            event = PermitGranted(call, answer, answer.probe)
+            self._grants += 1
+            # An owner that repeats its request receives the permit that it has not settled yet.
+            held = (
+                g for g in world.tally.permits.values() if (g.owner, g.permit) == (owner, answer)
+            )
+            grant = next(held, Grant(self._grants, owner, answer))
+            world.checkers.granted(grant, world.now)
+            event = PermitGranted(call, grant, isinstance(answer, Permit))
         world.note("permit", command.attempt_id, type(answer).__name__)
         return event
 
@@ -465,18 +473,18 @@ class Services:
     def open_for(self, scope: str, for_s: float) -> None:
         """Open the breaker of a scope, which invalidates its permits."""
         permits = self.world.tally.permits
-        for number in [number for number, permit in permits.items() if permit.scope == scope]:
+        for number in [grant.number for grant in permits.values() if grant.permit.scope == scope]:
             del permits[number]
         self.world.breakers.open_for(scope, for_s, self.world.now)
 
-    def release_permit(self, permit: Permit, outcome: str) -> None:
-        self.world.checkers.settled(permit, outcome)
-        moved = self.world.breakers.settle(permit, outcome, self.world.now)  # type: ignore[arg-type]
+    def release_permit(self, grant: Grant, outcome: str) -> None:
+        self.world.checkers.settled(grant, outcome)
+        moved = self.world.breakers.settle(grant.permit, outcome, self.world.now)  # type: ignore[arg-type]
         if moved is not None:
             self.world.seen[f"breaker {moved.value}"] += 1
 
     def return_permit(self, event: PermitGranted) -> None:
         """Release an unused permit that was granted before the run was last claimed."""
-        assert isinstance(event.permit, Permit)
+        assert isinstance(event.permit, Grant)
         self.world.tally.permits.pop(event.permit.number, None)
-        self.world.breakers.settle(event.permit, "released", self.world.now)
+        self.world.breakers.settle(event.permit.permit, "released", self.world.now)

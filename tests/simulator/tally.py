@@ -10,11 +10,20 @@ from dataclasses import dataclass, field
 
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._util.identity import OwnerToken
-from agentraft_ray.breaker import Permit
+from agentraft_ray.breaker import LocalPermit, Permit
 
-__all__ = ["EffectInFlight", "Execution", "Judgement", "Tally", "Violation"]
+__all__ = ["EffectInFlight", "Execution", "Grant", "Judgement", "Tally", "Violation"]
 
 _GRACE_S = 30.0
+
+
+@dataclass(frozen=True)
+class Grant:
+    """A breaker's permit, with a number and an owner so that the checks can follow it."""
+
+    number: int
+    owner: str
+    permit: LocalPermit | Permit
 
 
 class Violation(AssertionError):
@@ -113,7 +122,7 @@ class Tally:
     repeated_commands: set[tuple[str, str]] = field(default_factory=set)
     # For each run, the runs that existed when it was last marked as ending.
     existing_at_end: dict[str, set[str]] = field(default_factory=dict)
-    permits: dict[int, Permit] = field(default_factory=dict)  # granted and not settled, by number
+    permits: dict[int, Grant] = field(default_factory=dict)  # granted and not settled, by number
     # By run and effect id.
     effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)
     # The ids of attempts that were breaker probes.
