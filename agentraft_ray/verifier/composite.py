@@ -14,7 +14,6 @@ from typing import Any, Literal
 
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
     FREE,
     MAX_EVIDENCE,
@@ -23,9 +22,8 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
-from agentraft_ray.verifier._engine_settings import EngineSettings
+from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.base import (
-    CalibrationSummary,
     PendingVerdict,
     Verifier,
     VerifyInput,
@@ -50,7 +48,7 @@ __all__ = ["AllOf", "QuorumVerifier", "StepVerifier"]
 Rule = Literal["veto", "k_of_n", "ahead_by"]
 
 
-class QuorumVerifier(Verifier):
+class QuorumVerifier(CombinedVerifier):
     """A panel that combines the verdicts of several verifiers by a voting rule.
 
     - ``rule="veto"``: Members run one at a time in the listed order, so list cheap ones first. The
@@ -115,36 +113,8 @@ class QuorumVerifier(Verifier):
             f"[{', '.join(member.identity for member in self._members)}])"
         )
 
-    @property
-    def has_score(self) -> bool:
-        """Whether a threshold can be calibrated. False, because verdicts are combined."""
-        return False
-
-    def uses_model(self, criticality: Criticality) -> bool:
-        """Return whether steps of this criticality need more than fixed rules."""
-        return any(member.uses_model(criticality) for member in self._members)
-
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing."""
-        return all(member.is_cheap(criticality) for member in self._members)
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may be used (None if uncalibrated)."""
-        return tuple(
-            calibration
-            for member in self._members
-            for calibration in member.calibrations(criticality)
-        )
-
-    def missing(self) -> tuple[str, ...]:
-        """Return one message for each package or credential that this process lacks."""
-        return tuple(line for member in self._members for line in member.missing())
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        """Return the settings of the vLLM servers that this verifier needs."""
-        return tuple(
-            dict.fromkeys(engine for member in self._members for engine in member.engines())
-        )
+    def _parts(self) -> Sequence[Verifier]:
+        return self._members
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -366,7 +336,7 @@ _Question = Callable[[int, VerifyInput], Awaitable[VerificationResult | None]]
 """Calls a verifier by index: 0 is the pipeline's verifier, and 1 is the step's own."""
 
 
-class StepVerifier(Verifier):
+class StepVerifier(CombinedVerifier):
     """A verifier that combines the pipeline's verifier with a step's own verifier.
 
     A cheap verifier runs first, and an expensive one is skipped if the cheap one rejects. Two
@@ -393,34 +363,8 @@ class StepVerifier(Verifier):
         general, own = self._both
         return f"{general.identity}+{_OWN}{own.identity}"
 
-    @property
-    def has_score(self) -> bool:
-        """Whether a threshold can be calibrated. False, because verdicts are combined."""
-        return False
-
-    def uses_model(self, criticality: Criticality) -> bool:
-        """Return whether steps of this criticality need more than fixed rules."""
-        return any(verifier.uses_model(criticality) for verifier in self._both)
-
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing."""
-        return all(verifier.is_cheap(criticality) for verifier in self._both)
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may be used (None if uncalibrated)."""
-        return tuple(
-            found for verifier in self._both for found in verifier.calibrations(criticality)
-        )
-
-    def missing(self) -> tuple[str, ...]:
-        """Return one message for each package or credential that this process lacks."""
-        return tuple(dict.fromkeys(line for verifier in self._both for line in verifier.missing()))
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        """Return the settings of the vLLM servers that this verifier needs."""
-        return tuple(
-            dict.fromkeys(engine for verifier in self._both for engine in verifier.engines())
-        )
+    def _parts(self) -> Sequence[Verifier]:
+        return self._both
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:

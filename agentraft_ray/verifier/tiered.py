@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
-from agentraft_ray.verifier._engine_settings import EngineSettings
+from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.base import (
     GIVEN,
-    CalibrationSummary,
     Verifier,
     VerifyInput,
     ask,
@@ -39,7 +39,7 @@ BORDERLINE_BELOW = 0.7
 """The confidence below which a pass or rejection is escalated to the next tier."""
 
 
-class TieredVerifier(Verifier):
+class TieredVerifier(CombinedVerifier):
     """A verifier that escalates through up to three tiers, by the step's criticality.
 
     L1 checks every step, and its confident rejections are final. After an L1 pass, a LOW step is
@@ -101,50 +101,11 @@ class TieredVerifier(Verifier):
             f"tiered({tiers}, borderline_below={self._borderline_below}, on_fault={self._on_fault})"
         )
 
-    @property
-    def has_score(self) -> bool:
-        """Whether a threshold can be calibrated. False, because verdicts are combined."""
-        return False
+    def _parts(self) -> Sequence[Verifier]:
+        return [tier for tier in (self.l1, self.l2, self.l3) if tier is not None]
 
-    def uses_model(self, criticality: Criticality) -> bool:
-        """Return whether steps of this criticality need more than fixed rules."""
-        return any(tier.uses_model(criticality) for tier in (self.l1, *self._above(criticality)))
-
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing."""
-        return all(tier.is_cheap(criticality) for tier in (self.l1, *self._above(criticality)))
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may be used (None if uncalibrated)."""
-        # HIGH steps need all tiers, because a second opinion comes from the tier that did not
-        # decide.
-        above = (self.l2, self.l3) if criticality is Criticality.HIGH else self._above(criticality)
-        return tuple(
-            calibration
-            for tier in (self.l1, *above)
-            if tier is not None
-            for calibration in tier.calibrations(criticality)
-        )
-
-    def missing(self) -> tuple[str, ...]:
-        """Return one message for each package or credential that this process lacks."""
-        return tuple(
-            line
-            for tier in (self.l1, self.l2, self.l3)
-            if tier is not None
-            for line in tier.missing()
-        )
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        """Return the settings of the vLLM servers that this verifier needs."""
-        return tuple(
-            dict.fromkeys(
-                engine
-                for tier in (self.l1, self.l2, self.l3)
-                if tier is not None
-                for engine in tier.engines()
-            )
-        )
+    def _parts_for(self, criticality: Criticality) -> Sequence[Verifier]:
+        return (self.l1, *self._above(criticality))
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:

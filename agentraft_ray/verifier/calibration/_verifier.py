@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from abc import abstractmethod
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import CORRECTION_HINTS, ErrorType, VerdictKind, VerificationResult
+from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.base import (
     CalibrationSummary,
     Verifier,
@@ -22,13 +23,10 @@ from agentraft_ray.verifier.base import (
 from agentraft_ray.verifier.calibration._calibration import Calibration
 from agentraft_ray.verifier.calibration._conformal import score_of
 
-if TYPE_CHECKING:
-    from agentraft_ray.verifier._engine_settings import EngineSettings
-
 __all__ = ["CalibratedVerifier", "ScoreLimit"]
 
 
-class _Adjusted(Verifier):
+class _Adjusted(CombinedVerifier):
     """A verifier that adjusts the verdicts of another verifier."""
 
     verifier: Verifier
@@ -38,22 +36,8 @@ class _Adjusted(Verifier):
         """The name of the wrapped verifier."""
         return self.verifier.name
 
-    @property
-    def has_score(self) -> bool:
-        """Whether this verifier can be calibrated. False, because it already is."""
-        return False
-
-    def uses_model(self, criticality: Criticality) -> bool:
-        return self.verifier.uses_model(criticality)
-
-    def is_cheap(self, criticality: Criticality) -> bool:
-        return self.verifier.is_cheap(criticality)
-
-    def missing(self) -> tuple[str, ...]:
-        return self.verifier.missing()
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        return self.verifier.engines()
+    def _parts(self) -> Sequence[Verifier]:
+        return (self.verifier,)
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -140,9 +124,6 @@ class ScoreLimit(_Adjusted):
     @property
     def identity(self) -> str:
         return f"limited({self.verifier.identity}, {self._threshold})"
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        return self.verifier.calibrations(criticality)
 
     def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
         if not verdict.passed:
