@@ -500,10 +500,6 @@ class PipelineCounter:
         self._pipeline = plan.spec.name
         self._labels = tuple((plan.spec.name, step.name) for step in plan.spec.block)
         self._width = plan.width
-        self._committed: list[Series | None] = [None] * plan.width
-        self._passed: list[Series | None] = [None] * plan.width
-        self._step_seconds: list[Distribution | None] = [None] * plan.width
-        self._verdict_seconds: list[Distribution | None] = [None] * plan.width
 
     def note(self, state: RunState, record: Record) -> None:
         """Count a record that was appended to a run's log.
@@ -512,17 +508,10 @@ class PipelineCounter:
             state: The state of the run after the record.
             record: The record.
         """
-        if type(record) is StepCommitted:  # The fast path for the most common record.
-            step = record.certificate.step % self._width
-            series = self._committed[step]
-            if series is None:
-                series = self._committed[step] = self._meter.series(
-                    STEPS_COMMITTED, *self._labels[step]
-                )
-            series.value += 1
-            return
         meter, pipeline = self._meter, self._pipeline
         match record:
+            case StepCommitted():
+                meter.add(STEPS_COMMITTED, 1, *self._labels[record.certificate.step % self._width])
             case AttemptRejected():
                 labels = self._labels[record.certificate.step % self._width]
                 meter.add(ATTEMPTS_REJECTED, 1, *labels, record.certificate.error_type)
@@ -567,13 +556,7 @@ class PipelineCounter:
             step: The position of the step.
             seconds: The duration.
         """
-        step %= self._width
-        found = self._step_seconds[step]
-        if found is None:
-            found = self._step_seconds[step] = self._meter.distribution(
-                STEP_SECONDS, *self._labels[step]
-            )
-        found.observe(seconds)
+        self._meter.distribution(STEP_SECONDS, *self._labels[step % self._width]).observe(seconds)
 
     def judged(self, step: int, result: VerificationResult | None) -> None:
         """Count a verdict.
@@ -582,18 +565,8 @@ class PipelineCounter:
             step: The position of the step.
             result: The verdict, or None if a second opinion was requested but is not available.
         """
-        step %= self._width
-        if result is None or result.kind is None:
-            return
-        if result.passed:
-            series = self._passed[step]
-            if series is None:
-                series = self._passed[step] = self._meter.series(
-                    VERDICTS, *self._labels[step], result.kind.value
-                )
-            series.value += 1
-        else:
-            self._meter.add(VERDICTS, 1, *self._labels[step], result.kind.value)
+        if result is not None and result.kind is not None:
+            self._meter.add(VERDICTS, 1, *self._labels[step % self._width], result.kind.value)
 
     def took(self, step: int, seconds: float) -> None:
         """Record the duration of a verification.
@@ -602,13 +575,9 @@ class PipelineCounter:
             step: The position of the step.
             seconds: The duration.
         """
-        step %= self._width
-        found = self._verdict_seconds[step]
-        if found is None:
-            found = self._verdict_seconds[step] = self._meter.distribution(
-                VERDICT_SECONDS, *self._labels[step]
-            )
-        found.observe(seconds)
+        self._meter.distribution(VERDICT_SECONDS, *self._labels[step % self._width]).observe(
+            seconds
+        )
 
     def spent(self, before: Cost, after: Cost) -> None:
         """Count the tokens and US dollars that an append added to a run's cost.
