@@ -7,9 +7,8 @@ import contextlib
 import gc
 import logging
 import os
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import msgspec
@@ -17,6 +16,7 @@ import msgspec
 from agentraft_ray._engine.budgets.accounts import VERDICT_ENDED
 from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._engine.manager import OUTAGES, AtCapacity, RunManager
+from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._protocol.messages import Announce, Call, CallAcknowledged, StepCalled
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.process_permits import warn_unused
@@ -194,7 +194,7 @@ class CoordinatorActor(ControlledActor):
         self._client = _client_prefix(spec, spec.index) + self.incarnation
         self._make_peer = peer or ray_peer
         self._leave = leave
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks(self.timings.others_poll_s)
         self._opening = asyncio.Lock()
         self._notifying = contextlib.AsyncExitStack()
         self._is_open = self._is_evacuating = False
@@ -237,10 +237,10 @@ class CoordinatorActor(ControlledActor):
         self.pipelines.on_loaded = self._host
         # A restarted actor resumes its runs without waiting for a call.
         if self._work_loop is not None:
-            self._spawn(self._ready())
+            self._tasks.spawn(self._ready())
             if spec.index == 0 and spec.controller_timeouts_s:
                 controller = self._make_peer(names.controller(spec.deployment))
-                self._spawn(watch_controller(controller, *spec.controller_timeouts_s))
+                self._tasks.spawn(watch_controller(controller, *spec.controller_timeouts_s))
 
     # --- Client interface ---
 
@@ -439,7 +439,9 @@ class CoordinatorActor(ControlledActor):
         self._is_evacuating = True
         await self.drain()
         self.on_work_loop(
-            lambda: self._spawn(self._call_peers(self.pools.values(), "hand_back", self._client))
+            lambda: self._tasks.spawn(
+                self._call_peers(self.pools.values(), "hand_back", self._client)
+            )
         )
 
     async def shut_down(self) -> int:
@@ -451,7 +453,7 @@ class CoordinatorActor(ControlledActor):
             for breakers in self._breakers.values():
                 await breakers.close()
             await self.owner.leave()
-            for task in list(self._tasks):
+            for task in list(self._tasks.running):
                 if task is not asyncio.current_task():
                     task.cancel()
             for pool in (self.verifier_pool, *self.pools.values()):
@@ -476,9 +478,9 @@ class CoordinatorActor(ControlledActor):
                 await self._disown(self.settings.index)
             self._is_open = True
             for work in (self._tick(), self.shards.watch_others()):
-                self._spawn(work)
+                self._tasks.spawn(work)
             if is_restart:
-                self._spawn(self._recover_own())
+                self._tasks.spawn(self._recover_own())
             if self.settings.index == 0 and self.settings.notify.urls.split():
                 notifier = Notifier(self.manager.logs, self.settings.notify)
                 await self._notifying.enter_async_context(notifier.running(_LAST_NOTIFICATION_S))
@@ -584,7 +586,7 @@ class CoordinatorActor(ControlledActor):
         hosted.breakers = breakers
         if limits := list(hosted.compiled.rate_limits):
             name = hosted.compiled.pipeline.name
-            hosted.on_first_success = lambda: self._spawn(self._warn_unused(name, limits))
+            hosted.on_first_success = lambda: self._tasks.spawn(self._warn_unused(name, limits))
 
     async def _warn_unused(self, pipeline: str, limits: list[str]) -> None:
         with contextlib.suppress(PeerLost):
@@ -635,11 +637,6 @@ class CoordinatorActor(ControlledActor):
         else:
             _log.warning("Coordinator %d has renewed its lease, and its runs continue.", index)
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(partial(_report, self._tasks))
-
     def _statistics(self) -> Statistics:
         pools = [self.verifier_pool, *self.pools.values()]
         statistics: Statistics = {
@@ -669,12 +666,6 @@ class CoordinatorActor(ControlledActor):
 def _client_prefix(settings: CoordinatorSettings, index: int) -> str:
     """Return the prefix of a coordinator's client name, which stays the same across restarts."""
     return f"{settings.deployment}/{index}:"
-
-
-def _report(tasks: set[asyncio.Task[None]], task: asyncio.Task[None]) -> None:
-    tasks.discard(task)
-    if not task.cancelled() and task.exception() is not None:
-        _log.error("A background task of the coordinator failed.", exc_info=task.exception())
 
 
 def _reply(run_id: str, answer: bool | AgentRaftError | None) -> SubmissionAccepted:

@@ -11,8 +11,10 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Any, TypeVar
+
+import msgspec
 
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
@@ -37,6 +39,7 @@ from agentraft_ray.actors.controller.client import changed_sources
 from agentraft_ray.actors.definitions import load_compiled
 from agentraft_ray.actors.load import LagMeter
 from agentraft_ray.actors.pipelines import forget_oldest
+from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import (
     OTHER_CODE,
     DefinitionMissing,
@@ -48,6 +51,7 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import Channel, Peer
+from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.request_server import ClientQueue, RequestServer
 from agentraft_ray.actors.rpc.run_cache import CachedRun
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
@@ -362,12 +366,30 @@ class Request(Job):
         self.client_queue.put(answer)
 
 
+class RequestSettings(msgspec.Struct, frozen=True):
+    """The startup settings that workers and verifiers share.
+
+    Attributes:
+        store: The encoded `StoreSpec` of the store to read from, or None.
+        slots: The maximum number of concurrent requests, or None for no limit.
+        encryption_key: The key of the logs, or None if they are not encrypted.
+        breaker: The name of the breaker actor. If empty, rate limits and provider breakers apply to
+            this process alone, and no permits are requested from shared budgets.
+        controller: The name of the controller, if pipelines must match the deployment's code.
+    """
+
+    store: bytes | None = None
+    slots: int | None = None
+    encryption_key: bytes | None = None
+    breaker: str = ""
+    controller: str = ""
+
+
 class RequestActor(ControlledActor):
     """The base class of actors that process batches of requests.
 
-    `load` compiles a definition, and `open_store` opens the store that a spec describes. Tests
-    replace both. `limiter` returns the breaker actor. Without it, rate limits apply to this process
-    alone. `controller` is given if each loaded pipeline must match the deployment's code.
+    `load` compiles a definition, and `open_store` opens the store that a spec describes. `peer`
+    returns a client for the actor with a given name. Tests replace all three.
     """
 
     message_class: type[Any]  # The type of the requests that clients send.
@@ -375,29 +397,24 @@ class RequestActor(ControlledActor):
 
     def __init__(
         self,
-        *,
-        slots: int | None,
-        store: bytes | None,
-        encryption_key: bytes | None,
+        settings: RequestSettings,
         load: LoadDefinition | None,
         open_store: OpenStore | None,
-        limiter: Callable[[], Peer] | None = None,
-        controller: Peer | None = None,
-        observing: bytes | None = None,
+        peer: Callable[[str], Peer] | None,
+        observing: bytes | None,
     ) -> None:
         super().__init__(observing)
-        self._limiter = limiter
+        self._settings = settings
+        self._peer = cache(peer or ray_peer)
         self._server: RequestServer[Request] = RequestServer(
             self.message_class, self._accept, self._forget
         )
-        self._jobs = TaskPool(self, slots)
+        self._jobs = TaskPool(self, settings.slots)
         self._lag = LagMeter(lambda: self._jobs.busy > 0)
-        self._controller = controller
+        self._controller = self._peer(settings.controller) if settings.controller else None
         self._definitions: dict[bytes, CompiledPipeline] = {}
         # One counter per loaded definition, if this process collects metrics.
         self._counters: dict[bytes, PipelineCounter] = {}
-        self._store = store
-        self._encryption_key = encryption_key
         self._load = load or load_compiled
         self._open_store = open_store or _open_store
         self._loading = asyncio.Lock()
@@ -540,8 +557,10 @@ class RequestActor(ControlledActor):
         """The source of rate limit permits. The first access must be on the work loop."""
         return (
             process_permits
-            if self._limiter is None
-            else ClusterPermits(self._limiter, asyncio.get_running_loop())
+            if not self._settings.breaker
+            else ClusterPermits(
+                partial(self._peer, self._settings.breaker), asyncio.get_running_loop()
+            )
         )
 
     # --- Hooks for subclasses (see `JobHost`) ---
@@ -617,7 +636,7 @@ class RequestActor(ControlledActor):
     def _outputs(self, request: Request) -> LoggedOutputs:
         """Return the committed outputs of a request's run, backed by the cache and the log."""
         if self._runs is None:
-            self._runs = LoggedRuns(self._opened, cipher_for(self._encryption_key))
+            self._runs = LoggedRuns(self._opened, cipher_for(self._settings.encryption_key))
         compiled, cached = (
             request.definition,
             None if request.cached is None else request.cached.committed,
@@ -626,9 +645,14 @@ class RequestActor(ControlledActor):
             request.message.run_id, compiled.plan, compiled.output_types, self._runs, cached
         )
 
+    def _coordinator(self, client: str) -> Peer:
+        """Return the coordinator that has connected as `client`."""
+        return self._peer(names.coordinator_of(client))
+
     def _opened(self) -> RunStore:
         # Without a configured store, use an empty one so that reads find nothing.
-        return InMemoryCheckpointStore() if self._store is None else self._open_store(self._store)
+        store = self._settings.store
+        return InMemoryCheckpointStore() if store is None else self._open_store(store)
 
     async def _fetched(
         self, request: Request, outputs: LoggedOutputs

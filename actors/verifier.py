@@ -8,9 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import cache, partial
-
-import msgspec
+from functools import partial
 
 from agentraft_ray._engine.judging import RunningVerdict, verify_output
 from agentraft_ray._engine.provider_guard import ProcessGuard
@@ -30,8 +28,8 @@ from agentraft_ray.actors.hosting import (
     OpenStore,
     Request,
     RequestActor,
+    RequestSettings,
 )
-from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     Reply,
@@ -41,7 +39,6 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import Peer
-from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.actors.rpc.timings import BreakerTimings
 from agentraft_ray.checkpoint._log.outputs import History, task_copy
 from agentraft_ray.checkpoint._log.sanitize import checked_verdict, described
@@ -58,26 +55,17 @@ _SUSPECT = Payload(b"", 0, None)
 _GRACE_S = 0.25  # Lets a verifier that enforces its own deadline return its verdict and cost.
 
 
-class VerifierSettings(msgspec.Struct, frozen=True):
+class VerifierSettings(RequestSettings, frozen=True):
     """The startup settings of a verifier actor.
 
     Attributes:
-        store: The encoded `StoreSpec` of the store to read from, or None.
         slots: The maximum number of concurrent verifications, not counting those that are waiting
             for a provider.
-        encryption_key: The key of the logs, or None if they are not encrypted.
-        breaker: The name of the breaker actor. If empty, this process keeps its own provider
-            breakers, and requests no permits from shared budgets.
         fleet: The fleet that serves models, or None to run them as child processes.
-        controller: The name of the controller, if pipelines must match the deployment's code.
     """
 
-    store: bytes | None = None
     slots: int | None = 256
-    encryption_key: bytes | None = None
-    breaker: str = ""
     fleet: FleetSettings | None = None
-    controller: str = ""
 
 
 class VerifierActor(RequestActor):
@@ -100,24 +88,12 @@ class VerifierActor(RequestActor):
         observing: bytes | None = None,
     ) -> None:
         config: VerifierSettings = decode(settings, VerifierSettings)
-        super().__init__(
-            slots=config.slots,
-            store=config.store,
-            encryption_key=config.encryption_key,
-            load=load,
-            open_store=open_store,
-            limiter=partial(peer or ray_peer, config.breaker) if config.breaker else None,
-            controller=(peer or ray_peer)(config.controller) if config.controller else None,
-            observing=observing,
-        )
+        super().__init__(config, load, open_store, peer, observing)
         message = (
             "Verifications are waiting because a verifier actor is already running %d of them. "
             "Raise the cluster setting verifiers."
         )
         self._jobs.on_full = partial(ThrottledWarning().log, message, config.slots)
-        self._settings = config
-        self._peer = peer or ray_peer
-        self._coordinator = cache(self._peer)
         self._fleet = FleetMember(Applications(config.fleet)) if config.fleet else None
         self._breaker_timings = timings
         self._connections: ProviderConnections | None = None
@@ -170,7 +146,10 @@ class VerifierActor(RequestActor):
             calls,
             running.spending,
         )
-        checked, is_suspect = partial(_checked, compiled), command.position >= 0
+        checked, is_suspect = (
+            partial(checked_verdict, verifier=compiled.verifier.name),
+            command.position >= 0,
+        )
         with in_verdict_scope(
             VerdictScope(self._provider_connections(), self._jobs.leave_slot, self._jobs.take_slot)
         ):
@@ -190,7 +169,7 @@ class VerifierActor(RequestActor):
     ) -> tuple[str, float] | None:
         """Request a permit from the run's coordinator. See `RequestPermit`."""
         message: VerdictRequest = request.message
-        peer = self._coordinator(names.coordinator_of(request.client_queue.client))
+        peer = self._coordinator(request.client_queue.client)
         quote = encode((message.command.call, number, cost, total))
         exhausted: tuple[str, float] | None = decode(
             await peer.call("permit_verdict", message.run_id, quote), tuple[str, float] | None
@@ -286,7 +265,3 @@ def _input(
         calls=calls,
         output_bytes=len(data),
     )
-
-
-def _checked(compiled: CompiledPipeline, result: object) -> VerificationResult:
-    return checked_verdict(result, compiled.verifier.name)

@@ -15,8 +15,6 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any
 
-import msgspec
-
 from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
@@ -46,8 +44,8 @@ from agentraft_ray.actors.hosting import (
     OpenStore,
     Request,
     RequestActor,
+    RequestSettings,
 )
-from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import (
     Answered,
     Reply,
@@ -58,7 +56,6 @@ from agentraft_ray.actors.rpc.messages import (
     encode,
 )
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
-from agentraft_ray.actors.rpc.ray_calls import ray_peer
 from agentraft_ray.checkpoint._log.sanitize import described, traceback_of
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
@@ -204,13 +201,10 @@ _SECRET_NAME = re.compile(
 _SECRET_VALUE = re.compile(r"://[^/@\s]*:[^/@\s]+@")
 
 
-class WorkerSettings(msgspec.Struct, frozen=True):
+class WorkerSettings(RequestSettings, frozen=True):
     """The startup settings of a worker actor.
 
     Attributes:
-        store: The encoded `StoreSpec` of the store to read from, or None.
-        slots: The maximum number of concurrent steps, or None for no limit.
-        encryption_key: The key of the logs, or None if they are not encrypted.
         ends_after_s: For isolated steps, the process exits if a step is still running this long
             after its timeout. If None, such a step is only abandoned.
         asks: Whether the worker has no store or key and fetches outputs from coordinators instead.
@@ -218,19 +212,12 @@ class WorkerSettings(msgspec.Struct, frozen=True):
         keeps: The names of the secret environment variables that such a worker keeps.
         wrap: The `module:function` that creates a coordinator for a child pipeline, or "" if child
             runs are not allowed.
-        breaker: The name of the breaker actor, which holds the rate limits.
-        controller: The name of the controller, if pipelines must match the deployment's code.
     """
 
-    store: bytes | None = None
-    slots: int | None = None
-    encryption_key: bytes | None = None
     ends_after_s: float | None = None
     asks: bool = False
     keeps: tuple[str, ...] = ()
     wrap: str = ""
-    breaker: str = ""
-    controller: str = ""
 
 
 class OpenStep(Request):
@@ -269,24 +256,13 @@ class WorkerActor(RequestActor):
         observing: bytes | None = None,
     ) -> None:
         config: WorkerSettings = decode(settings, WorkerSettings)
-        super().__init__(
-            slots=config.slots,
-            store=config.store,
-            encryption_key=config.encryption_key,
-            load=load,
-            open_store=open_store,
-            limiter=partial(peer or ray_peer, config.breaker) if config.breaker else None,
-            controller=(peer or ray_peer)(config.controller) if config.controller else None,
-            observing=observing,
-        )
+        super().__init__(config, load, open_store, peer, observing)
         self._fetch_loop: EventLoopThread | None = None
         if config.asks:
             self._fetch_loop = EventLoopThread("agentraft asks")
             forget_secrets(config.keeps)
-        self._make_peer = peer or ray_peer
         self._wrap = config.wrap
         self._child_runs: dict[bytes, ChildRuns] = {}
-        self._coordinators: dict[str, Peer] = {}
         self._child_definitions = ChildDefinitions()
         # One runner per definition, because each has its own limits.
         self._runners: dict[bytes, StepRunner] = {}
@@ -406,14 +382,6 @@ class WorkerActor(RequestActor):
             known = self._child_runs[compiled.identity] = ChildRuns(
                 lambda pipeline: wrap(deployment, pipeline, compiled), compiled.pipeline
             )
-        return known
-
-    def _coordinator(self, client: str) -> Peer:
-        """Return the peer for the coordinator whose client name is `client`."""
-        name = names.coordinator_of(client)
-        known = self._coordinators.get(name)
-        if known is None:
-            known = self._coordinators[name] = self._make_peer(name)
         return known
 
     async def _run_with_fetched(

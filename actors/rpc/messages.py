@@ -9,7 +9,7 @@ are never stored: the log has its own records (`_protocol/records.py`).
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
 import msgspec
 
@@ -89,14 +89,14 @@ class Caching(_Message, frozen=True):
     evicted: tuple[str, ...] = ()
 
 
-class StepRequest(_Message, frozen=True):
-    """A request for a worker to run a step function.
+class _Request(_Message, Generic[T], frozen=True):
+    """A request for a worker or a verifier to execute a command.
 
     Attributes:
         ticket: The number of the request.
         definition: The identity of the pipeline.
         run_id: The id of the run.
-        command: The step and attempt to run.
+        command: The step and attempt to run or verify.
         task: The task, or None if the receiver has cached it or must read it from the store.
         parents: The index and encoded output of each direct parent. An output is None for the same
             reasons as `task`.
@@ -107,24 +107,19 @@ class StepRequest(_Message, frozen=True):
     ticket: int
     definition: bytes
     run_id: str
-    command: RunStep
+    command: T
     task: TaskRecord | None
     parents: tuple[tuple[int, bytes | None], ...]
     trace: str = ""
     caching: Caching | None = None
 
 
-class VerdictRequest(_Message, frozen=True):
-    """A request to verify an output. The fields are the same as in `StepRequest`."""
+class StepRequest(_Request[RunStep], frozen=True):
+    """A request to run a step function."""
 
-    ticket: int
-    definition: bytes
-    run_id: str
-    command: Verify
-    task: TaskRecord | None
-    parents: tuple[tuple[int, bytes | None], ...]
-    trace: str = ""
-    caching: Caching | None = None
+
+class VerdictRequest(_Request[Verify], frozen=True):
+    """A request to verify an output."""
 
 
 class Answered(_Message, frozen=True, tag=1):

@@ -542,7 +542,7 @@ class HostedPipeline:
     breakers: Breakers
     is_remote = False  # Whether the pipeline was loaded from the definition of another process.
     # A callback that warns about rate limits that no call has used.
-    on_first_success: Callable[[], None] | None = None
+    on_first_success: Callable[[], object] | None = None
 
     def __init__(self, compiled: CompiledPipeline) -> None:
         self.compiled = compiled

@@ -45,7 +45,7 @@ class BackgroundTasks:
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self.running.discard(task)
         if not task.cancelled() and task.exception() is not None:
-            _log.error("a background task of the run manager failed", exc_info=task.exception())
+            _log.error("a background task of the coordinator failed", exc_info=task.exception())
 
     async def _through_outages(self, work: Callable[[], Awaitable[None]]) -> None:
         """Retry a write until the store is available.
