@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 from agentraft_ray import InMemoryCheckpointStore
-from agentraft_ray.checkpoint._run_store import Answer, AppendEntry, _each
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.errors import StoreError
 
 
@@ -16,7 +17,11 @@ class InterceptedStore(InMemoryCheckpointStore):
         return None
 
     async def append_many(self, entries: Sequence[AppendEntry]) -> list[Answer | StoreError]:
-        return await _each(map(self.append, entries))
+        answers = await asyncio.gather(*map(self.append, entries), return_exceptions=True)
+        for answer in answers:
+            if isinstance(answer, BaseException) and not isinstance(answer, StoreError):
+                raise answer
+        return answers  # type: ignore[return-value]
 
     async def append(self, entry: AppendEntry) -> Answer:
         with self._lock:

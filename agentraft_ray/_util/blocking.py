@@ -66,6 +66,9 @@ def is_async(function: Callable[..., Any]) -> bool:
     # `inspect` does not look for an async `__call__` inside a partial.
     while isinstance(function, functools.partial):
         function = function.func
+    # Checking the code flags also recognizes a proxy of an async function.
+    if getattr(getattr(function, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:
+        return True
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(
         getattr(function, "__call__", None)  # noqa: B004
     )

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray._util.private_files import open_private, private_folder
+from agentraft_ray._util.private_files import open_private, private_folder, sync_folder
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["FileInfo", "Location", "open_location"]
@@ -138,13 +138,13 @@ class _Directory(Location):
             yield staged
         finally:
             staged.unlink(missing_ok=True)
-        _sync_folder(target.parent)
+        sync_folder(target.parent)
 
     def _make_folder(self, folder: Path) -> None:
         if not folder.is_dir():
             self._make_folder(folder.parent)
             private_folder(folder)
-            _sync_folder(folder.parent)
+            sync_folder(folder.parent)
 
     def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
         with (self._path / name).open("rb") as file:
@@ -172,14 +172,6 @@ class _Directory(Location):
 def _raise_unless_missing(error: OSError) -> None:
     if not isinstance(error, FileNotFoundError):
         raise error
-
-
-def _sync_folder(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 class _S3Prefix(Location):

@@ -9,7 +9,7 @@ from typing import IO, Any
 
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["FILE_UMASK", "open_private", "private_folder"]
+__all__ = ["FILE_UMASK", "open_private", "private_folder", "sync_folder"]
 
 FILE_UMASK = 0o077
 """The umask for child processes that write AgentRaft's files."""
@@ -43,3 +43,12 @@ def private_folder(path: Path, *, alone: bool = False) -> Path:
 def open_private(path: Path, mode: str) -> IO[Any]:
     """Open a file like `path.open(mode)`. A newly created file is readable only by its owner."""
     return open(path, mode, opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
+def sync_folder(folder: Path) -> None:
+    """Make the creation, renaming and removal of a directory's files durable."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

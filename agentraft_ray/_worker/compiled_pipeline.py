@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 import time
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import islice
 from typing import Any, Protocol, cast
 
@@ -23,6 +22,7 @@ from agentraft_ray._protocol.plan import (
 from agentraft_ray._protocol.records import OwnerCode, StepCode
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
+from agentraft_ray._util.blocking import is_async
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts, is_batch_run
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.interception import current_interceptor
@@ -116,17 +116,6 @@ class StepFunction:
     key: Callable[[Any, Any], object] | None
 
 
-def _is_async(fn: Callable[..., Any]) -> bool:
-    while isinstance(fn, partial):
-        fn = fn.func
-    # Checking the code flags also recognizes a proxy of an async function.
-    if getattr(getattr(fn, "__code__", None), "co_flags", 0) & inspect.CO_COROUTINE:
-        return True
-    return inspect.iscoroutinefunction(fn) or inspect.iscoroutinefunction(
-        getattr(fn, "__call__", None)  # noqa: B004
-    )
-
-
 @dataclass(frozen=True)
 class CompiledPipeline:
     """A pipeline combined with its verifier and policies.
@@ -179,7 +168,7 @@ class CompiledPipeline:
             StepFunction(
                 cast("Callable[[StepContext], Any]", step.fn),
                 output,
-                _is_async(step.fn),
+                is_async(step.fn),
                 step.vote.key if step.vote else None,
             )
             for step, output in pairs

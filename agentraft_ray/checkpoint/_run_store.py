@@ -15,10 +15,8 @@ import os
 from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
-    Awaitable,
     Collection,
     Container,
-    Iterable,
     Mapping,
     Sequence,
 )
@@ -170,9 +168,8 @@ class NewRun(msgspec.Struct, frozen=True, array_like=True, gc=False):
         blobs: The name and content of each blob.
         nonce: A random value that makes the request safe to resend after an unknown outcome. The
             retry then reports `created` too.
-        claim: The append, without blobs, that gives the run its first owner. A store may write this
-            append together with the new run to save a write. The returned `meta` shows whether the
-            store did so.
+        claim: The append, without blobs, that gives the run its first owner. The store writes it
+            together with the new run.
         label: Opaque data for run lists. See `RunStore.list_labels`.
         retention: The retention to record, or None for `RunStore.retention`. If it has holders,
             the store also schedules a sweep of the run after `log_s`.
@@ -579,12 +576,15 @@ class RunStore(ABC):
         Args:
             run_ids: The ids of the runs.
         """
-        found = await _each(self.inbox(run_id) for run_id in run_ids)
-        return {
-            run_id: commands
-            for run_id, commands in zip(run_ids, found, strict=True)
-            if isinstance(commands, list) and commands
-        }
+
+        async def read(run_id: str) -> list[Command]:
+            try:
+                return await self.inbox(run_id)
+            except StoreError:
+                return []
+
+        found = zip(run_ids, await asyncio.gather(*map(read, run_ids)), strict=True)
+        return {run_id: commands for run_id, commands in found if commands}
 
     @abstractmethod
     async def renew_lease(self, owner: str, ttl_s: float) -> None:
@@ -864,20 +864,9 @@ class RunStore(ABC):
         """
 
 
-async def _each(calls: Iterable[Awaitable[T]]) -> list[T | StoreError]:
-    answers = await asyncio.gather(*calls, return_exceptions=True)
-    return [_value(answer) for answer in answers]
-
-
 def _only(answers: Sequence[T | StoreError]) -> T:
     [answer] = answers
     if isinstance(answer, StoreError):
-        raise answer
-    return answer
-
-
-def _value(answer: T | BaseException) -> T | StoreError:
-    if isinstance(answer, BaseException) and not isinstance(answer, StoreError):
         raise answer
     return answer
 

@@ -32,7 +32,7 @@ from types import TracebackType
 from typing import NamedTuple
 from urllib.parse import quote
 
-from agentraft_ray._util.private_files import FILE_UMASK, private_folder
+from agentraft_ray._util.private_files import FILE_UMASK, private_folder, sync_folder
 from agentraft_ray.checkpoint._format import FORMAT, other_format
 from agentraft_ray.checkpoint.directories import data_directory
 from agentraft_ray.errors import InvalidConfig, StoreUnavailable
@@ -663,11 +663,7 @@ class EmbeddedServer:
     def _clear_clean_marker(self) -> None:
         """Durably remove the clean-shutdown marker, so that a later power loss is detected."""
         self._clean.unlink(missing_ok=True)
-        directory = os.open(self.directory, os.O_RDONLY)
-        try:
-            os.fsync(directory)
-        finally:
-            os.close(directory)
+        sync_folder(self.directory)
 
     def _wait_until_dead(self) -> bool:
         deadline = self._deadline()

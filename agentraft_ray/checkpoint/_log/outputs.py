@@ -27,6 +27,7 @@ from agentraft_ray._values.instances import (
 )
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.traces import CallReader
+from agentraft_ray.checkpoint._log_reader import read_blob
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted, OutputMismatch, StoreUnavailable
@@ -289,11 +290,10 @@ class RunOutputs:
         """Return the bytes of a payload, reading its blob if necessary."""
         if payload.data is not None:
             return payload.data
-        for name in self._cipher.blob_names(payload.digest):
-            blob = await self._store.blob(self.state.run_id, name)
-            if blob is not None:
-                return self._cipher.decrypt_blob(self.state.run_id, name, blob)
-        raise self._missing(position)
+        data = await read_blob(self._store, self._cipher, self.state.run_id, payload.digest)
+        if data is None:
+            raise self._missing(position)
+        return data
 
     async def fetch_call(self, position: int) -> CallRecorded:
         """Return the call record at a log position with its blobs, retrying store outages."""

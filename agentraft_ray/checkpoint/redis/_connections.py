@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Any, Protocol
+from typing import Any
 
 from hiredis import pack_command
 from redis.asyncio.cluster import RedisCluster
@@ -46,7 +46,6 @@ from agentraft_ray.errors import (
 )
 
 __all__ = [
-    "OwnServer",
     "Repair",
     "Reply",
     "ServerConnections",
@@ -225,20 +224,6 @@ def pack(*words: str | bytes | float) -> bytes:
     """
     packed: bytes = pack_command(words)  # type: ignore[arg-type]  # the stub wrongly declares a 1-tuple
     return packed
-
-
-class OwnServer(Protocol):
-    """A server that this process manages and restarts if it exits."""
-
-    @property
-    def joined(self) -> bool:
-        """Whether this process is registered as a user of the server."""
-
-    def ensure(self) -> str:
-        """Start or join the server if necessary, and return its URL."""
-
-    def leave(self) -> None:
-        """Stop using the server. The last user shuts it down."""
 
 
 @dataclass(slots=True)

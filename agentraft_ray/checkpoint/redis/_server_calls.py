@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 from redis.exceptions import NoScriptError, RedisError
 
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._client import connect
 from agentraft_ray.checkpoint.redis._connections import (
-    OwnServer,
     ServerConnections,
     StoreRetries,
     as_lost,
@@ -73,7 +73,7 @@ class ServerAddress:
     max_connections: int
     timeout_s: float
     options: Mapping[str, Any]
-    server: OwnServer | None
+    server: EmbeddedServer | None
 
 
 class ServerCalls:

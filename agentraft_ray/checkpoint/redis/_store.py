@@ -58,7 +58,7 @@ from agentraft_ray.checkpoint.redis._archived_runs import (
     archive_settings,
 )
 from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas
-from agentraft_ray.checkpoint.redis._connections import OwnServer, is_foreign_type, pack
+from agentraft_ray.checkpoint.redis._connections import is_foreign_type, pack
 from agentraft_ray.checkpoint.redis._durability import parse_durability
 from agentraft_ray.checkpoint.redis._file_erasure import (
     archived_first_records,
@@ -303,7 +303,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         limits: Limits | None = None,
         max_connections: int = 16,
         timeout_s: float = 5.0,
-        server: OwnServer | None = None,
+        server: EmbeddedServer | None = None,
         archive: str | os.PathLike[str] | None = None,
         **options: Any,
     ) -> None:
@@ -319,7 +319,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         address = ServerAddress(
             url, parse_durability(durability), max_connections, timeout_s, options, server
         )
-        directory = server.directory if isinstance(server, EmbeddedServer) else None
+        directory = None if server is None else server.directory
         self.directory = directory
         self.archive = archive_settings(archive, directory, self.limits)
         log_s = self.archive.retention_s
