@@ -10,13 +10,10 @@ errors are so rare that the sample has none.
 from __future__ import annotations
 
 import math
-import random
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import NamedTuple
 
 _TAIL = 0.025
 _MAX_TERMS = 10_000
@@ -155,23 +152,6 @@ def clustered_change(differences: Iterable[tuple[str, int]]) -> Estimate:
 def critical_t(freedom: int) -> float:
     """Return the half-width of Student's t interval in standard errors, by degrees of freedom."""
     return math.sqrt(freedom * (1 / _beta_quantile(2 * _TAIL, freedom / 2, 0.5) - 1))
-
-
-def bootstrap(
-    statistic: Callable[[Sequence[T]], float], clusters: Sequence[T], resamples: int
-) -> Estimate:
-    """Return a statistic from 0 to 1, such as F1, with its percentile bootstrap interval.
-
-    Resamples for which the statistic is NaN are skipped. For rates, use `clustered_rate`, because
-    this interval collapses to a point if the sample has no errors.
-    """
-    if not clusters or math.isnan(estimate := statistic(clusters)):
-        return Estimate(None, 0.0, 1.0)
-    generator = random.Random(0)  # noqa: S311 - not a secret
-    samples = (statistic(generator.choices(clusters, k=len(clusters))) for _ in range(resamples))
-    values = sorted(value for value in samples if not math.isnan(value))
-    tail = int(len(values) * _TAIL)
-    return Estimate(estimate, values[tail], values[-tail - 1])
 
 
 def _totals(observations: Iterable[tuple[str, int]]) -> list[tuple[int, int]]:

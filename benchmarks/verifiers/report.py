@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import math
+import random
 import statistics
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
-from agentraft_ray._util.intervals import Estimate, bootstrap, clustered_rate
+from agentraft_ray._util.intervals import Estimate, clustered_rate
 from agentraft_ray.verifier import VerdictKind
 from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, conformal_threshold
 from agentraft_ray.verifier.calibration._measurement import auroc
 from benchmarks.harness.terminal import heading, table
 from benchmarks.verifiers.outputs import Verdict, grouped, is_tuning
 
-__all__ = ["Thresholds", "metrics", "tables", "thresholds_of"]
+__all__ = ["Thresholds", "bootstrap", "metrics", "tables", "thresholds_of"]
 
 T = TypeVar("T")
+_TAIL = 0.025
 _FALSE_ALARM_RATE = 0.1
 _RESAMPLES = 400
 _Decision = Callable[[Verdict], bool]
@@ -191,6 +193,23 @@ def _cell(interval: Estimate) -> str:
         if interval.value is None
         else f"{100 * interval.value:.1f} [{100 * interval.low:.0f},{100 * interval.high:.0f}]"
     )
+
+
+def bootstrap(
+    statistic: Callable[[Sequence[T]], float], clusters: Sequence[T], resamples: int
+) -> Estimate:
+    """Return a statistic from 0 to 1, such as F1, with its percentile bootstrap interval.
+
+    Resamples for which the statistic is NaN are skipped. For rates, use `clustered_rate`, because
+    this interval collapses to a point if the sample has no errors.
+    """
+    if not clusters or math.isnan(estimate := statistic(clusters)):
+        return Estimate(None, 0.0, 1.0)
+    generator = random.Random(0)
+    samples = (statistic(generator.choices(clusters, k=len(clusters))) for _ in range(resamples))
+    values = sorted(value for value in samples if not math.isnan(value))
+    tail = int(len(values) * _TAIL)
+    return Estimate(estimate, values[tail], values[-tail - 1])
 
 
 def _bootstrap(

@@ -22,6 +22,7 @@ from typing import Self
 import redis
 
 from agentraft_ray.checkpoint.embedded import identify
+from agentraft_ray.checkpoint.redis._scripts import Keys, RunKeys
 from tests.ports import free_port
 
 _START_S = 10.0
@@ -203,3 +204,18 @@ class LossyProxy:
         finally:
             writer.close()
             far_writer.close()
+
+
+def is_ours(keys: Keys, key: str) -> bool:
+    """Return True if the key has the form of a key that AgentRaft uses under the prefix."""
+    if key in {*keys.index, keys.format, keys.waits, keys.sweeps, keys.catalog, keys.archiver}:
+        return True
+    head, _, rest = key.partition(":{")
+    inside, _, suffix = rest.partition("}")
+    if head in {f"{keys.prefix}:lease", f"{keys.prefix}:queue"}:
+        return bool(inside) and not suffix
+    return (
+        head == keys.prefix
+        and bool(inside)
+        and suffix[1:] in {*RunKeys._fields, "saved", "table", "barrier"}
+    )

@@ -26,7 +26,7 @@ from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
 from agentraft_ray.errors import InvalidConfig, OwnershipLost, StoreUnavailable
 from agentraft_ray.limits import Limits
 from tests.checkpoint.actor_peer import ActorPeer
-from tests.checkpoint.servers import LossyProxy, binaries, running
+from tests.checkpoint.servers import LossyProxy, binaries, is_ours, running
 from tests.conformance.stores import (
     LogWriter,
     StoreConformance,
@@ -57,7 +57,7 @@ class TestClusterStore(StoreConformance):
         pool = redis.ConnectionPool(connection_class=redis.UnixDomainSocketConnection, path=path)
         with redis.Redis(connection_pool=pool) as client:
             return [
-                key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())
+                key.decode() for key in client.scan_iter() if not is_ours(store.keys, key.decode())
             ]
 
 

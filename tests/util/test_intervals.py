@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import math
 from random import Random
-from statistics import fmean
 
 import pytest
 import scipy.stats
@@ -13,7 +11,6 @@ from hypothesis import strategies as st
 
 from agentraft_ray._util.intervals import (
     Proportion,
-    bootstrap,
     clustered_change,
     clustered_rate,
     critical_t,
@@ -39,18 +36,6 @@ def test_calibration_and_evaluation_report_same_interval(count: int, of: int, co
 @pytest.mark.parametrize("freedom", [1, 2, 19, 999, 10**6])
 def test_critical_t_matches_scipy(freedom: int) -> None:
     assert critical_t(freedom) == pytest.approx(scipy.stats.t.ppf(0.975, freedom), rel=1e-4)
-
-
-def test_bootstrap_matches_scipy() -> None:
-    values = [(number / 40) ** 2 for number in range(40)]
-    found = bootstrap(fmean, values, 4_000)
-    expected = scipy.stats.bootstrap([values], fmean, method="percentile", random_state=0)
-    assert (found.low, found.high) == pytest.approx(tuple(expected.confidence_interval), abs=0.006)
-
-
-def test_bootstrap_of_undefined_statistic_has_no_value() -> None:
-    assert bootstrap(fmean, [], 10).value is None
-    assert bootstrap(fmean, [math.nan], 10).value is None
 
 
 @given(st.integers(0, 400), st.integers(1, 400), st.none() | st.integers(1, 400))

@@ -191,27 +191,6 @@ class Keys:
         """
         return f"{self.prefix}:queue:{{{owner}}}"
 
-    def is_ours(self, key: str) -> bool:
-        """Return True if the key has the form of a key that AgentRaft uses under this prefix."""
-        if key in {
-            *self.index,
-            self.format,
-            self.waits,
-            self.sweeps,
-            self.catalog,
-            self.archiver,
-        }:
-            return True
-        head, _, rest = key.partition(":{")
-        inside, _, suffix = rest.partition("}")
-        if head in {f"{self.prefix}:lease", f"{self.prefix}:queue"}:
-            return bool(inside) and not suffix
-        return (
-            head == self.prefix
-            and bool(inside)
-            and suffix[1:] in {*RunKeys._fields, "saved", "table", "barrier"}
-        )
-
 
 _REJECTIONS = {kind.value.encode(): kind for kind in AnswerKind}
 _STATUS = {"open": 1, "parked": 2, "finished": 3}

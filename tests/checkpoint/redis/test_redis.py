@@ -23,7 +23,7 @@ from agentraft_ray.checkpoint._run_store import (
 )
 from agentraft_ray.errors import ForeignKey, InvalidConfig, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
-from tests.checkpoint.servers import TestServer, binaries, running
+from tests.checkpoint.servers import TestServer, binaries, is_ours, running
 from tests.conformance.stores import (
     LogWriter,
     StoreConformance,
@@ -54,7 +54,7 @@ class TestRedisStore(StoreConformance):
         assert isinstance(store, RedisCheckpointStore)
         with self.server.client() as client:
             return [
-                key.decode() for key in client.scan_iter() if not store.keys.is_ours(key.decode())
+                key.decode() for key in client.scan_iter() if not is_ours(store.keys, key.decode())
             ]
 
 
