@@ -17,8 +17,8 @@ from typing import NamedTuple
 
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunMeta, RunPart, RunPlace
-from agentraft_ray.client._summaries import status_of
-from agentraft_ray.errors import StoreError, StoreUnavailable
+from agentraft_ray.client._summaries import live_metas, status_of
+from agentraft_ray.errors import StoreError
 from agentraft_ray.result import RunStatusName
 
 __all__ = ["Change", "ChangeFeed", "FeedUpdate"]
@@ -161,7 +161,9 @@ class ChangeFeed:
         records = 0
         while entries := await self._logs.store.list_runs("unfinished", _CHUNK, before):
             before = entries[-1]
-            for run_id, meta in await self._metas([entry.run_id for entry in entries]):
+            for run_id, meta in await live_metas(
+                self._logs.store, [entry.run_id for entry in entries]
+            ):
                 if meta.status == "finished":
                     continue
                 seen[run_id] = current = (status_of(meta), meta.index)
@@ -171,7 +173,9 @@ class ChangeFeed:
                     records += meta.index - known.get(run_id, ("", 0))[1]
         gone = [run_id for run_id in known if run_id not in seen]
         self._known = seen
-        for run_id, meta in await self._metas([*gone, *await self._newly_ended(is_first)]):
+        for run_id, meta in await live_metas(
+            self._logs.store, [*gone, *await self._newly_ended(is_first)]
+        ):
             if meta.status == "finished" and self._ended.get(run_id) != meta.index:
                 changed[run_id] = Change(run_id, status_of(meta), meta.index)
                 records += max(0, meta.index - known.get(run_id, ("", 0))[1])
@@ -184,7 +188,7 @@ class ChangeFeed:
         changed: dict[str, Change] = {}
         records = 0
         before = {run_id: self._known[run_id] for run_id in run_ids if run_id in self._known}
-        for run_id, meta in await self._metas(run_ids):
+        for run_id, meta in await live_metas(self._logs.store, run_ids):
             current = (status_of(meta), meta.index)
             if before.get(run_id) == current or self._ended.get(run_id) == meta.index:
                 continue
@@ -196,15 +200,6 @@ class ChangeFeed:
             else:
                 self._known[run_id] = current
         return changed, records
-
-    async def _metas(self, run_ids: list[str]) -> list[tuple[str, RunMeta]]:
-        found = []
-        for run_id, meta in zip(run_ids, await self._logs.store.metas(run_ids), strict=True):
-            if isinstance(meta, StoreUnavailable):
-                raise meta
-            if isinstance(meta, RunMeta) and not meta.expired:
-                found.append((run_id, meta))
-        return found
 
     async def _newly_ended(self, is_first: bool) -> list[str]:
         """Return the ids of the runs that have finished since the last scan."""
@@ -226,7 +221,11 @@ class ChangeFeed:
         )
 
     def _note_end(self, run_id: str, meta: RunMeta) -> None:
-        _remember(self._ended, run_id, meta.index)
+        """Store a run's record count, evicting the oldest entry if there are too many."""
+        self._ended.pop(run_id, None)
+        self._ended[run_id] = meta.index
+        if len(self._ended) > _MAX_REMEMBERED_RUNS:
+            del self._ended[next(iter(self._ended))]
 
     def _publish(
         self, changed: dict[str, Change], records: int, elapsed_s: float, is_first: bool
@@ -250,17 +249,8 @@ class ChangeFeed:
         )
         for queue in self._subscribers:
             if queue.full():  # A subscriber that falls this far behind must list the runs again.
-                queue.get_nowait()
                 while not queue.empty():
                     queue.get_nowait()
                 queue.put_nowait(replace(update, is_partial=True))
             else:
                 queue.put_nowait(update)
-
-
-def _remember(known: dict[str, int], run_id: str, records: int) -> None:
-    """Store a run's record count, evicting the oldest entry if there are too many."""
-    known.pop(run_id, None)
-    known[run_id] = records
-    if len(known) > _MAX_REMEMBERED_RUNS:
-        del known[next(iter(known))]

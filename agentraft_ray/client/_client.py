@@ -57,8 +57,8 @@ from agentraft_ray.client._outputs import output_at, output_now, rejected_output
 from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._review_items import CandidateView
 from agentraft_ray.client._scoreboard import StoreScores
-from agentraft_ray.client._subscriptions import FoldCache, RunFold, follow, require_run
-from agentraft_ray.client._summaries import RunFilter, list_page, summaries_of
+from agentraft_ray.client._subscriptions import FoldCache, follow, require_run
+from agentraft_ray.client._summaries import RunFilter, list_page, live_metas, summaries_of
 from agentraft_ray.client._traces import trace_of_attempt
 from agentraft_ray.client._transcripts import Transcript, transcript
 from agentraft_ray.client._verbs import DecisionVerbs, Send
@@ -83,7 +83,6 @@ from agentraft_ray.errors import (
     RunExpired,
     RunIdConflict,
     RunNotFound,
-    StoreUnavailable,
 )
 from agentraft_ray.events import Event, event_of
 from agentraft_ray.limits import Budget, Limits
@@ -225,13 +224,7 @@ class Client(DecisionVerbs):
     async def summaries(self, run_ids: Sequence[str]) -> list[RunSummary]:
         """Return the summaries of several runs, omitting unknown and expired runs."""
         wanted = list(dict.fromkeys(map(check_run_id, run_ids)))
-        found = []
-        for run_id, meta in zip(wanted, await self.store.metas(wanted), strict=True):
-            if isinstance(meta, StoreUnavailable):
-                raise meta
-            if isinstance(meta, RunMeta) and not meta.expired:
-                found.append((run_id, meta))
-        return await summaries_of(self.logs, found)
+        return await summaries_of(self.logs, await live_metas(self.store, wanted))
 
     async def view(self, run_id: str, *, steps_from: int = 0, steps_count: int = 100) -> RunView:
         """Return the details of a run, with one page of its steps.
@@ -251,7 +244,7 @@ class Client(DecisionVerbs):
             )
         meta = await require_run(self.logs, check_run_id(run_id))
         owner_alive = meta.status == "open" and await self.store.lease_alive(meta.token.owner)
-        fold = await self._current(run_id)
+        fold = await self._folds.current(run_id)
         actions = await CallReader(self.store, self.logs.cipher, run_id).actions(
             fold.state, self._actions
         )
@@ -271,7 +264,7 @@ class Client(DecisionVerbs):
         found: list[tuple[WaitView, ...]] = []
         pending = await self._waiting_children(state)
         while pending and len(found) < MAX_SHOWN_CHILD_RUNS:
-            child = (await self._current(pending.pop(0))).state
+            child = (await self._folds.current(pending.pop(0))).state
             if waits := waits_of(child):
                 found.append(waits)
             pending[:0] = await self._waiting_children(child)
@@ -350,8 +343,7 @@ class Client(DecisionVerbs):
             AgentRaftError: There is no such output.
             InvalidConfig: Neither `step` nor `position` is given.
         """
-        await require_run(self.logs, check_run_id(run_id))
-        state = (await self._current(run_id)).state
+        state = await self._state(run_id)
         if position >= 0:
             return await output_at(self.logs, state, position, (start, count))
         if not step:
@@ -373,9 +365,8 @@ class Client(DecisionVerbs):
             AgentRaftError: The run has no such step or attempt.
             LogCorrupted: A record or blob is missing or damaged.
         """
-        await require_run(self.logs, check_run_id(run_id))
         return await trace_of_attempt(
-            self.logs, run_id, _index_of((await self._current(run_id)).state, step), attempt
+            self.logs, run_id, _index_of(await self._state(run_id), step), attempt
         )
 
     async def transcript(
@@ -403,8 +394,7 @@ class Client(DecisionVerbs):
             AgentRaftError: The run has no such step or attempt.
             LogCorrupted: A record or blob is missing or damaged.
         """
-        await require_run(self.logs, check_run_id(run_id))
-        index = _index_of((await self._current(run_id)).state, step)
+        index = _index_of(await self._state(run_id), step)
         return await transcript(
             self.logs, run_id, index, attempt, start=start, count=count, max_chars=max_chars
         )
@@ -414,8 +404,7 @@ class Client(DecisionVerbs):
 
         Rejected outputs are stored only with `wrap(keep_rejected=True)`.
         """
-        await require_run(self.logs, check_run_id(run_id))
-        return await rejected_outputs(self.logs, (await self._current(run_id)).state)
+        return await rejected_outputs(self.logs, await self._state(run_id))
 
     async def labelled_cases(
         self, run_ids: Sequence[str] | None = None, *, trust_verifiers: bool = False
@@ -505,8 +494,7 @@ class Client(DecisionVerbs):
 
     async def waits(self, run_id: str) -> list[WaitView]:
         """Return the waits of a run and all its descendants, as their logs show them."""
-        await require_run(self.logs, check_run_id(run_id))
-        state = (await self._current(run_id)).state
+        state = await self._state(run_id)
         found = list(waits_of(state))
         for child in list(state.children) if state.finished is None else ():
             with contextlib.suppress(RunNotFound, RunExpired):
@@ -622,7 +610,10 @@ class Client(DecisionVerbs):
             # The owner of a waiting run may have handled the command first. That owner only sends a
             # command to each child run, so end the children here.
             await end_children(
-                self.logs, owner.id, (await self._current(run_id)).state, poll_s=self.watch.poll_s
+                self.logs,
+                owner.id,
+                (await self._folds.current(run_id)).state,
+                poll_s=self.watch.poll_s,
             )
         return True
 
@@ -733,12 +724,9 @@ class Client(DecisionVerbs):
         report = await prune(self.store, older_than_s=older_than_s, dry_run=dry_run)
         return replace(report, evaluations=await evaluations_with(self.logs, report.run_ids))
 
-    async def _current(self, run_id: str) -> RunFold:
-        fold = await self._folds.current(run_id)
-        if not fold.state.index:
-            await require_run(self.logs, run_id)  # The run may have expired since the last check.
-            raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
-        return fold
+    async def _state(self, run_id: str) -> RunState:
+        await require_run(self.logs, check_run_id(run_id))
+        return (await self._folds.current(run_id)).state
 
     async def _is_fork_at(self, run_id: str, origin: str, step: str) -> bool:
         """Return True if a run is a fork of `origin` at `step` whose log has been fully copied."""

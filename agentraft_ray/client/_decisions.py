@@ -29,7 +29,7 @@ from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._outputs import payload_data
-from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold, require_run
+from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
 
 _TOOL_ANSWERS = {"approve": "yes", "deny": "no"}
@@ -81,9 +81,6 @@ class RunDecisions:
         # Read the commands before the log, because they move to the log.
         commands = await logs.store.inbox(check_run_id(run_id))
         fold = await (folds or FoldCache(logs, 0)).current(run_id)
-        if not fold.state.index:
-            await require_run(logs, run_id)
-            raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
         pending = [command_event(run_id, item, logs.cipher) for item in commands]
         # A batch cancels the run that it replaces, but cannot cancel a failed run.
         has_failed = fold.state.finished is not None and bool(open_waits(fold.state))

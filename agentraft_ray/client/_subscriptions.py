@@ -23,7 +23,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunMeta
-from agentraft_ray.errors import LogRewound, RunExpired, RunNotFound
+from agentraft_ray.errors import AgentRaftError, LogRewound, RunExpired, RunNotFound
 from agentraft_ray.events import Event
 from agentraft_ray.taxonomy import Cost
 
@@ -146,9 +146,9 @@ class FoldCache:
         self._kept: OrderedDict[str, RunFold] = OrderedDict()
 
     async def current(self, run_id: str) -> RunFold:
-        """Return a run's up-to-date `RunFold`, which is empty if the run has no log.
+        """Return a run's up-to-date `RunFold`.
 
-        Raises LogCorrupted or StoreError.
+        Raises RunNotFound, RunExpired, LogCorrupted or StoreError.
         """
         # Remove the entry from the cache, so that no other caller uses it meanwhile.
         fold = self._kept.pop(run_id, None)
@@ -160,10 +160,12 @@ class FoldCache:
         if fold is None:
             fold = RunFold(self._logs, run_id)
             await fold.catch_up()
-        if fold.state.index:
-            self._kept[run_id] = fold
-            if len(self._kept) > self._max_runs:
-                self._kept.popitem(last=False)
+        if not fold.state.index:
+            await require_run(self._logs, run_id)
+            raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
+        self._kept[run_id] = fold
+        if len(self._kept) > self._max_runs:
+            self._kept.popitem(last=False)
         return fold
 
 

@@ -21,7 +21,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import REOPENED, RunState, fold
 from agentraft_ray.checkpoint._log.labels import RunLabel, decode_label, label_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._run_store import RunBrief, RunMeta, RunPart, RunPlace
+from agentraft_ray.checkpoint._run_store import RunBrief, RunMeta, RunPart, RunPlace, RunStore
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._views import RunPage, RunSummary
 from agentraft_ray.errors import (
@@ -38,6 +38,7 @@ __all__ = [
     "STATUSES",
     "RunFilter",
     "list_page",
+    "live_metas",
     "status_of",
     "statuses_of",
     "summaries_of",
@@ -58,6 +59,17 @@ def status_of(meta: RunMeta) -> RunStatusName:
 
 def _outcome(name: str) -> RunStatusName:
     return "succeeded" if name == "succeeded" else "cancelled" if name == "cancelled" else "failed"
+
+
+async def live_metas(store: RunStore, run_ids: Sequence[str]) -> list[tuple[str, RunMeta]]:
+    """Return the runs that exist and have not expired, in order. Raises StoreUnavailable."""
+    found = []
+    for run_id, meta in zip(run_ids, await store.metas(run_ids), strict=True):
+        if isinstance(meta, StoreUnavailable):
+            raise meta
+        if isinstance(meta, RunMeta) and not meta.expired:
+            found.append((run_id, meta))
+    return found
 
 
 async def summaries_of(logs: RunLogs, runs: Sequence[tuple[str, RunMeta]]) -> list[RunSummary]:
@@ -257,15 +269,12 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
             is_finished, before = True, None
             continue
         before, scanned, count = listed[-1][0], scanned + len(listed), min(_MAX_CHUNK, 4 * count)
-        entries = await _matching(logs, wanted, listed)
-        for entry, meta in zip(
-            entries, await logs.store.metas([entry.run_id for entry in entries]), strict=True
-        ):
+        entries = {entry.run_id: entry for entry in await _matching(logs, wanted, listed)}
+        for run_id, meta in await live_metas(logs.store, list(entries)):
             if _has_status(wanted, meta, is_finished=is_finished):
-                assert isinstance(meta, RunMeta)
-                found.append((entry.run_id, meta))
+                found.append((run_id, meta))
                 if len(found) == limit:
-                    before = entry
+                    before = entries[run_id]
                     break
     assert before is not None
     return RunPage(
@@ -316,11 +325,8 @@ async def _log_matches(logs: RunLogs, wanted: RunFilter, run_id: str) -> bool:
     return wanted.matches(run_id, state.plan.spec.name, state.task.goal)
 
 
-def _has_status(wanted: RunFilter, meta: object, *, is_finished: bool) -> bool:
-    if isinstance(meta, StoreUnavailable):
-        raise meta
-    # Skip a run that has expired or moved to the other partition.
-    if not isinstance(meta, RunMeta) or meta.expired or (meta.status == "finished") != is_finished:
+def _has_status(wanted: RunFilter, meta: RunMeta, *, is_finished: bool) -> bool:
+    if (meta.status == "finished") != is_finished:  # The run has moved to the other partition.
         return False
     return not wanted.statuses or status_of(meta) in wanted.statuses
 

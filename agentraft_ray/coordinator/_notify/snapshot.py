@@ -21,14 +21,13 @@ from agentraft_ray._worker.child_runs import family_of
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch
 from agentraft_ray.checkpoint._batches.table import BatchTable, batch_names
 from agentraft_ray.checkpoint._log.wait_index import batch_of, list_names, location_of
-from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
+from agentraft_ray.client._summaries import live_metas
 from agentraft_ray.errors import (
     BatchNotFound,
     LogCorrupted,
     RunExpired,
     RunNotFound,
-    StoreUnavailable,
 )
 
 _CHUNK_RUNS = 500
@@ -119,10 +118,8 @@ async def take_snapshot(client: Client, known: Mapping[bytes, SeenRun]) -> Snaps
     found, active = Snapshot(), set[str]()
     reviews = await _review_waits(client)
     async for run_ids in _unfinished_runs_and(client, reviews):
-        for run_id, meta in zip(run_ids, await client.store.metas(run_ids), strict=True):
-            if isinstance(meta, StoreUnavailable):
-                raise meta
-            if not isinstance(meta, RunMeta) or meta.expired or meta.outcome in _SETTLED:
+        for run_id, meta in await live_metas(client.store, run_ids):
+            if meta.outcome in _SETTLED:
                 continue
             if meta.status != "finished":
                 active.add(batch_of(run_id))
