@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import TYPE_CHECKING
 
 import click
 
-from agentraft_ray._cli.options import client_of, json_option, store_options
+from agentraft_ray._cli.options import json_option, store_options, with_client
 from agentraft_ray._cli.output import Printer, count
 
 if TYPE_CHECKING:
@@ -41,14 +40,13 @@ def erase(
       agentraft erase --batch refunds --row customer-17
     """  # noqa: D301
 
-    async def call(*, dry_run: bool) -> EraseReport:
-        async with client_of(deployment) as client:
-            return await client.erase(**target, dry_run=dry_run)
+    def call(*, dry_run: bool) -> EraseReport:
+        return with_client(deployment, lambda client: client.erase(**target, dry_run=dry_run))
 
     if not (dry_run or yes):
-        summary = _summary(asyncio.run(call(dry_run=True)))
+        summary = _summary(call(dry_run=True))
         click.confirm("\n".join([*summary, "Erase permanently?"]), abort=True, err=True)
-    report = asyncio.run(call(dry_run=dry_run))
+    report = call(dry_run=dry_run)
     if printer.as_json:
         printer.document(report)
         return

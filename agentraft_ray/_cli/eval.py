@@ -19,7 +19,6 @@ from agentraft_ray._cli.options import (
     RunOptions,
     applicable_options,
     check_outputs,
-    client_of,
     cluster_option,
     given_store_options,
     input_options,
@@ -28,6 +27,7 @@ from agentraft_ray._cli.options import (
     quiet_option,
     store_options,
     verifier_option,
+    with_client,
 )
 from agentraft_ray._cli.output import (
     FAILED,
@@ -42,6 +42,8 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._util.display import price_text
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
+from agentraft_ray.client import RunFilter
+from agentraft_ray.client._summaries import listed_runs
 from agentraft_ray.cluster._pipeline_references import budget_of, load_pipeline
 from agentraft_ray.errors import InvalidConfig
 
@@ -264,7 +266,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
     on_cluster = options["on_cluster"]
     with only_results_on_stdout(), file_errors():
         recent = (
-            asyncio.run(_recent(deployment, compile_pipeline().pipeline.name, options["recent"]))
+            _recent(deployment, compile_pipeline().pipeline.name, options["recent"])
             if options["recent"]
             else []
         )
@@ -383,23 +385,15 @@ def _command(name: str) -> str:
     return shlex.join([*parts, "--name", name])
 
 
-async def _recent(deployment: ClusterSettings, pipeline: str, count: int) -> list[str]:
-    from agentraft_ray.client import RunFilter  # noqa: PLC0415
-
-    found: list[str] = []
-    async with client_of(deployment) as client:
-        page = await client.page(wanted := RunFilter(frozenset({"succeeded"}), pipeline))
-        while (
-            len(found := found + [run.run_id for run in page.runs]) < count
-            and page.next is not None
-        ):
-            page = await client.page(wanted, after=page.next)
-    if not found:
+def _recent(deployment: ClusterSettings, pipeline: str, count: int) -> list[str]:
+    wanted = RunFilter(frozenset({"succeeded"}), pipeline)
+    page = with_client(deployment, lambda client: listed_runs(client.logs, wanted, count))
+    if not page.runs:
         raise InvalidConfig(
             f"The store has no successful run of pipeline {pipeline!r}. Use --tasks instead of "
             "--recent."
         )
-    return found[:count]
+    return [run.run_id for run in page.runs]
 
 
 @contextmanager

@@ -11,10 +11,11 @@ import click
 from agentraft_ray._cli.options import client_of
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
 from agentraft_ray._util.private_files import open_private
+from agentraft_ray.client import AuditReport, Client, RunFilter, audit_file
+from agentraft_ray.client._summaries import listed_runs
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
-    from agentraft_ray.client import AuditReport, Client, RunSummary
 
 __all__ = ["check_logs"]
 
@@ -65,7 +66,6 @@ async def _audit_runs(
     """Return the reports, and the number of runs that `--all-runs` could not list."""
     if file is not None:
         from agentraft_ray._settings import cipher_of  # noqa: PLC0415
-        from agentraft_ray.client import audit_file  # noqa: PLC0415
 
         return [await audit_file(file.read_text(), cipher_of(deployment))], 0  # noqa: ASYNC240 - no other task is running
     async with client_of(deployment) as client:
@@ -79,12 +79,8 @@ async def _audit_runs(
 
 async def _all_runs(client: Client) -> tuple[list[str], int]:
     """Return the ids of all runs, and the number of runs whose archive files are missing."""
-    runs: list[RunSummary] = []
-    page = await client.page(limit=500)
-    while page.next is not None:
-        runs += page.runs
-        page = await client.page(limit=500, after=page.next)
-    return [run.run_id for run in (*runs, *page.runs)], await client.store.count_unlisted()
+    page = await listed_runs(client.logs, RunFilter())
+    return [run.run_id for run in page.runs], await client.store.count_unlisted()
 
 
 def _print_report(printer: Printer, report: AuditReport) -> None:

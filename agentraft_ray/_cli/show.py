@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import shlex
 from dataclasses import dataclass, field
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from agentraft_ray._cli.options import applicable_options, client_of, json_option, store_options
+from agentraft_ray._cli.options import applicable_options, json_option, store_options, with_client
 from agentraft_ray._cli.output import (
     Printer,
     ago,
@@ -27,6 +26,8 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._cli.transcript import highlighted, print_transcript, print_value
 from agentraft_ray._protocol.records import abbreviated, describe_waits
 from agentraft_ray._util.display import price_text
+from agentraft_ray.client import STATUSES, RunFilter, statuses_of
+from agentraft_ray.client._summaries import listed_runs
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
@@ -44,7 +45,6 @@ if TYPE_CHECKING:
 
 __all__ = ["event_line", "show"]
 
-_STATUSES = ("running", "waiting", "succeeded", "failed", "cancelled")
 _PAGE = 500
 _MAX_TRANSCRIPTS = 50
 _MARKS = {
@@ -79,25 +79,15 @@ def _list_runs(
     after: str | None,
     is_all: bool,
 ) -> None:
-    from agentraft_ray.client import RunFilter, statuses_of  # noqa: PLC0415
-
     wanted = RunFilter(statuses_of(status), pipeline, text)
-
-    async def read() -> tuple[list[RunSummary], str | None]:
-        async with client_of(deployment) as client:
-            page = await client.page(wanted, limit=_PAGE if is_all else limit, after=after)
-            runs = list(page.runs)
-            while page.next is not None and (is_all or len(runs) < limit):
-                page_size = _PAGE if is_all else limit - len(runs)
-                page = await client.page(wanted, limit=page_size, after=page.next)
-                runs += page.runs
-            return runs, page.next
-
-    runs, next_page = asyncio.run(read())
+    page = with_client(
+        deployment,
+        lambda client: listed_runs(client.logs, wanted, None if is_all else limit, after),
+    )
     if printer.as_json:
-        printer.document({"runs": runs, "next": next_page})
+        printer.document(page)
         return
-    if not runs:
+    if not page.runs:
         where = _store_location(deployment)
         printer.note(
             f"no matching runs in {where}"
@@ -106,10 +96,10 @@ def _list_runs(
         )
         return
     printer.table(
-        ("run", "pipeline", "status", "steps", "age", "goal"), [_row(run) for run in runs]
+        ("run", "pipeline", "status", "steps", "age", "goal"), [_row(run) for run in page.runs]
     )
-    if next_page is not None:
-        printer.note(f"For more runs, use --after {next_page} or --all")
+    if page.next is not None:
+        printer.note(f"For more runs, use --after {page.next} or --all")
 
 
 @click.command()
@@ -141,7 +131,7 @@ def _list_runs(
 @click.option(
     "--status",
     multiple=True,
-    type=click.Choice(_STATUSES),
+    type=click.Choice(STATUSES),
     help="List only runs with this status. May be repeated.",
 )
 @click.option("--pipeline", default="", help="List only runs of this pipeline.")
@@ -198,19 +188,18 @@ def _show_run(
         raise click.UsageError("--attempt requires --step.")
     transcript = transcript or step is not None
 
-    async def read() -> _Report:
-        async with client_of(deployment) as client:
-            report = await _read_report(
-                client,
-                run_id,
-                log=(printer.as_json and not transcript) if log is None else log,
-                outputs=outputs,
-            )
-            if transcript:
-                report.transcripts = await _read_transcripts(client, report.view, step, attempt)
-            return report
+    async def read(client: Client) -> _Report:
+        report = await _read_report(
+            client,
+            run_id,
+            log=(printer.as_json and not transcript) if log is None else log,
+            outputs=outputs,
+        )
+        if transcript:
+            report.transcripts = await _read_transcripts(client, report.view, step, attempt)
+        return report
 
-    report = asyncio.run(read())
+    report = with_client(deployment, read)
     if not printer.as_json:
         _print_report(printer, report, full=full)
         return
@@ -319,17 +308,16 @@ def _print_events(
     follow: bool,
     after: str | None,
 ) -> None:
-    async def read() -> None:
-        async with client_of(deployment, follows=follow) as client:
-            wanted = run_id or await _newest(client, deployment)
-            events = client.follow(wanted, after) if follow else client.events(wanted, after)
-            async for event in events:
-                if printer.as_json:
-                    click.echo(as_json(event.to_dict()))
-                else:
-                    printer.line(event_line(event))
+    async def read(client: Client) -> None:
+        wanted = run_id or await _newest(client, deployment)
+        events = client.follow(wanted, after) if follow else client.events(wanted, after)
+        async for event in events:
+            if printer.as_json:
+                click.echo(as_json(event.to_dict()))
+            else:
+                printer.line(event_line(event))
 
-    asyncio.run(read())
+    with_client(deployment, read, follows=follow)
 
 
 def event_line(event: Event) -> str:

@@ -38,6 +38,7 @@ __all__ = [
     "STATUSES",
     "RunFilter",
     "list_page",
+    "listed_runs",
     "live_metas",
     "status_of",
     "statuses_of",
@@ -281,6 +282,19 @@ async def list_page(logs: RunLogs, wanted: RunFilter, limit: int, after: str | N
         tuple(await summaries_of(logs, found)),
         f"{'f' if is_finished else 'u'}.{before.number}.{before.run_id}",
     )
+
+
+async def listed_runs(
+    logs: RunLogs, wanted: RunFilter, limit: int | None = None, after: str | None = None
+) -> RunPage:
+    """Read pages until there are `limit` runs or no more runs, and join them."""
+    runs: list[RunSummary] = []
+    while True:
+        count = MAX_PAGE_RUNS if limit is None else min(MAX_PAGE_RUNS, limit - len(runs))
+        page = await list_page(logs, wanted, count, after)
+        runs += page.runs
+        if (after := page.next) is None or len(runs) == limit:
+            return RunPage(tuple(runs), after)
 
 
 async def _listed(
