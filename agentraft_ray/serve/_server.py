@@ -22,7 +22,7 @@ from agentraft_ray.serve._services import Opening, Services
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, with_token
 
-__all__ = ["ListenAddress", "listening", "run", "serving"]
+__all__ = ["ListenAddress", "listening", "run"]
 
 # With a higher limit, subprocesses are slow to close inherited descriptors.
 _MAX_OPEN_FILES = 65_536
@@ -132,16 +132,6 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddres
                 await work
 
     asyncio.run(main())
-
-
-@asynccontextmanager
-async def serving(settings: ServeSettings, opening: Opening) -> AsyncIterator[ListenAddress]:
-    """Serve on a free loopback port, on the running event loop, during the context."""
-    settings, token = with_token(settings)
-    app = create_app(settings, opening)
-    with listening("127.0.0.1", 0) as found:
-        async with _served(app, opening, found, handles_signals=False):
-            yield ListenAddress(_url("127.0.0.1", found), token)
 
 
 @asynccontextmanager

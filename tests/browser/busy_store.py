@@ -29,9 +29,9 @@ from agentraft_ray.checkpoint._run_store import NewRun
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.limits import Limits
-from agentraft_ray.serve._server import serving
 from agentraft_ray.serve._services import LocalHost, Services
 from agentraft_ray.serve.settings import ServeSettings
+from tests.serve.served import serving
 
 STEPS = 7
 RECORDS = STEPS + 3  # Plus the admitted, claimed and finished records.

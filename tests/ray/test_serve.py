@@ -13,10 +13,10 @@ from agentraft_ray import wrap
 from agentraft_ray.client import Client
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.serve._cluster_host import ClusterHost
-from agentraft_ray.serve._server import serving
 from agentraft_ray.serve._services import Services
 from agentraft_ray.serve.settings import ServeSettings
 from tests.ray.pipelines import DELEGATING
+from tests.serve.served import serving
 
 pytestmark = pytest.mark.ray
 

@@ -27,9 +27,10 @@ from agentraft_ray import (
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.serve._auth import Approval, new_token
-from agentraft_ray.serve._server import ListenAddress, serving
-from agentraft_ray.serve._services import LocalHost, Services
-from agentraft_ray.serve.settings import ServeSettings
+from agentraft_ray.serve._server import ListenAddress, _served, _url, listening
+from agentraft_ray.serve._services import LocalHost, Opening, Services
+from agentraft_ray.serve.app import create_app
+from agentraft_ray.serve.settings import ServeSettings, with_token
 from agentraft_ray.verifier import CallableVerifier
 
 LIMITS = Limits(lease_ttl_s=2.0)
@@ -239,6 +240,16 @@ async def frames_of(response: httpx.Response) -> AsyncIterator[dict[str, Any]]:
 
 
 @asynccontextmanager
+async def serving(settings: ServeSettings, opening: Opening) -> AsyncIterator[ListenAddress]:
+    """Serve on a free loopback port, on the running event loop, during the context."""
+    settings, token = with_token(settings)
+    app = create_app(settings, opening)
+    with listening("127.0.0.1", 0) as found:
+        async with _served(app, opening, found, handles_signals=False):
+            yield ListenAddress(_url("127.0.0.1", found), token)
+
+
+@asynccontextmanager
 async def served(
     store: InMemoryCheckpointStore | None = None,
     *,
@@ -275,8 +286,8 @@ async def served(
             await client.close()
 
     async with serving(chosen, opening) as address:
-        with_token = {"Authorization": f"Bearer {token or address.token}"}
+        headers = {"Authorization": f"Bearer {token or address.token}"}
         async with httpx.AsyncClient(
-            base_url=address.url, headers=with_token, timeout=20, verify=_NO_AUTHORITIES
+            base_url=address.url, headers=headers, timeout=20, verify=_NO_AUTHORITIES
         ) as client:
             yield Served(address, client, opened[0])
