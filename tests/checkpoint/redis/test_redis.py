@@ -135,7 +135,7 @@ class Twins:
             case "admit":
                 await self.both(
                     lambda s: s.admit(
-                        run_id, b"d", b"first", chain(GENESIS, b"first"), [(b"x", b"1")]
+                        NewRun(run_id, b"d", b"first", chain(GENESIS, b"first"), ((b"x", b"1"),))
                     )
                 )
             case "push":
