@@ -77,7 +77,7 @@ def is_application(module: str, packages: Collection[str]) -> bool:
 
 def function_digest(function: object) -> str:
     """Return a digest of the definition of a function, or "" if its source is not available."""
-    code = getattr(function, "__code__", None)
+    code = getattr(function, "__code__", None) or getattr(type(function).__call__, "__code__", None)
     return _definition_digest(code, code.co_filename) if isinstance(code, CodeType) else ""
 
 

@@ -5,9 +5,14 @@ Neither is part of the pipeline's fingerprint, which determines whether a run ca
 
 from __future__ import annotations
 
+import contextlib
+import re
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
+from datetime import date, timedelta
+from decimal import Decimal
 from enum import Enum
+from fractions import Fraction
 from functools import cache, partial
 from pathlib import PurePath
 from typing import Any
@@ -36,6 +41,7 @@ __all__ = [
 
 _MAX_DEPTH = 12  # The depth to which settings are compared. It also ends cycles.
 _SCALARS = (str, bytes, int, float)
+_CONSTANTS = (Decimal, Fraction, date, timedelta)  # Their text is the same in every process.
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +53,8 @@ class StepVersion:
         code: A digest of the step's module and the application's modules that it imports, or "" if
             the step runs none of the user's code.
         has_source: Whether all that code is in files, so that `code` changes with it.
-        definition: A digest of the step's own function and the names of its agent's tools.
+        definition: A digest that changes when an edit may have removed a call from the step. It
+            covers the step's own function, its agent's tools, and `code` or the declared version.
     """
 
     settings: dict[str, str]
@@ -111,7 +118,7 @@ def _version(
         settings,
         short_digest(code) if survey.code else "",
         all(map(has_source, survey.modules)),
-        short_digest(survey.definition),
+        short_digest(survey.definition, step.version or code[0]),
     )
 
 
@@ -163,9 +170,11 @@ class _Survey:
         }
 
     def describe(self, value: Any, depth: int = _MAX_DEPTH) -> object:
-        """Return a setting as plain data. A function is described by its name."""
-        if isinstance(value, Enum | PurePath):
+        """Return a setting as plain data. A function is described by its name and parameters."""
+        if isinstance(value, (Enum, PurePath, *_CONSTANTS)):
             return str(value)
+        if isinstance(value, re.Pattern):
+            return value.pattern, value.flags
         if value is None or isinstance(value, _SCALARS):
             return value
         inner = partial(self.describe, depth=depth - 1)
@@ -175,13 +184,15 @@ class _Survey:
             return inner((value.func, value.args, value.keywords))
         if callable(value):
             self._note(value)
-        elif (fields := fields_of(value)) is not None:
+            is_own = is_application(_module_of(value), self._packages)
+            return _name_of(value), inner(_parameters_of(value)) if is_own else None
+        if (fields := fields_of(value)) is not None:
             names = sorted(
                 (name for name in fields if fields[name] is not None or isinstance(value, Mapping)),
                 key=str,
             )
             return [(str(name), inner(fields[name])) for name in names]
-        elif isinstance(value, list | tuple | Set):
+        if isinstance(value, list | tuple | Set):
             return [*map(inner, sorted(value, key=str) if isinstance(value, Set) else value)]
         return _name_of(value)
 
@@ -231,6 +242,24 @@ def _layers(function: Any) -> list[object]:
     marks = getattr(function, "__dict__", {})
     inner = marks.get("recorded_function") or marks.get("__wrapped__")
     return [function, *([] if inner is None else _layers(inner))]
+
+
+def _parameters_of(function: object) -> list[object]:
+    """Return the immutable values that a closure or a callable object was created with.
+
+    Mutable values are omitted, because they may be caches. So are private attributes.
+    """
+    if isinstance(function, type):
+        return []
+    values = [*(getattr(function, "__defaults__", None) or ())]
+    values += (getattr(function, "__kwdefaults__", None) or {}).values()
+    for cell in getattr(function, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # The variable has not been assigned yet.
+            values.append(cell.cell_contents)
+    fields = getattr(getattr(function, "__self__", function), "__dict__", {})
+    values += [value for name, value in fields.items() if not name.startswith("_")]
+    kinds = (*_SCALARS, *_CONSTANTS, Enum, PurePath, re.Pattern, tuple, frozenset)
+    return [value for value in values if isinstance(value, kinds)]
 
 
 def _module_of(item: object) -> str:

@@ -166,7 +166,9 @@ def openai_agents(
         return {
             "agents": [(one.instructions, one.prompt, *_model_of(one)) for one in reachable],
             "run": (prompt, max_turns, *_model_of(config)),
-            "tools": sorted(tool.name for one in reachable for tool in one.tools),
+            "tools": sorted(
+                tool.name for one in reachable for tool in (*one.tools, *one.mcp_servers)
+            ),
         }
 
     undeclared = other_tools(_function_tools(reachable), effects, guard)

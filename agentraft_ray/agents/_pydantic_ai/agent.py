@@ -208,7 +208,7 @@ def pydantic_ai(
                 for one in (agent, *sub_agents)
             ],
             "run": (prompt, instructions, *_model_of(model, model_settings)),
-            "tools": sorted(tools),
+            "tools": sorted([*tools, *(toolset.label for toolset in agent.toolsets)]),
         }
 
     returns = annotation_of(output_spec) if returns is None else returns

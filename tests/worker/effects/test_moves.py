@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import importlib
+import sys
 from dataclasses import replace
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -366,3 +370,44 @@ async def test_resume_after_an_edit_of_a_later_step(effect: str, status: str) ->
     async with coordinator_for(*earlier, edited, store=bank.store) as coordinator:
         await coordinator.approve(TASK.id, "review")
         assert (await coordinator.resume(TASK.id)).status == status
+
+
+APPLICATION = """
+from agentraft_ray import Guard, NonRetryableError, Pipeline, Step
+
+@Guard().effect
+def {effect}(order):
+    return "Paid."
+
+def prepare():
+    return {helper}
+
+def first(ctx):
+    return prepare()
+
+def second(ctx):
+    {second}
+
+pipeline = Pipeline([Step("first", first, version={version!r}), Step("second", second)])
+"""
+
+
+@pytest.mark.parametrize(("version", "status"), [("", "waiting"), ("1", "succeeded")])
+async def test_edited_helper_needs_an_answer_unless_the_step_declares_a_version(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, status: str
+) -> None:
+    store, module = InMemoryCheckpointStore(), f"shop_{status}"
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def release(**parts: str) -> Any:
+        (tmp_path / f"{module}.py").write_text(APPLICATION.format(version=version, **parts))
+        importlib.invalidate_caches()
+        monkeypatch.delitem(sys.modules, module, raising=False)
+        return coordinator_for(*importlib.import_module(module).pipeline.steps, store=store)
+
+    failing = "raise NonRetryableError('a bug')"
+    async with release(effect="refund", helper="refund('A')", second=failing) as coordinator:
+        await coordinator.run(TASK)
+    moved = "return pay_back('A')"
+    async with release(effect="pay_back", helper="'Ready.'", second=moved) as coordinator:
+        assert (await coordinator.retry(TASK.id)).status == status
