@@ -96,8 +96,9 @@ def _settings_files() -> list[Path]:
 def _search_starts() -> list[Path]:
     main = sys.modules.get("__main__")
     script = getattr(main, "__file__", None) or ""
-    is_script = script.endswith(".py") and getattr(main, "__spec__", None) is None
-    starts = [Path(script).absolute().parent] if is_script else []
+    # The location of a tool, such as pytest or our own command, says nothing about the project.
+    is_tool = "-packages" in script or getattr(main, "__package__", None) == "agentraft_ray"
+    starts = [Path(script).resolve().parent] if script.endswith(".py") and not is_tool else []
     try:
         return [Path.cwd(), *starts]
     except FileNotFoundError:  # The working directory has been deleted.

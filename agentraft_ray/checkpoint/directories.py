@@ -10,6 +10,7 @@ import os
 from pathlib import Path
 
 from agentraft_ray._util.settings_files import project_directory, read_settings
+from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["data_directory", "default_directory"]
 
@@ -25,10 +26,22 @@ def default_directory() -> Path:
     """Return the setting `directory`, else `AGENTRAFT_HOME`, else `.agentraft` in the project.
 
     If the project is Ray's temporary copy of a job's code, `~/.agentraft` is used instead.
+
+    Raises:
+        InvalidConfig: The working directory has a store that is not the project's.
     """
     configured = read_settings(["directory"]).get("directory")
     named = os.environ.get("AGENTRAFT_HOME") if configured is None else str(configured.value)
-    return _outside_ray_cache(Path(named) if named else project_directory() / _NAME)
+    if named:
+        return _outside_ray_cache(Path(named))
+    default, here = project_directory() / _NAME, Path(_NAME)
+    # A new settings file changes the project's directory, and a new store would repeat effects.
+    if any(here.glob("appendonly*")) and here.resolve() != default.resolve():
+        raise InvalidConfig(
+            f"The embedded store must have one location, got {default} from the settings file and "
+            f"a store in {here.resolve()}. Set directory in the settings file, or AGENTRAFT_HOME."
+        )
+    return _outside_ray_cache(default)
 
 
 def data_directory(wanted: Path | str | None = None) -> Path:

@@ -175,3 +175,35 @@ def test_coordinator_created_during_an_evaluation_keeps_the_configured_store() -
     with evaluation_process():
         store = store_of_wrap()
     assert isinstance(store, RedisCheckpointStore)
+
+
+@pytest.mark.parametrize("moved_by", ["a parent's file", "AGENTRAFT_CONFIG"])
+def test_new_settings_file_does_not_abandon_a_store(
+    project: Path, monkeypatch: pytest.MonkeyPatch, moved_by: str
+) -> None:
+    data = project / "jobs" / ".agentraft"
+    (data / "appendonlydir").mkdir(parents=True)
+    configure("")
+    if moved_by == "AGENTRAFT_CONFIG":
+        monkeypatch.setenv("AGENTRAFT_CONFIG", str(project / "agentraft.toml"))
+    monkeypatch.chdir(data.parent)
+    with pytest.raises(InvalidConfig, match="Set directory"):
+        store_of_wrap(store="embedded")
+    monkeypatch.setenv("AGENTRAFT_HOME", str(data))
+    assert store_of_wrap(store="embedded").directory == data
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [["link.py"], ["-m", "job"]])
+def test_program_finds_its_project_from_elsewhere(
+    project: Path, tmp_path_factory: pytest.TempPathFactory, start: list[str]
+) -> None:
+    configure('prefix = "shop"\n')
+    (project / "job.py").write_text(
+        "from agentraft_ray.client import Client\nprint(Client().store.keys.prefix)"
+    )
+    elsewhere = tmp_path_factory.mktemp("elsewhere")
+    (elsewhere / "link.py").symlink_to(project / "job.py")
+    environment = os.environ | {"PYTHONPATH": os.pathsep.join([str(ROOT), str(project)])}
+    found = subprocess.check_output([sys.executable, *start], cwd=elsewhere, env=environment)
+    assert found.split() == [b"shop"]
