@@ -691,6 +691,7 @@ class StepRunner:
             asked.keys_of,
             prices=dict(compiled.prices),
             voter=asked.voter or None,
+            voters=plan.step(step).voters,
         )
         return RunningStep(
             self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay, outputs

@@ -54,6 +54,8 @@ class BaseContext:
     # The prices given as `wrap(prices=)`.
     prices: Mapping[str, Price] = field(default_factory=dict, repr=False, compare=False)
     voter: str | None = None
+    # The voters of all stages, with which `llm` checks its keys and URLs.
+    voters: tuple[tuple[str, ...], ...] = field(default=(), repr=False, compare=False)
     _unpriced = 0  # The number of charges in `cost` whose price is unknown.
 
     @property

@@ -209,17 +209,12 @@ class Step:
             raise InvalidPipeline(
                 f"step {self.name!r}: fn must be callable with one argument, the step context."
             )
-        for name in ("max_retries", "max_errors", "timeout_s"):
-            value = getattr(self, name)
-            if value is not None and value < 0:
-                raise InvalidPipeline(
-                    f"step {self.name!r}: {name} must not be negative, got {value}."
-                )
-        if self.timeout_s == 0:
+        if not isinstance(self.version, str):
             raise InvalidPipeline(
-                f"step {self.name!r}: timeout_s must be positive, got 0. Leave it out for no "
-                "timeout."
+                f"step {self.name!r}: version must be a string, got {self.version!r}. Write "
+                'version="2", for example.'
             )
+        self._check_limits()
         if self.vote is not None and not isinstance(self.vote, Vote):
             raise InvalidPipeline(
                 f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
@@ -233,11 +228,24 @@ class Step:
         if inspect.isfunction(self.fn) and (
             check := vars(self.fn).get("check_voters")
         ):  # see `llm`
-            check([name for stage in (self.vote.stages if self.vote else ()) for name in stage])
+            check(self.vote.stages if self.vote else ())
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
             self.after = (self.after,)
         _check_ray_options(self.name, self.ray_options or {})
+
+    def _check_limits(self) -> None:
+        for name in ("max_retries", "max_errors", "timeout_s"):
+            value = getattr(self, name)
+            if value is not None and value < 0:
+                raise InvalidPipeline(
+                    f"step {self.name!r}: {name} must not be negative, got {value}."
+                )
+        if self.timeout_s == 0:
+            raise InvalidPipeline(
+                f"step {self.name!r}: timeout_s must be positive, got 0. Leave it out for no "
+                "timeout."
+            )
 
     def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
         """Call the step's function directly, without verifying its output."""

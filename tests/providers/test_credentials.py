@@ -6,7 +6,17 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import LLMVerifier, Pipeline, RulesVerifier, Step, Task, Vote, llm, wrap
+from agentraft_ray import (
+    LLMVerifier,
+    Pipeline,
+    RulesVerifier,
+    Step,
+    StepContext,
+    Task,
+    Vote,
+    llm,
+    wrap,
+)
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer, Reply
 
@@ -101,3 +111,22 @@ async def test_each_voter_gets_its_own_key(server: ModelServer) -> None:
             assert (await coordinator.run(Task("Add up the bill"))).output == "18"
     sent = [request.headers["authorization"] for request in (*server.requests, *other.requests)]
     assert sent == ["Bearer first", "Bearer second"]
+
+
+@pytest.mark.parametrize(
+    "options", [{"base_url": {"openai:A": URL}}, {"base_url": {"openai:a": URL}, "api_key": KEY}]
+)
+async def test_wrapped_step_is_checked_before_its_first_request(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
+) -> None:
+    monkeypatch.setenv("OPENAI_BASE_URL", server.base_url("openai"))
+    server.script, ask = lambda _: Reply(text="18"), llm("{goal}", **options)
+
+    async def total(ctx: StepContext) -> Any:
+        return await ask(ctx)
+
+    step = Step("total", total, vote=Vote(voters=[["openai:b", "openai:b"], ["openai:a"]]))
+    async with wrap(Pipeline([step]), verifier=RulesVerifier()) as coordinator:
+        result = await coordinator.run(Task("Add up the bill"))
+    assert (result.status, server.requests) == ("failed", [])
+    assert "must" in str(result.error)

@@ -99,12 +99,18 @@ def llm(
             provider, name, key, region, url, temperature, max_tokens, limits, reply=form.request
         )
 
-    def check_voters(voters: Sequence[str]) -> None:
+    def check_voters(stages: Sequence[Sequence[str]]) -> None:
+        voters = [name for stage in stages for name in stage]
         configs = map(config_of, [*voters, *([model] if model or not voters else [])])
         servers.check([f"{config.provider}:{config.model}" for config in configs])
 
     async def step(ctx: StepContext) -> Any:
         config = config_of(name := ctx.voter or model)
+        if base_url or api_key:  # `Step` cannot check a function that other code calls.
+            try:
+                check_voters(ctx.voters or [[str(name)]])
+            except InvalidConfig as error:
+                raise NonRetryableError(str(error)) from None
 
         async def ask(system: str, prompt: str) -> str:
             return await _reply(config, system, prompt)
