@@ -119,7 +119,7 @@ def cli() -> None:
 
     \b
     A batch over a table:
-      agentraft batch run app:pipeline tickets.csv --name november
+      agentraft batch run app:pipeline tickets.csv --name november --goal Answer
       agentraft batch status november
       agentraft review --batch november
       agentraft batch export november results.csv

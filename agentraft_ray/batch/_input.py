@@ -175,7 +175,7 @@ class RowReader:
                 }
                 if names:
                     fix = (
-                        "Pass goal="
+                        "Pass goal= or --goal"
                         if setting == "goal"
                         else f"Correct the {setting.replace('_', ' ')}"
                     )

@@ -125,6 +125,7 @@ def test_order_of_rows_can_be_required(database: Path) -> None:
         "select c from t",
         "select 1; select 2",
         "delete from t",
+        pytest.param("select '\ud800'", id="surrogate"),
         "create table u as select * from t",
         "create temp view u as select * from t",
         "pragma user_version",
