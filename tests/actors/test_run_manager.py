@@ -16,8 +16,7 @@ from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.definitions import definition_of, load_compiled
 from agentraft_ray.actors.rpc import names
 from agentraft_ray.actors.rpc.messages import decode, encode
-from agentraft_ray.cluster import Cluster
-from agentraft_ray.cluster._client import Subscriber
+from agentraft_ray.cluster._client import ClusterClient, Subscriber
 from agentraft_ray.errors import (
     AgentRaftError,
     FingerprintMismatch,
@@ -263,9 +262,9 @@ async def test_pipelines_differing_only_in_code_stay_separate(
 
 
 class UserProgram:
-    """A helper that resumes a run in the same way as `Cluster`."""
+    """A helper that resumes a run in the same way as `ClusterClient`."""
 
-    restart = Cluster.restart
+    restart = ClusterClient.restart
 
     def __init__(self, client: Client) -> None:
         self._client = client
