@@ -18,6 +18,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 
 from agentraft_ray._util.import_paths import module_name
+from agentraft_ray._util.syntax import parse
 
 __all__ = [
     "function_digest",
@@ -160,7 +161,7 @@ def _parse(source: bytes | str) -> tuple[str, list[ast.AST]]:
     """Return the digest of source code, and its nodes. Code that does not parse has none."""
     try:
         with warnings.catch_warnings(action="ignore"):  # The import has already shown them.
-            nodes = list(ast.walk(ast.parse(source)))
+            nodes = list(ast.walk(parse(source)))
     except (SyntaxError, ValueError):
         return hashlib.sha256(ascii(source).encode()).hexdigest()[:32], []
     # Unlike `ast.dump`, this omits the empty fields that new versions of Python add.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import contextlib
 import functools
 import importlib
 import inspect
@@ -14,6 +13,7 @@ from collections import abc
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeGuard
 
+from agentraft_ray._util.syntax import parse
 from agentraft_ray._values.instances import family_of, is_data_class
 
 if sys.version_info >= (3, 14):
@@ -37,7 +37,6 @@ __all__ = [
 UNIONS = (typing.Union, types.UnionType)
 _TRANSPARENT = (typing.Annotated, typing.Final, typing.Required, typing.NotRequired)
 _UNKNOWN = Any
-_PARSE_TRIES = 10
 
 
 def is_routine(value: object) -> TypeGuard[Callable[..., Any]]:
@@ -143,7 +142,7 @@ def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
     """Map each name that a module imports under ``TYPE_CHECKING`` to a function that imports it."""
     source = sys.modules.get(module or "")
     try:
-        tree = _parsed(inspect.getsource(source)) if source is not None else ast.Module([], [])
+        tree = parse(inspect.getsource(source)) if source is not None else ast.Module([], [])
     except (OSError, TypeError, SyntaxError):  # the module's source is unavailable
         return {}
     package = getattr(source, "__package__", None)
@@ -168,17 +167,6 @@ def _imported_for_checkers(module: str | None) -> dict[str, Callable[[], Any]]:
                     for name in line.names
                 }
     return found
-
-
-def _parsed(source: str) -> ast.Module:
-    """Parse source code, retrying on SystemError.
-
-    In Python 3.11.7, concurrent `ast.parse` calls can raise a spurious SystemError.
-    """
-    for _ in range(_PARSE_TRIES - 1):
-        with contextlib.suppress(SystemError):
-            return ast.parse(source)
-    return ast.parse(source)
 
 
 def _import_from(module: str, package: str | None, name: str) -> Any:

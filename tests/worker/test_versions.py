@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import ast
+import importlib
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -69,3 +72,21 @@ def test_cache_of_a_key_does_not_belong_to_the_version() -> None:
 def test_version_must_be_text(version: Any) -> None:
     with pytest.raises(InvalidPipeline, match="version must be a string"):
         Step("total", str, version=version)
+
+
+def test_version_survives_a_parser_that_another_thread_disturbs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A coordinator loads a pipeline in several threads when it recovers runs."""
+    (tmp_path / "disturbed_shop.py").write_text("def total(ctx):\n    return 1\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    parse, errors = ast.parse, [SystemError("AST constructor recursion depth mismatch")]
+
+    def disturbed(*args: Any, **kwargs: Any) -> Any:
+        if errors and b"def total" in (args[0] if isinstance(args[0], bytes) else b""):
+            raise errors.pop()
+        return parse(*args, **kwargs)
+
+    monkeypatch.setattr(ast, "parse", disturbed)
+    assert wrap(Pipeline([importlib.import_module("disturbed_shop").total])).compiled.code
+    assert not errors

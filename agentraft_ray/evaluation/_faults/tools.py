@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from agentraft_ray._util.declarations import declaration_on
+from agentraft_ray._util.syntax import parse
 from agentraft_ray.pipeline import Pipeline
 
 __all__ = ["known_tools"]
@@ -39,7 +40,7 @@ def _called_by(fn: Any) -> Iterator[str]:
     ):
         return
     try:
-        tree = ast.parse(textwrap.dedent(inspect.getsource(function)))
+        tree = parse(textwrap.dedent(inspect.getsource(function)))
         variables = {**function.__globals__, **inspect.getclosurevars(function).nonlocals}
     except (OSError, SyntaxError, ValueError):
         return
