@@ -17,7 +17,7 @@ from click.testing import CliRunner
 from ray.serve.context import _get_global_client
 
 from agentraft_ray import Limits, RunResult, Task, Verifier, wrap
-from agentraft_ray._cli.cluster import fleet as fleet_command
+from agentraft_ray._cli.cluster import status as status_command
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMPairClassifier, VLLMVerifier
 from benchmarks.harness.runs import map_blocking
@@ -132,7 +132,7 @@ def test_shadow_version_is_promoted_while_runs_continue(cluster: Cluster) -> Non
     assert len(servers(models.encoder())) == 1  # another threshold needs no other server
     assert (
         f"live    {before.shadow.version}"
-        in CliRunner().invoke(fleet_command, catch_exceptions=False).output
+        in CliRunner().invoke(status_command, catch_exceptions=False).output
     )
 
 
