@@ -22,6 +22,7 @@ from benchmarks.faults.measure import (
     TrialResult,
     added,
     count_of,
+    run_in_sandbox,
     sandbox_of,
 )
 from benchmarks.faults.scenario import Kind, Scenario, TrialModel
@@ -62,7 +63,9 @@ async def live_counts(
 
     async def run(trial: int) -> None:
         async with slots:
-            result = (await sandbox.measure(task_of(model.key, trial, f"live-{trial}"))).result
+            result = (
+                await run_in_sandbox(sandbox, task_of(model.key, trial, f"live-{trial}"))
+            ).result
         parts.append(_counts(model, trial, result))
         progress(len(parts), trials)
 

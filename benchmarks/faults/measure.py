@@ -14,9 +14,10 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent import futures
 from typing import NamedTuple
 
-from agentraft_ray import Pipeline, RunResult, wrap
+from agentraft_ray import Pipeline, RunResult, Task, wrap
 from agentraft_ray._protocol.records import RolledBack
-from agentraft_ray.evaluation._faults.sandbox import Sandbox
+from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
+from agentraft_ray.evaluation._faults.sandbox import Sandbox, SandboxRun
 from agentraft_ray.verifier.base import Verifier
 from benchmarks.faults.scenario import TRUTH, Kind, Scenario, TrialModel
 from benchmarks.faults.simulated import SimulatedPanel, pipeline_of, policy_of, task_of
@@ -90,7 +91,7 @@ def local_counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts
     )
 
     async def count(trial: int) -> Counts:
-        run = await sandbox.measure(task_of(scenario, seed, trial))
+        run = await run_in_sandbox(sandbox, task_of(scenario, seed, trial))
         rollbacks = sum(isinstance(record, RolledBack) for record in run.recording.records)
         return count_of(result_of(run.result, rollbacks), model.right_unprotected(trial))
 
@@ -174,3 +175,13 @@ def measure(
 
 def _leave_interrupts_to_the_parent() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+
+async def run_in_sandbox(sandbox: Sandbox, task: Task, *, verifies: bool = True) -> SandboxRun:
+    """Run a task without injecting a fault, for steps that simulate their own faults.
+
+    All tools are allowed, and failures are not logged.
+    """
+    interceptor = TrialInterceptor(Safety(allowed=None), verifies=verifies)
+    interceptor.is_quiet = True
+    return await sandbox.run(task, task.id, interceptor)

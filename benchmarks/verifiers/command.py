@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -12,7 +13,7 @@ import click
 
 from agentraft_ray import Verifier
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.train import training_documents
+from agentraft_ray.evaluation._training.train import TRAINING_RECORD
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
 from benchmarks.harness import options
@@ -172,3 +173,13 @@ def _measure_pairs(
     )
     print(table_of_twins(found))
     return found
+
+
+def training_documents(model: Path) -> set[str]:
+    """Return the documents on which `agentraft verifier train` trained a model, if any."""
+    record = model / TRAINING_RECORD
+    return (
+        set(json.loads(record.read_text(encoding="utf-8"))["trained_on"])
+        if record.is_file()
+        else set()
+    )

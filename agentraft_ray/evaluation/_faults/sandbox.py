@@ -19,7 +19,7 @@ from agentraft_ray.client._views import WaitView
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor, without_verifiers
+from agentraft_ray.evaluation._faults.injection import TrialInterceptor, without_verifiers
 from agentraft_ray.evaluation._faults.recording import Recording, read_recording
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Pipeline, Task
@@ -119,15 +119,6 @@ class Sandbox:
         """Run a task from its beginning."""
         async with self._coordinator(interceptor) as coordinator:
             return await self._finish(coordinator, run_id, task, interceptor, 0, FREE)
-
-    async def measure(self, task: Task, *, verifies: bool = True) -> SandboxRun:
-        """Run a task without injecting a fault, for steps that simulate their own faults.
-
-        All tools are allowed, and failures are not logged.
-        """
-        interceptor = TrialInterceptor(Safety(allowed=None), verifies=verifies)
-        interceptor.is_quiet = True
-        return await self.run(task, task.id, interceptor)
 
     async def resume(self, cut: int, interceptor: TrialInterceptor) -> SandboxRun:
         """Copy the first `cut` log records of the fault-free run, and continue from there."""

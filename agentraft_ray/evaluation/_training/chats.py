@@ -14,7 +14,7 @@ from agentraft_ray._values.content import structured
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["BadLine", "Chat", "read_chats", "trace_of_chat"]
+__all__ = ["BadLine", "Chat", "numbered_lines", "read_chats", "trace_of_chat"]
 
 _PROMPT_ROLES = {"system": "system", "developer": "system", "user": "user"}
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -55,12 +55,20 @@ def read_chats(path: Path, effects: Collection[str] = ()) -> Iterator[Chat | Bad
         InvalidConfig: The compressed data is damaged.
         OSError: The file cannot be read.
     """
+    for number, line in numbered_lines(path):
+        yield _chat(number, line, effects)
+
+
+def numbered_lines(path: Path) -> Iterator[tuple[int, bytes]]:
+    """Yield the lines of a plain or gzip file that are not blank, with their numbers.
+
+    Raises:
+        InvalidConfig: The compressed data is damaged.
+    """
     with path.open("rb") as raw:
         lines = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(_GZIP_MAGIC) else raw
         try:
-            for number, line in enumerate(lines, 1):
-                if line.strip():
-                    yield _chat(number, line, effects)
+            yield from ((number, line) for number, line in enumerate(lines, 1) if line.strip())
         except (EOFError, zlib.error, gzip.BadGzipFile) as error:
             raise InvalidConfig(f"{path} is not a valid, complete gzip file: {error}.") from None
 

@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import gzip
 import hashlib
 import itertools
 import json
 import math
 import random
 import re
-import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType, InvalidConfig
+from agentraft_ray.evaluation._training.chats import numbered_lines
 from agentraft_ray.verifier._evidence import Evidence, sentences, terms
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.grounding import given_to
@@ -101,16 +100,10 @@ def read_outputs(path: Path) -> list[LabelledOutput]:
         InvalidConfig: A line is invalid, or the compressed data is damaged.
         OSError: The file cannot be read.
     """
-    data = path.read_bytes()
-    try:
-        lines = (gzip.decompress(data) if data.startswith(b"\x1f\x8b") else data).splitlines()
-    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-        raise InvalidConfig(f"{path} is not a valid, complete gzip file: {error}.") from None
     outputs = []
-    for number, line in enumerate(lines, 1):
+    for number, line in numbered_lines(path):
         try:
-            if line.strip():
-                outputs.append(_output(strict_json(line.decode("utf-8-sig"))))
+            outputs.append(_output(strict_json(line.decode("utf-8-sig"))))
         except (ValueError, TypeError) as error:
             raise InvalidConfig(f"{path}, line {number}: {error}") from None
     return outputs

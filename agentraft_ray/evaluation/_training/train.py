@@ -32,18 +32,8 @@ from agentraft_ray.verifier.calibration._measurement import auroc, verify_cases
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
 _MIN_TRAINING_OUTPUTS = 10  # The minimum number of outputs with each label.
-_RECORD = "training.json"
+TRAINING_RECORD = "training.json"
 _RELEVANT_LABELS = {ErrorType.NONE, ErrorType.HALLUCINATION, ErrorType.CONTRADICTION}
-
-
-def training_documents(model: Path) -> set[str]:
-    """Return the documents that a model was trained on, if this command created it."""
-    record = model / _RECORD
-    return (
-        set(json.loads(record.read_text(encoding="utf-8"))["trained_on"])
-        if record.is_file()
-        else set()
-    )
 
 
 def train(
@@ -77,7 +67,7 @@ def train(
         "settings": settings._asdict(),
         "trained_on": sorted({output.document for output in training}),
     }
-    (out / _RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+    (out / TRAINING_RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
     print(f"Saved. Use it with FaithfulnessVerifier(model={str(out)!r}).", flush=True)
     print(f"Verifying {len(cases)} held-out outputs. Parentheses hold 95% intervals.", flush=True)
     without = _measure("without a model", FaithfulnessVerifier(), cases)

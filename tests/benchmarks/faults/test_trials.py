@@ -19,7 +19,14 @@ from agentraft_ray.verifier.base import Verifier, VerifyInput
 from agentraft_ray.verifier.composite import QuorumVerifier
 from benchmarks import Outcome, Scenario, evaluate
 from benchmarks.faults import FaultConfig
-from benchmarks.faults.measure import SUCCESS, added, local_counts, result_of, sandbox_of
+from benchmarks.faults.measure import (
+    SUCCESS,
+    added,
+    local_counts,
+    result_of,
+    run_in_sandbox,
+    sandbox_of,
+)
 from benchmarks.faults.scenario import (
     ATTEMPT,
     FAULT,
@@ -109,7 +116,8 @@ async def test_unprotected_outcome_equals_a_run_without_verification() -> None:
     scenario = Scenario(4, FaultConfig(p_fail=0.1, upstream=0.2))
     model, sandbox = TrialModel(scenario, 5), sandbox_of(scenario, pipeline_of(4), SimulatedPanel())
     runs = [
-        await sandbox.measure(task_of(scenario, 5, trial), verifies=False) for trial in range(20)
+        await run_in_sandbox(sandbox, task_of(scenario, 5, trial), verifies=False)
+        for trial in range(20)
     ]
     assert [result_of(run.result).outcome == SUCCESS for run in runs] == [
         model.right_unprotected(trial) for trial in range(20)
@@ -146,8 +154,8 @@ async def test_rejections_record_error_type_and_hint() -> None:
     scenario = Scenario(
         fault=FaultConfig(p_fail=0.5, error_dist={ErrorType.SCOPE_CREEP: 1.0}), recall=1.0, fpr=0.0
     )
-    run = await sandbox_of(scenario, pipeline_of(10), SimulatedPanel()).measure(
-        task_of(scenario, 2, 0)
+    run = await run_in_sandbox(
+        sandbox_of(scenario, pipeline_of(10), SimulatedPanel()), task_of(scenario, 2, 0)
     )
     rejected = [record for record in run.recording.records if isinstance(record, AttemptRejected)]
     assert {record.certificate.error_type for record in rejected} == {"SCOPE_CREEP"}

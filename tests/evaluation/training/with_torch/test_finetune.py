@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from agentraft_ray.evaluation._training.finetune import _freeze, _load
-from agentraft_ray.evaluation._training.train import training_documents
 from agentraft_ray.verifier import VLLMPairClassifier
 from agentraft_ray.verifier._engine_settings import Scores
 from agentraft_ray.verifier.calibration import read_cases
 from agentraft_ray.verifier.faithfulness._pair_classifier import LocalPairClassifier
+from benchmarks.verifiers.command import training_documents
 from tests.evaluation.training.command import verifier_command
 
 pytestmark = pytest.mark.training
