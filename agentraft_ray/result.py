@@ -360,33 +360,30 @@ class ReadableOutputs(Protocol):
 class Commits:
     """The stored verdict and cost of each committed step, collected from a run's records.
 
-    Nothing is collected for a very long pipeline, to bound memory use.
+    Attributes:
+        by_step: The stored verdict and cost by step position. It is None for a very long pipeline,
+            to bound memory use.
     """
 
     def __init__(self) -> None:
-        self._by_step: dict[int, tuple[Certificate, Cost]] | None = {}
+        self.by_step: dict[int, tuple[Certificate, Cost]] | None = {}
 
     def note(self, record: Record) -> None:
         """Update the commits with the next record of the log."""
-        if self._by_step is None:
+        if self.by_step is None:
             return
         if type(record) is StepCommitted:
-            self._by_step[record.certificate.step] = (record.certificate, record.cost)
+            self.by_step[record.certificate.step] = (record.certificate, record.cost)
         elif type(record) is RolledBack:
             for step, _ in record.removed:
-                self._by_step.pop(step, None)
+                self.by_step.pop(step, None)
         elif type(record) is RunAdmitted:
             self.expect(len(record.plan.block) * record.plan.repeats)
 
     def expect(self, steps: int) -> None:
         """Set the number of steps, and stop collecting commits if there are too many."""
         if steps > _MAX_RESULT_STEPS:
-            self._by_step = None
-
-    @property
-    def by_step(self) -> dict[int, tuple[Certificate, Cost]] | None:
-        """The stored verdict and cost by step position, or None for a very long pipeline."""
-        return self._by_step
+            self.by_step = None
 
 
 async def result_of(

@@ -56,7 +56,7 @@ from agentraft_ray.errors import (
     RunIdConflict,
 )
 from agentraft_ray.taxonomy import FREE
-from agentraft_ray.telemetry._tracing import current_trace, tracing
+from agentraft_ray.telemetry._tracing import current_trace, trace_text, tracing
 
 __all__ = ["fork", "replace_expired", "step_identity"]
 
@@ -356,7 +356,7 @@ async def fork(
         plan.fingerprint,
         time.time(),
         (run_id, 0),
-        span.context if span is not None else "",
+        trace_text(span.get_span_context()) if span is not None else "",
         _former_verifiers(origin, plan),
         "" if new_keys else origin.keys_of or run_id,
         step,

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace as dataclass_replace
+from graphlib import CycleError, TopologicalSorter
 from typing import Any, Protocol
 
 from agentraft_ray.errors import InvalidPipeline
@@ -57,7 +59,6 @@ class Pipeline:
             raise InvalidPipeline(f"pipeline {name!r} has no steps. Pass at least one.")
         self._index = self._index_names()
         self._parents = tuple(self._parents_of(position) for position in range(len(self._block)))
-        self._children = self._invert()
         self._reject_cycles()
 
     @classmethod
@@ -150,7 +151,8 @@ class Pipeline:
             index: The position of the step, starting at 0.
         """
         if self.repeats == 1:
-            return self._children[index]
+            position = range(len(self))[index]
+            return tuple(at for at, parents in enumerate(self._parents) if position in parents)
         return (index + 1,) if index + 1 < len(self) else ()
 
     def _index_names(self) -> dict[str, int]:
@@ -176,29 +178,19 @@ class Pipeline:
             )
         return tuple(dict.fromkeys(self._index[name] for name in item.after))
 
-    def _invert(self) -> tuple[tuple[int, ...], ...]:
-        children: list[list[int]] = [[] for _ in self._block]
-        for position, parents in enumerate(self._parents):
-            for parent in parents:
-                children[parent].append(position)
-        return tuple(map(tuple, children))
-
     def _reject_cycles(self) -> None:
-        missing = [len(parents) for parents in self._parents]
-        free = [position for position, count in enumerate(missing) if count == 0]
-        seen = 0
-        while free:
-            seen += 1
-            for child in self._children[free.pop()]:
-                missing[child] -= 1
-                if missing[child] == 0:
-                    free.append(child)
-        if seen < len(self._block):
-            stuck = ", ".join(
-                repr(self._block[position].name) for position, count in enumerate(missing) if count
-            )
+        stuck = dict(enumerate(self._block))
+        sorter = TopologicalSorter(dict(enumerate(self._parents)))
+        with suppress(CycleError):  # The sorter still yields the steps that no cycle blocks.
+            sorter.prepare()
+        while ready := sorter.get_ready():
+            sorter.done(*ready)
+            for position in ready:
+                del stuck[position]
+        if stuck:
+            names = ", ".join(repr(item.name) for item in stuck.values())
             raise InvalidPipeline(
-                f"pipeline {self.name!r} has a cycle among {stuck}. Remove one of their after= "
+                f"pipeline {self.name!r} has a cycle among {names}. Remove one of their after= "
                 "dependencies."
             )
 
@@ -219,6 +211,3 @@ class _Repeated(Sequence[Step]):
         return dataclass_replace(
             self._pipeline.step_at(position), name=self._pipeline.step_name(position)
         )
-
-    def __iter__(self) -> Iterator[Step]:
-        return (self[position] for position in range(len(self)))

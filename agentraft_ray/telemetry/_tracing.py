@@ -464,21 +464,21 @@ class Tracing:
 
     def admission(
         self, plan: Plan, run_id: str, caller: str, *, forked_from: str | None = None
-    ) -> AdmissionSpan:
+    ) -> Span:
         """Start the span for submitting a run, as a child of the caller's span.
 
-        For a fork, `forked_from` is the span context of the original run.
+        For a fork, `forked_from` is the span context of the original run. End the span only for a
+        new run, since an existing run already has a trace.
         """
         name = names.SUBMIT if forked_from is None else names.FORK
         attributes = {names.RUN_ID: run_id, names.AGENT: plan.spec.name}
         links = links_to(self._api, span_context_of(forked_from or ""), names.FORKED)
-        span = self._tracer.start_span(
+        return self._tracer.start_span(
             name.format(pipeline=plan.spec.name),
             context_of(caller),
             attributes=attributes,
             links=links,
         )
-        return AdmissionSpan(span)
 
     def run(self, plan: Plan, run_id: str, root: str) -> RunTrace:
         """Return the `RunTrace` for one ownership period of a run, under the span `root`."""
@@ -510,19 +510,3 @@ class Tracing:
             if wrong:
                 fail(self._api, span, wrong)
             return done
-
-
-class AdmissionSpan:
-    """The span of a run's submission while it is in progress."""
-
-    def __init__(self, span: Span) -> None:
-        self._span = span
-
-    @property
-    def context(self) -> str:
-        """The serialized span context, which the log stores as the root of the run's trace."""
-        return trace_text(self._span.get_span_context())
-
-    def end(self) -> None:
-        """End the span. Call this only for a new run, since an existing run already has a trace."""
-        self._span.end()

@@ -6,7 +6,7 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from agentraft_ray._providers.hooks.event_streams import aws_message
+from agentraft_ray._providers.hooks.event_streams import ServerSentEvents, aws_message
 
 __all__ = ["ANTHROPIC", "CHAT", "CONVERSE", "GEMINI", "RESPONSES", "StreamFormat", "json_text"]
 
@@ -38,11 +38,6 @@ def json_text(arguments: object) -> str:
 
 def _halves(text: str) -> list[str]:
     return [half for half in (text[: len(text) // 2], text[len(text) // 2 :]) if half]
-
-
-def _server_sent(event: Json) -> bytes:
-    name = f"event: {event['type']}\n" if "type" in event else ""
-    return f"{name}data: {json.dumps(event)}\n\n".encode()
 
 
 def _chat_events(body: Json) -> Iterator[Json]:
@@ -166,18 +161,18 @@ def _gemini_events(body: Json) -> Iterator[Json]:
 CHAT = StreamFormat(
     _chat_events,
     lambda code, message: {"error": {"type": code, "code": None, "message": message}},
-    _server_sent,
+    ServerSentEvents.encode,
     end=b"data: [DONE]\n\n",
 )
 RESPONSES = StreamFormat(
     _response_events,
     lambda code, message: {"type": "error", "code": code, "message": message, "param": None},
-    _server_sent,
+    ServerSentEvents.encode,
 )
 ANTHROPIC = StreamFormat(
     _anthropic_events,
     lambda code, message: {"type": "error", "error": {"type": code, "message": message}},
-    _server_sent,
+    ServerSentEvents.encode,
 )
 CONVERSE = StreamFormat(
     _converse_events,
@@ -188,5 +183,5 @@ CONVERSE = StreamFormat(
 GEMINI = StreamFormat(
     _gemini_events,
     lambda code, message: {"error": {"code": int(code), "message": message}},
-    _server_sent,
+    ServerSentEvents.encode,
 )

@@ -56,7 +56,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Task
-from agentraft_ray.telemetry._tracing import Tracing, current_trace, tracing
+from agentraft_ray.telemetry._tracing import Tracing, current_trace, trace_text, tracing
 
 __all__ = [
     "Acknowledged",
@@ -478,7 +478,10 @@ class PendingSubmission:
         self.created = self.is_claimed = False
         self._span = None if spans is None else spans.admission(plan, run_id, parent)
         wanted, stored, self.state = logs.admission(
-            run_id, task, plan, parent if self._span is None else self._span.context
+            run_id,
+            task,
+            plan,
+            parent if self._span is None else trace_text(self._span.get_span_context()),
         )
         self.trace = (
             spans.run(plan, run_id, self.state.trace) if owner and spans is not None else None
