@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import AsyncGenerator, Callable, Hashable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol
 
 from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuard
 from agentraft_ray._providers.models import ModelTraits
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray.limits import ProviderLimits
 
 __all__ = [
@@ -164,14 +165,9 @@ def guard_process(guard: EndpointGuard) -> None:
         _process_guard = guard
 
 
-@contextmanager
-def in_verdict_scope(scope: VerdictScope) -> Iterator[None]:
+def in_verdict_scope(scope: VerdictScope) -> AbstractContextManager[None]:
     """Make requests inside the block use the connections of `scope`."""
-    token = _scope.set(scope)
-    try:
-        yield
-    finally:
-        _scope.reset(token)
+    return assigned(_scope, scope)
 
 
 def current_verdict_scope() -> VerdictScope:

@@ -14,6 +14,7 @@ from agentraft_ray._util.running_step import inheriting_step
 from agentraft_ray._util.thread_pool import ThreadPool
 
 __all__ = [
+    "awaited",
     "default_executor",
     "in_thread",
     "is_async",
@@ -57,7 +58,11 @@ async def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
     """
     if is_async(function):
         return await function(*arguments)
-    result = await user_threads.run(function, *arguments)
+    return await awaited(await user_threads.run(function, *arguments))
+
+
+async def awaited(result: Any) -> Any:
+    """Return the result of a function that may be sync or async."""
     return await result if inspect.isawaitable(result) else result
 
 

@@ -5,20 +5,21 @@ from __future__ import annotations
 import inspect
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray._providers.prices import load_catalogue
-from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.journal.scopes import agent_step
 from agentraft_ray._worker.step_journal import journal_of
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 
 __all__ = [
     "AgentUnfinished",
-    "awaited",
+    "as_final_error",
     "correction",
     "current_step",
     "describe_rejection",
@@ -76,19 +77,18 @@ def running_step() -> StepContext | None:
     return agent_step.get()
 
 
-@contextmanager
-def within(ctx: StepContext) -> Iterator[None]:
+def within(ctx: StepContext) -> AbstractContextManager[None]:
     """Make `ctx` the current step while the context manager is active."""
-    token = agent_step.set(ctx)
+    return assigned(agent_step, ctx)
+
+
+@contextmanager
+def as_final_error() -> Iterator[None]:
+    """Convert InvalidConfig to NonRetryableError, so that the step fails without a retry."""
     try:
         yield
-    finally:
-        agent_step.reset(token)
-
-
-async def awaited(result: Any) -> Any:
-    """Return the result of a function that may be sync or async."""
-    return await result if inspect.isawaitable(result) else result
+    except InvalidConfig as error:
+        raise NonRetryableError(str(error)) from None
 
 
 def correction(ctx: StepContext) -> str | None:

@@ -19,12 +19,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any, NoReturn, Protocol, TypeVar
 
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.effects.arguments import is_same
@@ -708,17 +710,12 @@ class Turn:
             )
         return result
 
-    @contextlib.contextmanager
-    def scope(self, name: str) -> Iterator[None]:
+    def scope(self, name: str) -> AbstractContextManager[None]:
         """Attach the calls, questions and agent runs inside the block to this turn.
 
         The block itself is not recorded as a call.
         """
-        token = current_scope.set(self._scope.child(b"scope", name.encode()))
-        try:
-            yield
-        finally:
-            current_scope.reset(token)
+        return assigned(current_scope, self._scope.child(b"scope", name.encode()))
 
     async def _invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
         try:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Literal, TypeVar, cast, overload
 
 from agentraft_ray._providers.callers import unmetered
-from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.blocking import awaited, in_thread, is_async
 from agentraft_ray._util.declarations import checked_declaration, declaration_on, mark
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, outage_of
@@ -578,8 +578,7 @@ class DeclaredEffect:
         objections = [(verdict.rule, verdict.hint) for verdict in verdicts if not verdict.passed]
         if objections and not self.guard.shadow:
             raise blocked_error(self.name, objections)
-        result = self.function(*args, **call.keywords)
-        return await result if inspect.isawaitable(result) else result
+        return await awaited(self.function(*args, **call.keywords))
 
 
 def effect_of(tool: object) -> DeclaredEffect | None:

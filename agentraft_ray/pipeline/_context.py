@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import random
 import threading
 import time
@@ -12,9 +11,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, overload
 
+from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.declarations import checked_declaration
 from agentraft_ray._util.identity import idempotency_key
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
+from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Price
 from agentraft_ray.pipeline._operations import (
@@ -472,11 +473,6 @@ def _call_unrecorded(fn: Callable[..., Any], args: tuple[Any, ...]) -> Any:
     """
 
     async def called() -> Any:
-        output = fn(*args)
-        return await output if inspect.isawaitable(output) else output
+        return await awaited(fn(*args))
 
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return asyncio.run(called())
-    return called()
+    return called() if has_event_loop() else asyncio.run(called())

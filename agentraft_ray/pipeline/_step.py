@@ -12,6 +12,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any, Literal, TypedDict, Unpack, cast, overload
 
+from agentraft_ray._util.blocking import awaited
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
@@ -260,8 +261,7 @@ class Step:
         Returns:
             The function's output.
         """
-        output = self(ctx)
-        return await output if inspect.isawaitable(output) else output
+        return await awaited(self(ctx))
 
 
 def _check_ray_options(name: str, options: Mapping[str, Any]) -> None:

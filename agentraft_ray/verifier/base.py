@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
 
-from agentraft_ray._util.blocking import in_thread, user_threads
+from agentraft_ray._util.blocking import awaited, in_thread, user_threads
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.tracebacks import described, text_of
 from agentraft_ray._values.content import fields_of
@@ -403,8 +403,7 @@ def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
     async def call(self: Any, request: VerifyInput) -> Any:
         if is_async:
             return await verify(self, listed(request))
-        answer = await user_threads.run(verify, self, listed(request))
-        return await answer if inspect.isawaitable(answer) else answer
+        return await awaited(await user_threads.run(verify, self, listed(request)))
 
     return call
 
@@ -523,8 +522,7 @@ async def answer_of(function: Callable[..., Any], *arguments: Any) -> Any:
     """
 
     async def call() -> Any:
-        result = function(*arguments)
-        return await result if inspect.isawaitable(result) else result
+        return await awaited(function(*arguments))
 
     loop = _caller_loop.get()
     return await (

@@ -23,7 +23,7 @@ Schema = dict[str, Any]
 def render_crds() -> list[Manifest]:
     """Return the definitions of `AgentRaftCluster` and `AgentRaftBatch`."""
     cluster_columns = [
-        _condition_column("Ready"),
+        _column("Ready", "string", '.status.conditions[?(@.type=="Ready")].status'),
         _column("Status", "string", '.status.conditions[?(@.type=="Ready")].reason'),
         _column("Image", "string", ".spec.image"),
     ]
@@ -45,10 +45,6 @@ def render_crds() -> list[Manifest]:
 
 def _column(name: str, kind: str, path: str) -> dict[str, str]:
     return {"name": name, "type": kind, "jsonPath": path}
-
-
-def _condition_column(condition: str) -> dict[str, str]:
-    return _column(condition, "string", f'.status.conditions[?(@.type=="{condition}")].status')
 
 
 def _crd(

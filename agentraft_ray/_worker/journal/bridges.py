@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._protocol.run import EFFECT_GRACE_S
-from agentraft_ray._util.blocking import is_async, run_blocking
+from agentraft_ray._util.blocking import awaited, is_async, run_blocking
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.lending import lenders, waits_for_run
 from agentraft_ray.checkpoint._log.sanitize import described
@@ -216,8 +216,7 @@ class Bridge:
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:
         """Call a sync or async user function, or raise TimeoutError after `timeout_s` seconds."""
         async with asyncio.timeout(timeout_s):
-            output = fn() if is_async(fn) else await self._in_thread(fn)
-            return await output if inspect.isawaitable(output) else output
+            return await awaited(fn() if is_async(fn) else await self._in_thread(fn))
 
     async def _in_thread(self, fn: Callable[[], Any]) -> Any:
         host = self._host

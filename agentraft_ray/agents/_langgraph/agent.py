@@ -24,6 +24,8 @@ from langgraph.pregel import Pregel
 from pydantic import BaseModel
 
 from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._hosted_tools import read_only_names
@@ -35,11 +37,11 @@ from agentraft_ray.agents._langgraph.graphs import (
     unsupported_feature,
 )
 from agentraft_ray.agents._langgraph.hooks import install_hooks
-from agentraft_ray.agents._langgraph.run import Frame, GraphRun, setting
+from agentraft_ray.agents._langgraph.run import Frame, GraphRun
 from agentraft_ray.agents._langgraph.values import with_stable_ids
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState
-from agentraft_ray.agents.adapter import awaited, describe_rejection, step_function
+from agentraft_ray.agents.adapter import describe_rejection, step_function
 from agentraft_ray.agents.agent_run import (
     AgentRun,
     check_guard,
@@ -116,7 +118,7 @@ def langgraph(
     """
     _check_graph(graph)
     _check_options(graph, messages, prompt, output, on_outage)
-    known_tools = _checked_tool_names(graph, effects, repeatable, guard)
+    tools = _checked_tools(graph, effects, repeatable, guard)
     read_only = read_only_names(read_only)
     install_hooks()
     if isinstance(context, dict) and _has_context_class(graph):
@@ -138,7 +140,7 @@ def langgraph(
             guard=guard,
             read_only=read_only,
         )
-        agent.note_tools(known_tools)
+        agent.note_tools(tools)
         earlier = await agent.journal.execution.host.enter(agent.journal.earlier_effects)
         graph_run = GraphRun(
             agent,
@@ -160,7 +162,7 @@ def langgraph(
         # A graph around this run must not become the parent of this graph.
         with (
             Frame(graph_run, is_graph_only=True).entered(),
-            setting(var_child_runnable_config, None),
+            assigned(var_child_runnable_config, None),
         ):
             final = await _invoke(graph, initial, config, state.value)
         if output is None:
@@ -175,15 +177,7 @@ def langgraph(
             "tools": sorted(name for one in graphs for name in (*one.nodes, *tools_of(one))),
         }
 
-    undeclared = other_tools(
-        {
-            name: tool
-            for subgraph in graphs_within(graph)
-            for name, tool in tools_of(subgraph).items()
-        },
-        effects,
-        guard,
-    )
+    undeclared = other_tools(tools, effects, guard)
     return step_function(
         run,
         f"the graph {graph.get_name()!r}",
@@ -349,10 +343,10 @@ def _check_options(
         raise InvalidConfig(f"on_outage must be 'wait' or 'raise', got {on_outage!r}.")
 
 
-def _checked_tool_names(
+def _checked_tools(
     graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None
-) -> set[str]:
-    """Check the tool names in the arguments, and return the names of the graph's known tools.
+) -> dict[str, Any]:
+    """Check the tool names in the arguments, and return the graph's known tools by name.
 
     The names are not collected from tool calls at run time, because a replay skips the calls of
     finished nodes.
@@ -363,7 +357,7 @@ def _checked_tool_names(
     is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
     check_tool_names(effects, repeatable, tools if is_complete else None)
     check_guard(guard, tools, is_complete=is_complete)
-    return set(tools)
+    return tools
 
 
 def _may_run_other_tools(tool: Any) -> bool:

@@ -9,7 +9,8 @@ from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.runnables import RunnableConfig
 from langgraph.channels import LastValue
 
-from agentraft_ray.agents._langgraph.run import Original, resolved
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray.agents._langgraph.run import Original
 from agentraft_ray.errors import ActionBlocked
 
 _SEVERAL_CALLS = (
@@ -31,7 +32,7 @@ async def answering_blocks(
 ) -> Any:
     """Return a node's output or, if it raises `ActionBlocked`, an error for each tool call."""
     try:
-        return await resolved(node(config))
+        return await awaited(node(config))
     except ActionBlocked as blocked:
         messages = _value_of(state, field)
         calls = getattr(messages[-1], "tool_calls", ())

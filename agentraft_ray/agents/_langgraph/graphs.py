@@ -25,8 +25,9 @@ from langgraph.graph.state import CompiledStateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel
 
-from agentraft_ray._util.blocking import run_blocking
+from agentraft_ray._util.blocking import awaited, run_blocking
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph import private
@@ -38,8 +39,6 @@ from agentraft_ray.agents._langgraph.run import (
     call_key,
     has_event_loop,
     note_started,
-    resolved,
-    setting,
 )
 from agentraft_ray.agents._langgraph.tools import schema_of
 from agentraft_ray.agents._langgraph.values import (
@@ -374,8 +373,8 @@ class _Node(_Task):
         # This node is not recorded, because its output follows from the recorded calls inside it.
         if is_subgraph or private.only_calls_tools(inner):
             containers = Containers(None if is_subgraph else state, invocation.channels)
-            with frame.entered(), setting(current_scope, scope):
-                output = await resolved(invoke(state, config))
+            with frame.entered(), assigned(current_scope, scope):
+                output = await awaited(invoke(state, config))
             _check_unchanged(frame, node, containers, output)
         else:
             scope.is_queued = self._may_queue
@@ -418,7 +417,7 @@ async def _record(
         try:
             with frame.entered():
                 output = await with_interrupts(
-                    frame, scope, config, lambda item: resolved(invoke(item))
+                    frame, scope, config, lambda item: awaited(invoke(item))
                 )
         except ParentCommand as raised:
             # The command comes from a graph inside the node, whose namespace differs in each

@@ -20,12 +20,14 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.errors import GraphBubbleUp, GraphInterrupt, is_invalid_resume
 from langgraph.types import Interrupt
 
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.questions import AnswerForm, checked_question
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.agents._langgraph import private
-from agentraft_ray.agents._langgraph.run import Frame, GraphRun, has_event_loop, resolved, setting
+from agentraft_ray.agents._langgraph.run import Frame, GraphRun, has_event_loop
 from agentraft_ray.agents.agent_run import as_json
 
 __all__ = ["ask", "invalid_answers_escaping", "with_interrupts"]
@@ -84,12 +86,12 @@ async def with_interrupts(
         identity = b"interrupt", b"%d" % number
         if run.journal.execution.is_recorded(path := scope.next_path(*identity)):
             # The code before the interrupt must not run an extra time.
-            await resolved(run.journal.skip_to(path, scope))
+            await awaited(run.journal.skip_to(path, scope))
         else:
             counter = itertools.count()
             resumable = private.with_answers(config, answers, counter)
             try:
-                with setting(var_child_runnable_config, resumable), invalid_answers_escaping():
+                with assigned(var_child_runnable_config, resumable), invalid_answers_escaping():
                     return await work(resumable)
             except GraphInterrupt as raised:
                 if next(counter) <= len(answers):
@@ -126,7 +128,7 @@ async def ask(
     question = checked_question(
         text, options, form, None, None, run.journal.execution.limits.max_payload_bytes
     )
-    return await resolved(run.journal.question(scope, question, form, b""))
+    return await awaited(run.journal.question(scope, question, form, b""))
 
 
 async def _as_data(request: _Request) -> tuple[Any, ...]:
@@ -197,7 +199,7 @@ async def _decide(
     found, schema = frame.tool_of(tool)
     run.agent.inspect_tool(tool, found)
     if (
-        await resolved(
+        await awaited(
             run.agent.request_approval(
                 scope, b"", tool, arguments, schema, is_known=found is not None
             )

@@ -29,9 +29,10 @@ from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, limits_for, model_names
 from agentraft_ray._providers.responses import ModelResponse, ToolCall
 from agentraft_ray._providers.responses.stops import first_incomplete
+from agentraft_ray._util.blocking import awaited
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray.agents._langgraph import private
-from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop, resolved
+from agentraft_ray.agents._langgraph.run import Frame, Original, has_event_loop
 from agentraft_ray.agents._langgraph.values import fingerprint
 from agentraft_ray.agents._model_call import CheckedModelCall, feedback_if
 from agentraft_ray.agents._voters import new_name
@@ -70,7 +71,7 @@ async def generate(
 
     async def request(conversations: Sequence[Conversation]) -> tuple[Any, list[AIMessage]]:
         hinted = [_with_hints(frame, messages) for messages in conversations]
-        result = await resolved(invoke([messages for messages, _ in hinted]))
+        result = await awaited(invoke([messages for messages, _ in hinted]))
         for candidates, (_, hints) in zip(result.generations, hinted, strict=True):
             for candidate in candidates if hints else ():
                 candidate.message.response_metadata[_HINTS] = hints

@@ -8,17 +8,16 @@ thread without an event loop the journal blocks, so such a coroutine never suspe
 from __future__ import annotations
 
 import asyncio
-import inspect
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, NoReturn, TypeVar
+from typing import Any, Literal, NoReturn
 
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._util.blocking import run_blocking
+from agentraft_ray._util.blocking import awaited, run_blocking
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray._worker.effects.effects import EffectSpec
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import TraceSpec
@@ -37,11 +36,7 @@ __all__ = [
     "current_frame",
     "has_event_loop",
     "note_started",
-    "resolved",
-    "setting",
 ]
-
-T = TypeVar("T")
 
 
 class GraphRun:
@@ -91,7 +86,7 @@ class GraphRun:
             work = spec.fn
             spec = replace(spec, fn=lambda: run_blocking(work()))
         try:
-            return await resolved(self.journal.invoke(scope, spec, effect))
+            return await awaited(self.journal.invoke(scope, spec, effect))
         except (CallFailed, NonRetryableError) as failure:
             error, is_final = unwrap_failure(failure)
         if is_final:
@@ -196,7 +191,7 @@ class Frame:
 
     def entered(self) -> AbstractContextManager[None]:
         """Return a context manager that makes this the current frame."""
-        return setting(_frame, self)
+        return assigned(_frame, self)
 
     def approve(self, tool: str, arguments: Any) -> None:
         """Record an approval, so that calls of a tool with these arguments count as effects."""
@@ -223,21 +218,6 @@ def note_started() -> None:
 def call_key(tool: str, arguments: Any) -> str:
     """Return the identity of a tool call, as the model requested it."""
     return f"{tool} {as_json(arguments)}"
-
-
-@contextmanager
-def setting(variable: ContextVar[T], value: T) -> Iterator[None]:
-    """Set a context variable for the duration of a block."""
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(token)
-
-
-async def resolved(value: Awaitable[T] | T) -> T:
-    """Return the result of a sync or an async call."""
-    return await value if inspect.isawaitable(value) else value
 
 
 Original = Callable[..., Any]

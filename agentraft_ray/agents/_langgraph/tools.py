@@ -16,6 +16,8 @@ from langchain_core.utils.pydantic import model_json_schema
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import ErrorResult, ToolReport
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
@@ -27,8 +29,6 @@ from agentraft_ray.agents._langgraph.run import (
     call_key,
     has_event_loop,
     note_started,
-    resolved,
-    setting,
 )
 from agentraft_ray.agents._langgraph.values import fingerprint, has_generated_id, stable_id
 from agentraft_ray.agents.agent_run import LOST_RESULT, label, validated_arguments
@@ -76,9 +76,9 @@ async def dispatch_tool_call(
     async def work(config: RunnableConfig) -> Any:
         with (
             dataclasses.replace(frame, is_approved=key in frame.approved).entered(),
-            setting(current_scope, scope),
+            assigned(current_scope, scope),
         ):
-            return await resolved(
+            return await awaited(
                 dispatch(call, input_type, dataclasses.replace(runtime, config=config))
             )
 
@@ -134,7 +134,7 @@ async def run_tool(
 
         async def work() -> Any:
             with inner.entered(), invalid_answers_escaping():
-                result = await resolved(invoke(tool_input, **{**options, "config": config}))
+                result = await awaited(invoke(tool_input, **{**options, "config": config}))
             shown[:] = [_result_view(result)]
             return _encode(frame, tool.name, result, is_effect=is_effect)
 

@@ -22,7 +22,7 @@ from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
 from agentraft_ray.agents._llm.template import check_template, render
 from agentraft_ray.agents._voters import split_voter
-from agentraft_ray.agents.adapter import correction
+from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
@@ -107,10 +107,8 @@ def llm(
     async def step(ctx: StepContext) -> Any:
         config = config_of(name := ctx.voter or model)
         if base_url or api_key:  # `Step` cannot check a function that other code calls.
-            try:
+            with as_final_error():
                 check_voters(ctx.voters or [[str(name)]])
-            except InvalidConfig as error:
-                raise NonRetryableError(str(error)) from None
 
         async def ask(system: str, prompt: str) -> str:
             return await _reply(config, system, prompt)

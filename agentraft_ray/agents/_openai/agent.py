@@ -23,6 +23,7 @@ from agents import (
 )
 from agents.run import DEFAULT_MAX_TURNS
 
+from agentraft_ray._util.blocking import awaited
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.run import (
@@ -36,7 +37,7 @@ from agentraft_ray.agents._openai.run import (
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents._voters import new_name
-from agentraft_ray.agents.adapter import awaited, model_settings_of, step_function
+from agentraft_ray.agents.adapter import as_final_error, model_settings_of, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
@@ -312,10 +313,8 @@ async def _known_tools(reachable: list[Agent[Any]], guard: Guard, context: Any) 
             tool.qualified_name: tool
             for tool in await agent.get_mcp_tools(agents.RunContextWrapper(context))
         }
-    try:
+    with as_final_error():
         check_guard(guard, tools, is_complete=True)
-    except InvalidConfig as error:
-        raise NonRetryableError(str(error)) from None
     return tools
 
 

@@ -20,6 +20,7 @@ from openai.types.responses import Response, ResponseCompletedEvent
 from agentraft_ray._providers.callers import adapter_call
 from agentraft_ray._providers.limited_calls import limited, model_names
 from agentraft_ray._providers.responses import ProviderTool, interpret
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray.agents._model_call import CheckedModelCall
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents.adapter import AgentUnfinished
@@ -223,9 +224,8 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
 
         async def request(items: Any, tracing: ModelTracing) -> dict[str, Any]:
             receipt = _Receipt(call)
-            token = _receipt.set(receipt)
             try:
-                with call.sending():
+                with assigned(_receipt, receipt), call.sending():
                     data = await send(receipt, items, tracing)
                 receipt.usage = receipt.usage or Usage()  # Empty usage makes the cost unknown.
                 return data
@@ -233,7 +233,6 @@ class JournaledSdkModel(Model):  # type: ignore[misc]
                 receipt.usage = receipt.usage or private.usage_of(error)
                 raise
             finally:
-                _receipt.reset(token)
                 if receipt.usage is not None:
                     charge(self._usage(receipt, options["model_settings"]))
 

@@ -32,6 +32,8 @@ from agents.run import AgentRunner, get_default_agent_runner, set_default_agent_
 from agents.tool_context import ToolContext
 
 from agentraft_ray._providers.responses import ProviderTool, interpret
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.journal.failures import explicit_causes, is_final
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._openai.model import JournaledProvider, JournaledSdkModel, Request
@@ -43,7 +45,7 @@ from agentraft_ray.agents._openai.tools import (
     load_value,
 )
 from agentraft_ray.agents._state import AgentState
-from agentraft_ray.agents.adapter import AgentUnfinished, awaited, running_step
+from agentraft_ray.agents.adapter import AgentUnfinished, as_final_error, running_step
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import Message, ModelView, Response, text_of
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
@@ -100,15 +102,6 @@ def check_agent(agent: Agent[Any]) -> None:
     _check_tools(agent, agent.tools)
     for handoff in agent.handoffs:
         handoff_target(handoff)
-
-
-@contextlib.contextmanager
-def _as_final_error() -> Iterator[None]:
-    """Convert InvalidConfig to NonRetryableError, so that the step fails without a retry."""
-    try:
-        yield
-    except InvalidConfig as error:
-        raise NonRetryableError(str(error)) from None
 
 
 def _check_tools(agent: Agent[Any], tools: list[Any]) -> None:
@@ -251,11 +244,8 @@ class SdkRun:
             "run_config": self._config(config),
             "hooks": self._hooks(options.get("hooks"), RunHooksBase),
         }
-        token = _current.set(self)
-        try:
+        with assigned(_current, self):
             yield self._agent(_original(agent)), options | copies
-        finally:
-            _current.reset(token)
 
     async def decide(
         self,
@@ -457,7 +447,7 @@ class SdkRun:
         async def get_all_tools(context: Any) -> list[Any]:
             # Adds the tools of MCP servers.
             tools = await type(agent).get_all_tools(wrapper, context)
-            with _as_final_error():
+            with as_final_error():
                 _check_tools(agent, tools)
             schemas = {
                 tool.qualified_name: tool.params_json_schema
@@ -629,7 +619,7 @@ def _enter_nested(
             "A RunState must come from a run in the same step. Pass the conversation as input "
             "items instead."
         )
-    with _as_final_error():
+    with as_final_error():
         return stack.enter_context(run.entered(agent, options))
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -28,13 +28,14 @@ from agents import (
 from agents.function_schema import function_schema
 from agents.tool_context import ToolContext
 
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec
 from agentraft_ray._values.instances import TypeMismatch
 from agentraft_ray._worker.journal.recording import ToolReport
 from agentraft_ray.agents._openai import private
 from agentraft_ray.agents._state import LoadedClasses
-from agentraft_ray.agents.adapter import awaited
 from agentraft_ray.agents.agent_run import AgentRun, Turn
 from agentraft_ray.agents.transcript import text_of
 from agentraft_ray.errors import ActionBlocked, NonRetryableError, OutputNotEncodable
@@ -103,15 +104,6 @@ class _McpError(ToolReport):
 
 
 _mcp_errors: ContextVar[list[Any]] = ContextVar("agentraft_openai_mcp_errors")
-
-
-@contextlib.contextmanager
-def _watching_mcp_errors() -> Iterator[list[Any]]:
-    token = _mcp_errors.set([])
-    try:
-        yield _mcp_errors.get()
-    finally:
-        _mcp_errors.reset(token)
 
 
 class WatchedMcpServer:
@@ -206,7 +198,8 @@ class JournaledTool:
         )
 
         async def invoke() -> Any:
-            with _watching_mcp_errors() as errors:
+            errors: list[Any] = []
+            with assigned(_mcp_errors, errors):
                 value = await self._invoke(context, arguments)
             if errors and is_effect:
                 raise _McpError(text_of(self._shown(context, value)))

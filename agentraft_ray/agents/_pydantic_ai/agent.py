@@ -21,6 +21,7 @@ from pydantic_ai.settings import ModelSettings
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, PrefixedToolset, RenamedToolset
 from pydantic_ai.usage import UsageLimits
 
+from agentraft_ray._util.blocking import awaited
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._pydantic_ai.capability import (
@@ -32,7 +33,7 @@ from agentraft_ray.agents._pydantic_ai.outputs import annotation_of, possible_ou
 from agentraft_ray.agents._pydantic_ai.private import instructions_of
 from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents._voters import can_call, split_voter
-from agentraft_ray.agents.adapter import awaited, model_settings_of, step_function
+from agentraft_ray.agents.adapter import as_final_error, model_settings_of, step_function
 from agentraft_ray.agents.agent_run import AgentRun, check_guard, check_tool_names, other_tools
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
@@ -143,10 +144,8 @@ def pydantic_ai(
     lists_all_tools = has_fixed_tools and not _may_change_any_tools([agent], capabilities)
 
     def check_listed(listed: Collection[str]) -> None:
-        try:
+        with as_final_error():
             check_guard(guard, {**dict.fromkeys(listed), **tools}, is_complete=True, advice=advice)
-        except InvalidConfig as error:
-            raise NonRetryableError(str(error)) from None
 
     read_only = read_only_names(read_only)
     install_sub_agent_hook()

@@ -6,7 +6,8 @@ import asyncio
 import contextlib
 import functools
 import json
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Awaitable, Callable, Collection
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 
@@ -19,6 +20,7 @@ from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, RunContext, ToolDefinition
 from pydantic_ai.toolsets import AbstractToolset
 
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.agents._pydantic_ai import private
 from agentraft_ray.agents._pydantic_ai.model import JournaledModel
@@ -95,14 +97,9 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
         self._has_fallback = False
         self._is_consulting_handlers = False
 
-    @contextlib.contextmanager
-    def covering_sub_agents(self) -> Iterator[None]:
+    def covering_sub_agents(self) -> AbstractContextManager[None]:
         """Journal every other agent that starts in this context."""
-        token = _main.set(self)
-        try:
-            yield
-        finally:
-            _main.reset(token)
+        return assigned(_main, self)
 
     def for_sub_agent(self, name: str, deps: Any, output_spec: Any) -> Journaled | None:
         """Return the capability for a sub-agent, or None if that agent belongs to another step."""
@@ -252,13 +249,12 @@ class Journaled(AbstractCapability[Any]):  # type: ignore[misc]
 
         async def call() -> _Record:
             changes = RunChanges(self)
-            token = current_changes.set(changes)
             try:
-                return await execute(changes) | changes.encode()
+                with assigned(current_changes, changes):
+                    return await execute(changes) | changes.encode()
             except SIGNALS as error:
                 signal = ToolSignal.of(error, changes, is_effect=self._run.journal.scope.is_effect)
             finally:
-                current_changes.reset(token)
                 await self._check_replayable(changes)
             raise signal
 

@@ -11,7 +11,7 @@ from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._util.blocking import run_blocking
+from agentraft_ray._util.blocking import awaited, run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
@@ -20,7 +20,7 @@ from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.matching import CONTINUING, OPENING, Matcher, StoredCall
 from agentraft_ray.agents._recorded.prompts import Hint, Prompt, digest_of
-from agentraft_ray.agents.adapter import awaited, describe_rejection
+from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.agents.agent_run import AgentRun, label, unwrap_failure
 from agentraft_ray.agents.transcript import Message, ModelView, Response
 from agentraft_ray.errors import CallFailed, NonRetryableError, OutputRejected

@@ -31,7 +31,7 @@ from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 
 from agentraft_ray._providers.responses.converse import text_of
-from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._util.blocking import awaited, user_threads
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
@@ -39,7 +39,7 @@ from agentraft_ray.agents._state import AgentState, takes_context
 from agentraft_ray.agents._strands.conversation import Conversation, StrandsSettings, Team
 from agentraft_ray.agents._strands.models import voter_model, was_blocked
 from agentraft_ray.agents._strands.private import ModelProxy
-from agentraft_ray.agents.adapter import awaited, running_step, step_function
+from agentraft_ray.agents.adapter import running_step, step_function
 from agentraft_ray.agents.agent_run import check_guard, check_tool_names
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard

@@ -44,10 +44,10 @@ from agentraft_ray.agents._state import AgentState
 from agentraft_ray.agents._strands import private
 from agentraft_ray.agents._strands.models import Chunk, Request, journaled_model
 from agentraft_ray.agents._strands.state import ConversationState, own_values
-from agentraft_ray.agents.adapter import AgentUnfinished
+from agentraft_ray.agents.adapter import AgentUnfinished, as_final_error
 from agentraft_ray.agents.agent_run import AgentRun, Turn, check_guard, check_tool_names
 from agentraft_ray.agents.transcript import ModelView, text_of
-from agentraft_ray.errors import ActionBlocked, InvalidConfig, NonRetryableError
+from agentraft_ray.errors import ActionBlocked, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.pipeline import StepContext
 
@@ -195,7 +195,7 @@ class Team:
             if _is_sub_agent(tool):
                 self._member(tool.agent)
         advice = "In an agent that make_agent does not create, use current_step().once()."
-        try:
+        with as_final_error():
             check_tool_names(
                 self.settings.effects,
                 self.settings.repeatable,
@@ -208,8 +208,6 @@ class Team:
                 is_complete=True,
                 advice=advice,
             )
-        except InvalidConfig as error:
-            raise NonRetryableError(str(error)) from None
 
     async def close(self) -> None:
         """Release the agents' tool providers, such as MCP clients, unless a tool still runs."""
