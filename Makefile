@@ -159,6 +159,9 @@ peers: peers-env ## Compare the cost of a step with those systems (needs Postgre
 constraints: ## Update constraints.txt and the pinned requirements of the images
 	@PYTHON=$(PYTHON) .ci/update_constraints
 
+crds: $(DEV) ## Generate the CustomResourceDefinitions of the Helm chart
+	@$(RUN) tests.cluster.kubernetes.crds >cluster/deploy/helm/crds/agentraft.yaml
+
 vocabulary: $(DEV) ## Generate the language and unit tables of GroundingVerifier
 	@$(VENV)/bin/python .ci/build_vocabulary.py
 

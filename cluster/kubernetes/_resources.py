@@ -1,7 +1,7 @@
 """The custom resources `AgentRaftCluster` and `AgentRaftBatch`.
 
 These models are the only definition of the resources: `Resource.parse` validates with them, and
-`_crds` generates the CustomResourceDefinitions from them. Field names are camelCase in YAML.
+`make crds` generates the CustomResourceDefinitions from them. Field names are camelCase in YAML.
 """
 
 from __future__ import annotations
@@ -441,43 +441,6 @@ class BatchSpec(Model):
     backoff_limit: int = Field(
         default=10, ge=0, description="How often the Job is retried, such as after a lost head."
     )
-
-
-class ResourceCondition(Model):
-    """A standard Kubernetes condition."""
-
-    type: str
-    status: Literal["True", "False", "Unknown"]
-    reason: str
-    message: str = ""
-    last_transition_time: str = Field(json_schema_extra={"format": "date-time"})
-    observed_generation: int | None = None
-
-
-class ClusterResourceStatus(Model):
-    """The observed state of an `AgentRaftCluster`."""
-
-    observed_generation: int | None = Field(
-        default=None, description="The generation of the spec that this status describes."
-    )
-    conditions: list[ResourceCondition] | None = Field(default=None, description="`Ready`.")
-
-
-class BatchResourceStatus(Model):
-    """The observed state of an `AgentRaftBatch`, or of its latest scheduled execution."""
-
-    observed_generation: int | None = Field(
-        default=None, description="The generation of the spec that this status describes."
-    )
-    conditions: list[ResourceCondition] | None = Field(
-        default=None, description="`Complete`, `Failed` and `Suspended`."
-    )
-    batch_name: str | None = Field(default=None, description="The name for `agentraft batch`.")
-    total: int | None = Field(default=None, description="The number of rows.")
-    succeeded: int | None = Field(default=None, description="The rows that succeeded.")
-    failed: int | None = Field(default=None, description="The rows that failed.")
-    waiting: int | None = Field(default=None, description="The rows that wait for a human.")
-    cost_usd: float | None = Field(default=None, description="The cost so far in US dollars.")
 
 
 class Metadata(Model):

@@ -10,9 +10,9 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from agentraft_ray.cluster.kubernetes._crds import render_crds
 from agentraft_ray.cluster.kubernetes._resources import AgentRaftBatch, AgentRaftCluster
 from agentraft_ray.errors import InvalidConfig
+from tests.cluster.kubernetes.crds import render_crds
 from tests.cluster.kubernetes.invalid_resources import INVALID
 from tests.cluster.kubernetes.rendered import DEPLOY, ROOT, batch_document
 
@@ -32,9 +32,7 @@ def test_fields_added_by_the_api_server_are_ignored() -> None:
 
 def test_chart_has_the_current_crds() -> None:
     committed = list(yaml.safe_load_all((DEPLOY / "helm/crds/agentraft.yaml").read_text()))
-    assert committed == render_crds(), (
-        "Run: agentraft kubernetes render --crds > cluster/deploy/helm/crds/agentraft.yaml"
-    )
+    assert committed == render_crds(), "Run: make crds"
 
 
 def test_crds_match_the_kubernetes_schema() -> None:
