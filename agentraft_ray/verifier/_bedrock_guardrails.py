@@ -30,10 +30,9 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._values.content import windows
 from agentraft_ray._values.quoting import quoted
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig
-from agentraft_ray.limits import Limits, ProviderLimits
+from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import (
     FREE,
-    Advice,
     Cost,
     ErrorType,
     FaultKind,
@@ -49,6 +48,8 @@ from agentraft_ray.verifier.base import (
     listed,
     nonblocking,
     settable,
+    time_limit_s,
+    undecided,
 )
 from agentraft_ray.verifier.grounding import given_to
 
@@ -188,9 +189,7 @@ class BedrockGuardrailsVerifier(Verifier):
                 reasoning="the output is empty, which the step allows", verifier=self.name
             )
         started, spending = time.monotonic(), request.spending.part()
-        deadline = started + _TIME_SHARE * (
-            Limits().verifier_timeout_s if request.deadline_s is None else request.deadline_s
-        )
+        deadline = started + _TIME_SHARE * time_limit_s(request)
         checks = await in_thread(self._checks, request)
         try:
             verdict = _oversized(checks) or await self._verify_all(checks, deadline, spending)
@@ -388,9 +387,4 @@ def _undecided(
         if cause is None
         else msgspec.structs.replace(cause, message=message)
     )
-    result = (
-        VerificationResult.abstain
-        if kind.advice is Advice.ASK_ANOTHER
-        else VerificationResult.fault
-    )
-    return result(f"the guardrail gave no verdict ({kind.value}): {message}", failure=failure)
+    return undecided(failure, "the guardrail gave no verdict")

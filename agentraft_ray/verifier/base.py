@@ -27,6 +27,7 @@ from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import (
     FREE,
+    Advice,
     Allowance,
     Cost,
     ErrorType,
@@ -62,6 +63,8 @@ __all__ = [
     "rest_of",
     "settable",
     "stop",
+    "time_limit_s",
+    "undecided",
 ]
 
 V = TypeVar("V", bound="Verifier")
@@ -259,6 +262,18 @@ def fault(
     )
 
 
+def undecided(failure: VerifierFault, problem: str, **facts: Any) -> VerificationResult:
+    """Return an abstention if another verifier may do better after `failure`, else a fault."""
+    is_abstention = failure.kind.advice is Advice.ASK_ANOTHER
+    result = VerificationResult.abstain if is_abstention else VerificationResult.fault
+    return result(f"{problem} ({failure.kind.value}): {failure.message}", failure=failure, **facts)
+
+
+def time_limit_s(request: VerifyInput) -> float:
+    """Return the seconds that a verdict may take, which is the default if there is no deadline."""
+    return _DEADLINE_S if request.deadline_s is None else request.deadline_s
+
+
 def billed(verdict: VerificationResult, spending: Spending) -> VerificationResult:
     """Return the verdict with the cost from `spending`, unless it reports its own cost.
 
@@ -443,9 +458,7 @@ async def read_in_time(verifier: Verifier, request: VerifyInput, read: Callable[
         request: The request that sets the deadline.
         read: The blocking function to call.
     """
-    deadline_s = _READ_TIME_SHARE * (
-        _DEADLINE_S if request.deadline_s is None else request.deadline_s
-    )
+    deadline_s = _READ_TIME_SHARE * time_limit_s(request)
     try:
         async with asyncio.timeout(deadline_s) as timer:
             return await in_thread(read)

@@ -88,7 +88,9 @@ class SchemaVerifier(Verifier):
     def __init__(self, schema: Any, *, name: str = "schema") -> None:
         schema = self._schema = _unwrapped(schema)
         self._name = name
-        self._flaws = _checker(schema)
+        self._flaws = (
+            _json_schema(dict(schema)) if isinstance(schema, Mapping) else _python_type(schema)
+        )
         if isinstance(schema, Mapping) or hasattr(schema, "model_json_schema"):
             form = schema if isinstance(schema, Mapping) else schema.model_json_schema()
             shape = json.dumps(form, sort_keys=True, default=repr)
@@ -262,10 +264,6 @@ def _kinds_of(schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> set[
         if isinstance(option, Mapping)
     ]
     return kinds.union(*(_kinds_of(option, definitions) for option in options)) or {"string"}
-
-
-def _checker(schema: Any) -> Callable[[Any], list[_Flaw]]:
-    return _json_schema(dict(schema)) if isinstance(schema, Mapping) else _python_type(schema)
 
 
 def _json_schema(schema: dict[str, Any]) -> Callable[[Any], list[_Flaw]]:

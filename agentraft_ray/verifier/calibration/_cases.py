@@ -220,18 +220,15 @@ def read_cases(path: Path | str) -> list[LabelledCase]:
     Raises:
         InvalidConfig: A line is invalid. The message gives its number.
     """
-    return list(cases_in(path))
-
-
-def cases_in(path: Path | str) -> Iterator[LabelledCase]:
-    """Yield the cases of a JSONL file one at a time, without loading the whole file."""
+    cases = []
     with Path(path).open(encoding="utf-8") as lines:
         for number, line in enumerate(lines, 1):
             if line.strip():
                 try:
-                    yield LabelledCase.from_dict(strict_json(line))
+                    cases.append(LabelledCase.from_dict(strict_json(line)))
                 except (ValueError, TypeError) as problem:
                     raise InvalidConfig(f"{path}, line {number}: {problem}") from problem
+    return cases
 
 
 def write_cases(path: Path | str, cases: Iterable[LabelledCase]) -> int:

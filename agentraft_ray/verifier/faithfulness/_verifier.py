@@ -14,10 +14,8 @@ from agentraft_ray._util.extras import require_extra
 from agentraft_ray._values.content import leaves, structured
 from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import (
-    Advice,
     Cost,
     ErrorType,
     VerdictKind,
@@ -35,6 +33,8 @@ from agentraft_ray.verifier.base import (
     read_in_time,
     rest_of,
     settable,
+    time_limit_s,
+    undecided,
 )
 from agentraft_ray.verifier.faithfulness._lexical import (
     BIAS,
@@ -191,9 +191,8 @@ class FaithfulnessVerifier(ThresholdVerifier):
             )
         if self._model is None or not reading.pairs:
             return self._verdict(reading, {}, grounding)
-        return await self._ask_model(
-            self._model, reading, grounding, rest_of(request, started).deadline_s
-        )
+        timeout_s = time_limit_s(rest_of(request, started))
+        return await self._ask_model(self._model, reading, grounding, timeout_s)
 
     def _read(self, request: VerifyInput, grounding: VerificationResult) -> _Reading:
         paths = {sentence.text: sentence.path for sentence in sentences(request.output)}
@@ -212,23 +211,11 @@ class FaithfulnessVerifier(ThresholdVerifier):
         model: PairClassifier,
         reading: _Reading,
         grounding: VerificationResult,
-        timeout_s: float | None,
+        timeout_s: float,
     ) -> VerificationResult:
-        scores = await model.classify(
-            list(reading.pairs.values()),
-            Limits().verifier_timeout_s if timeout_s is None else timeout_s,
-        )
+        scores = await model.classify(list(reading.pairs.values()), timeout_s)
         if isinstance(scores, VerifierFault):
-            report = (
-                VerificationResult.abstain
-                if scores.kind.advice is Advice.ASK_ANOTHER
-                else VerificationResult.fault
-            )
-            return report(
-                f"the model returned no scores ({scores.kind.value}): {scores.message}",
-                failure=scores,
-                verifier=self.name,
-            )
+            return undecided(scores, "the model returned no scores", verifier=self.name)
         labels = _meanings(model.labels)
         shares = {
             at: dict(zip(labels, row, strict=True))

@@ -17,6 +17,7 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._values.content import leaves, normalised, pieces, structured
 from agentraft_ray.verifier.grounding._mentions import (
     ANY_UNIT,
+    MIN_PHONE_DIGITS,
     Day,
     Mention,
     decimal_mark_of,
@@ -40,7 +41,6 @@ _ENTRY_CHARS = 500  # The fixed overhead of an index in the cache, counted in ch
 _OWN_INDEX_CHARS = 1_000
 _MAX_NEAR = 64
 _MAX_LABEL_CHARS = 120
-_MIN_PHONE_DIGITS = 7
 
 # Words that state an amount without a number.
 _IMPLIED = {
@@ -368,7 +368,7 @@ class Index:
             codes.update(
                 str(value)
                 for value in entry.written
-                if not entry.text and value.adjusted() + 1 >= _MIN_PHONE_DIGITS
+                if not entry.text and value.adjusted() + 1 >= MIN_PHONE_DIGITS
             )
         for found in (
             match for _, piece in pieces(self.text) for match in _WORDS_BEFORE.finditer(piece)

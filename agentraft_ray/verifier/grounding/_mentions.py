@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import html
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from decimal import Context, Decimal, localcontext
 from functools import lru_cache, wraps
@@ -19,6 +20,7 @@ from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, folded, siz
 __all__ = [
     "ANY_UNIT",
     "COMMON_WORDS",
+    "MIN_PHONE_DIGITS",
     "UNCASED",
     "Day",
     "Mention",
@@ -40,7 +42,7 @@ ANY_UNIT = frozenset(("any",))
 
 _NONE: frozenset[Decimal] = frozenset()
 _MAX_DIGITS = 64  # longer numbers are treated as codes, because a Decimal's exponent is limited
-_MIN_PHONE_DIGITS = 7
+MIN_PHONE_DIGITS = 7
 _MAX_DENOMINATOR = 16
 _NOON = 12 * 60
 # The text before the first digit of a value, apart from the letters of a code: "USD ".
@@ -306,10 +308,8 @@ def language_of(text: str) -> str:
 # The result is cached, because this is called several times per verdict for the same text.
 @lru_cache(maxsize=256)
 def _language_of(text: str) -> str:
-    counts: dict[str, int] = {}
-    for word in _LETTERS.findall(text.lower()):
-        if word in COMMON_WORDS:
-            counts[COMMON_WORDS[word]] = counts.get(COMMON_WORDS[word], 0) + 1
+    words = _LETTERS.findall(text.lower())
+    counts = Counter(COMMON_WORDS[word] for word in words if word in COMMON_WORDS)
     return max(counts, key=counts.__getitem__, default="")
 
 
@@ -719,7 +719,7 @@ def _quantity(
         days=_days(digits, year_first=False) if is_day else frozenset(),
         minute=60 * int(is_time[1]) + int(is_time[2]) if is_time and not units else None,
         code=whole
-        if len(whole := digits.replace(" ", "")) >= _MIN_PHONE_DIGITS and whole.isdecimal()
+        if len(whole := digits.replace(" ", "")) >= MIN_PHONE_DIGITS and whole.isdecimal()
         else "",
         is_accounting=is_accounting,
     )

@@ -14,6 +14,7 @@ from agentraft_ray._values.content import normalised
 from agentraft_ray.verifier.grounding._index import SHARE, Index, indexes_of, words_of
 from agentraft_ray.verifier.grounding._mentions import (
     ANY_UNIT,
+    MIN_PHONE_DIGITS,
     Day,
     Mention,
     decimal_mark_of,
@@ -52,7 +53,6 @@ _LABELLED_SHARE = Decimal("0.01")
 _HALF, _ONE = Decimal("0.5"), Decimal(1)
 _USUAL_SCALES = (1_000, 1_000_000)
 _MAX_TABLE_YEARS = 5
-_MIN_PHONE_DIGITS = 7
 _MIN_CODE_CHARS = 4
 _MAX_COUNTRY_DIGITS = 3
 _LOWER_BOUND = re.compile(
@@ -501,7 +501,7 @@ class Sources:
     def _has_phone(self, code: str) -> bool:
         """Return whether the sources have a phone number, with or without country code."""
         digits = code.removeprefix("+").lstrip("0")
-        if not digits.isdecimal() or len(digits) < _MIN_PHONE_DIGITS:
+        if not digits.isdecimal() or len(digits) < MIN_PHONE_DIGITS:
             return False
         cuts = range(_MAX_COUNTRY_DIGITS + 1)
         if code.startswith("+"):

@@ -43,12 +43,11 @@ from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import render, windows
 from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
-from agentraft_ray.limits import Limits, ProviderLimits
+from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import (
     FREE,
     MAX_EVIDENCE,
     MAX_HINT_CHARS,
-    Advice,
     Cost,
     ErrorType,
     FaultKind,
@@ -65,7 +64,15 @@ from agentraft_ray.verifier._prompt import (
     user_prompt,
 )
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
-from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput, nonblocking, settable
+from agentraft_ray.verifier.base import (
+    Spending,
+    Verifier,
+    VerifyInput,
+    nonblocking,
+    settable,
+    time_limit_s,
+    undecided,
+)
 from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_reply
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
@@ -75,7 +82,6 @@ CompleteFunction = Callable[
 ]
 
 _MAX_REASON_CHARS = 500
-_DEADLINE_S = Limits().verifier_timeout_s
 _TIME_SHARE = 0.98
 _IN_QUOTES = re.compile(r'["\u201c]([^"\u201c\u201d\n]+)["\u201d]')
 _LONG_CHARS = 100_000  # longer outputs are sanitized in a thread
@@ -458,16 +464,7 @@ class LLMVerifier(ThresholdVerifier):
                 str(judgement), short_of=judgement.fields["resource"], **facts
             )
         if isinstance(judgement, VerifierFault):
-            unable = (
-                VerificationResult.abstain
-                if judgement.kind.advice is Advice.ASK_ANOTHER
-                else VerificationResult.fault
-            )
-            return unable(
-                f"the model gave no verdict ({judgement.kind.value}): {judgement.message}",
-                failure=judgement,
-                **facts,
-            )
+            return undecided(judgement, "the model gave no verdict", **facts)
         if isinstance(judgement, ParseFailure):
             # A reply without a verdict is marked INCOMPLETE. It is still a verifier fault, so it
             # does not use up the step's retries.
@@ -518,7 +515,7 @@ class LLMVerifier(ThresholdVerifier):
         return max(0.001, self._time_of(request) - (time.perf_counter() - started))
 
     def _time_of(self, request: VerifyInput) -> float:
-        return _TIME_SHARE * (_DEADLINE_S if request.deadline_s is None else request.deadline_s)
+        return _TIME_SHARE * time_limit_s(request)
 
 
 def _quoted_in(judgement: object, output: str) -> tuple[str, ...]:

@@ -98,14 +98,12 @@ class ServerClient:
         """
         try:
             if mode == "classify":
-                scores = await self._classify(model, inputs, engine)
-            elif mode == "score":
-                scores = await self._score_pairs(model, inputs, engine)
-            else:
-                scores = await self._generate(model, inputs, engine, form)
+                return await self._classify(model, inputs, engine)
+            if mode == "score":
+                return await self._score_pairs(model, inputs, engine)
+            return await self._generate(model, inputs, engine, form)
         except Exception as error:  # noqa: BLE001 - any request or parsing error becomes a fault
             return self._fault(error)
-        return scores
 
     async def version(self) -> str | VerifierFault:
         """Return the server's vLLM version."""

@@ -12,8 +12,8 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import render, windows
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavailable
-from agentraft_ray.limits import Limits, ProviderLimits
-from agentraft_ray.taxonomy import Advice, Cost, ErrorType, VerificationResult, VerifierFault
+from agentraft_ray.limits import ProviderLimits
+from agentraft_ray.taxonomy import Cost, ErrorType, VerificationResult, VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings, Scores
 from agentraft_ray.verifier._prompt import (
     PASS,
@@ -23,13 +23,12 @@ from agentraft_ray.verifier._prompt import (
     user_prompt,
 )
 from agentraft_ray.verifier._threshold import ThresholdVerifier
-from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable
+from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable, time_limit_s, undecided
 from agentraft_ray.verifier.vllm._prompts import LABEL_PROMPT_VERSION, without_specials
 from agentraft_ray.verifier.vllm._served_model import ServedModel
 
 __all__ = ["VLLMVerifier"]
 
-_LIMITS = Limits()
 # In mode "generate", the window and its context each get one character per token that is left after
 # the instructions, within these bounds.
 _MIN_WINDOW_CHARS, _MAX_WINDOW_CHARS = 200, 6_000
@@ -185,17 +184,7 @@ class VLLMVerifier(ThresholdVerifier):
             )
         facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
         if isinstance(answer, VerifierFault):
-            unable = (
-                VerificationResult.abstain
-                if answer.kind.advice is Advice.ASK_ANOTHER
-                else VerificationResult.fault
-            )
-            return unable(
-                f"the model gave no verdict ({answer.kind.value}): {answer.message}",
-                failure=answer,
-                evidence=notes,
-                **facts,
-            )
+            return undecided(answer, "the model gave no verdict", evidence=notes, **facts)
         facts["prompt"] = f"{self._prompt_version}@{answer.engine}"
         return self._verdict(self._worst_window(answer), len(texts), notes, facts)
 
@@ -288,5 +277,4 @@ def _named_by_environment() -> str:
 
 
 def _left_s(request: VerifyInput, started: float) -> float:
-    deadline_s = _LIMITS.verifier_timeout_s if request.deadline_s is None else request.deadline_s
-    return max(_MIN_TIMEOUT_S, deadline_s - (time.perf_counter() - started))
+    return max(_MIN_TIMEOUT_S, time_limit_s(request) - (time.perf_counter() - started))
