@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
+
 from agentraft_ray._protocol.messages import LastRejection
 from agentraft_ray._protocol.records import (
     HUMAN,
@@ -17,6 +19,7 @@ STEP_VERIFIER = "step"
 """The verifier name for a model's reply that the step itself could not use."""
 
 
+@dataclass(slots=True)
 class StepHistory:
     """The history of a step that did not commit on its first attempt.
 
@@ -40,52 +43,28 @@ class StepHistory:
         traceback: The traceback of the last failure. Cleared when the step commits.
     """
 
-    __slots__ = (
-        "attempt",
-        "attempts_ended",
-        "cause",
-        "error_type",
-        "errors",
-        "evidence",
-        "failed_at",
-        "feedback",
-        "final",
-        "free_since",
-        "hint",
-        "last_rejection",
-        "lineage",
-        "message",
-        "outage",
-        "rejected",
-        "rejected_by",
-        "rejected_calls",
-        "rejections",
-        "traceback",
+    lineage: int = 0
+    attempt: int = 0
+    attempts_ended: int = 0
+    rejections: int = 0
+    errors: int = 0
+    final: bool = False
+    hint: str | None = None
+    feedback: tuple[int, str] | None = None
+    cause: str = ""
+    rejected_by: str = ""
+    rejected_calls: tuple[int, ...] = ()
+    last_rejection: LastRejection | None = None
+    message: str = ""
+    evidence: tuple[str, ...] = ()
+    traceback: str = ""
+    error_type: str = ""
+    failed_at: float = 0.0
+    outage: Outage | None = None
+    free_since: float = 0.0
+    rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]] = (
+        field(default_factory=dict)
     )
-
-    def __init__(self) -> None:
-        self.lineage = 0
-        self.attempt = 0
-        self.attempts_ended = 0
-        self.rejections = 0
-        self.errors = 0
-        self.final = False
-        self.hint: str | None = None
-        self.feedback: tuple[int, str] | None = None
-        self.cause = ""
-        self.rejected_by = ""
-        self.rejected_calls: tuple[int, ...] = ()
-        self.last_rejection: LastRejection | None = None
-        self.message = ""
-        self.evidence: tuple[str, ...] = ()
-        self.traceback = ""
-        self.error_type = ""
-        self.failed_at = 0.0
-        self.outage: Outage | None = None
-        self.free_since = 0.0
-        self.rejected: dict[
-            tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]
-        ] = {}
 
     def start_lineage(self, hint: str | None) -> None:
         """Reset the retry counters after a rollback, and increment the rollback count `lineage`."""
@@ -134,10 +113,3 @@ class StepHistory:
         self.final = False
         self.outage, self.free_since = None, 0.0
         self.rejected, self.cause = {}, ""
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, StepHistory) and all(
-            getattr(self, name) == getattr(other, name) for name in self.__slots__
-        )
-
-    __hash__ = None  # type: ignore[assignment]
