@@ -15,7 +15,7 @@ import functools
 import socket
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Literal, cast, overload
+from typing import Any, cast
 
 import redis
 import redis.asyncio
@@ -44,24 +44,6 @@ _DRIVER = DriverInfo(lib_version=redis.__version__)
 _POOL_WAIT_S = 60.0
 
 
-@overload
-def connect(
-    url: str,
-    *,
-    blocking: Literal[False] = False,
-    max_connections: int = 16,
-    timeout_s: float = 5.0,
-    pool_wait_s: float = 60.0,
-) -> AsyncClient: ...
-@overload
-def connect(
-    url: str,
-    *,
-    blocking: Literal[True],
-    max_connections: int = 16,
-    timeout_s: float = 5.0,
-    pool_wait_s: float = 60.0,
-) -> BlockingClient: ...
 def connect(
     url: str,
     *,
@@ -229,19 +211,14 @@ def _sentinel(
     tls = target.tls or {}
     secure = {"ssl": True} if target.tls is not None else {}
     # redis-py's Sentinel classes have no type annotations.
-    plain, loop = cast("Any", redis.sentinel), cast("Any", redis.asyncio.sentinel)
+    kinds: Any = redis if blocking else redis.asyncio
+    pool_of: Any = _SentinelPool if blocking else _AsyncSentinelPool
     sentinels = {**common, **target.sentinel_login, **tls, **secure}
     options = {**common, **target.login, **tls, **secure, **pool, "db": target.db}
-    if blocking:
-        pool_of: Any = _SentinelPool
-        return redis.Redis.from_pool(
-            pool_of(
-                target.service, plain.Sentinel(target.hosts, sentinel_kwargs=sentinels), **options
-            )
-        )
-    pool_of = _AsyncSentinelPool
-    return redis.asyncio.Redis.from_pool(
-        pool_of(target.service, loop.Sentinel(target.hosts, sentinel_kwargs=sentinels), **options)
+    watchers = kinds.sentinel.Sentinel(target.hosts, sentinel_kwargs=sentinels)
+    return cast(
+        "AsyncClient | BlockingClient",
+        kinds.Redis.from_pool(pool_of(target.service, watchers, **options)),
     )
 
 

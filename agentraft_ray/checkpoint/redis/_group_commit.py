@@ -15,7 +15,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from itertools import accumulate, chain
 from typing import NamedTuple
 
@@ -63,13 +63,7 @@ class CommitTally:
 
     def statistics(self) -> dict[str, float | int | str]:
         """Return the statistics as a dict, in the format that actors report."""
-        return {
-            "batches": self.batches,
-            "items": self.items,
-            "round_trips": self.round_trips,
-            "sent_bytes": self.sent_bytes,
-            "server_s": self.server_s,
-        }
+        return asdict(self)
 
 
 class Write:
@@ -363,7 +357,8 @@ class GroupCommit:
                 await self._attempt(slot_batches, again)
             except (RedisError, OSError, AgentRaftError) as error:
                 try:
-                    await self._wait_out(retries, error)
+                    repair = await retries.wait_out(error)
+                    await self._connections.repair(repair, (TRANSITION, INDEX))
                 except AgentRaftError as final:
                     for slot_batch in slot_batches:
                         if not slot_batch.answered:
@@ -371,10 +366,6 @@ class GroupCommit:
                     return
             again = True
             slot_batches = [slot_batch for slot_batch in slot_batches if not slot_batch.is_over()]
-
-    async def _wait_out(self, retries: StoreRetries, error: Exception) -> None:
-        repair = await retries.wait_out(error)
-        await self._connections.repair(repair, (TRANSITION, INDEX))
 
     def _slot_batches(self, batch: list[BatchPart]) -> list[SlotBatch]:
         if not self._connections.is_cluster:
