@@ -48,7 +48,7 @@ from agentraft_ray._providers.registry import (
 )
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, VerifierUnavailable
+from agentraft_ray.errors import AgentRaftError, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -115,9 +115,7 @@ async def generate(config: ProviderConfig, system: str, user: str) -> Completion
         AgentRaftError: The response is unreadable.
     """
     connections = loop_connections()
-    client = await connections.client(
-        config.client_key, partial(_open, PROVIDERS[config.provider], config)
-    )
+    client = await connections.client(config.client_key, partial(_open, config))
     send = partial(_send, client, connections, timeout_s=config.limits.call_timeout_s)
     reply = await send(config, system, user)
     if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG:
@@ -150,18 +148,12 @@ async def call(
 
     `client` is the provider's shared client.
     """
-    known = PROVIDERS.get(config.provider)
-    if known is None:
-        raise InvalidConfig(
-            f"provider must be one of {', '.join(PROVIDERS)}, got {config.provider!r}. For "
-            "another provider, pass complete_fn=."
-        )
     scope = current_verdict_scope()
     connections = scope.connections
     started = time.monotonic()
     with scope.waiting():
         try:
-            client = await connections.client(config.client_key, lambda: _open(known, config))
+            client = await connections.client(config.client_key, partial(_open, config))
         except Exception as error:  # noqa: BLE001 - an SDK may reject its settings with any exception
             return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
         endpoint, left_s = (
@@ -250,7 +242,8 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
     return found
 
 
-async def _open(known: Provider, config: ProviderConfig) -> Any:
+async def _open(config: ProviderConfig) -> Any:
+    known = PROVIDERS[config.provider]
     if not known.is_installed():
         raise VerifierUnavailable(
             f"the {config.provider} verifier needs the package {known.package}: "

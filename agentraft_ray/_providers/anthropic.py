@@ -9,10 +9,9 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     SdkClient,
-    completion_of,
     fault_of_raise,
     fault_of_status,
-    read,
+    read_sdk_response,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.registry import api_key_for
@@ -44,7 +43,7 @@ class AnthropicClient(SdkClient):
             timeout=self._timeout(timeout_s, config.limits),
             **_options(config, traits),
         )
-        return read(_completion, message, config.endpoint)
+        return read_sdk_response("anthropic", message, config.endpoint)
 
     def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
         """Convert an exception of `send` to a fault."""
@@ -108,7 +107,3 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
         # The SDK's signature no longer has a temperature parameter.
         options["extra_body"] = {"temperature": config.temperature}
     return options
-
-
-def _completion(message: Any) -> Completion:
-    return completion_of("anthropic", message.model_dump(by_alias=True, warnings=False))

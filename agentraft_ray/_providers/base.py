@@ -43,6 +43,7 @@ __all__ = [
     "fault_of_status",
     "is_shared_context_full",
     "read",
+    "read_sdk_response",
 ]
 
 T = TypeVar("T")
@@ -377,6 +378,15 @@ def read(reader: Callable[[Any], T], answer: Any, source: str) -> T | VerifierFa
             f"the response cannot be parsed: {brief(error)}"[:_MAX_MESSAGE_CHARS],
             source,
         )
+
+
+def read_sdk_response(wire: Wire, response: Any, source: str) -> Completion | VerifierFault:
+    """Convert the pydantic model that an SDK returned, or return a MALFORMED fault."""
+    return read(
+        lambda model: completion_of(wire, model.model_dump(by_alias=True, warnings=False)),
+        response,
+        source,
+    )
 
 
 def _line(text: str) -> str:

@@ -116,7 +116,7 @@ class BedrockClient:
         return (
             response
             if isinstance(response, VerifierFault)
-            else read(_completion, response, config.endpoint)
+            else read(partial(completion_of, "converse"), response, config.endpoint)
         )
 
     async def invoke(
@@ -201,7 +201,3 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
 def _tool_choice(model: str, tool: str) -> dict[str, Any]:
     """Return the setting that forces a tool call. Only Claude and Nova accept a tool name."""
     return {"tool": {"name": tool}} if "claude" in model or "nova" in model else {"any": {}}
-
-
-def _completion(response: dict[str, Any]) -> Completion:
-    return completion_of("converse", response)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import AsyncGenerator, Callable, Hashable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol
 
@@ -65,7 +65,9 @@ class ProviderConnections:
             found = self.endpoints[name] = Endpoint(name, limits)
         return found
 
-    async def client(self, key: Hashable, make: ClientFactory) -> ProviderClient:
+    async def client(
+        self, key: Hashable, make: Callable[[], Awaitable[ProviderClient]]
+    ) -> ProviderClient:
         """Return the client for `key`, creating it with `make` on first use.
 
         If `make` raises, the exception propagates and the next call tries again.
@@ -105,12 +107,6 @@ class ProviderConnections:
         finally:
             self._keeper = None
             await self.close()
-
-
-class ClientFactory(Protocol):
-    """An async function that creates a client."""
-
-    async def __call__(self) -> ProviderClient: ...
 
 
 def _no_op() -> None:

@@ -114,16 +114,6 @@ class Endpoint:
     def window(self, size: int) -> None:
         self._connections.overrides[self.name] = RateLimit(max_concurrency=size)
 
-    @property
-    def in_flight(self) -> int:
-        """The number of connections in use."""
-        return self._connections.in_flight(self.name)
-
-    @property
-    def waiting(self) -> int:
-        """The number of requests that wait for a connection."""
-        return sum(not turn.done() for turns in self._waiting.values() for turn in turns)
-
     async def ask(
         self,
         guard: EndpointGuard,

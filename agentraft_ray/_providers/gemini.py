@@ -8,10 +8,9 @@ from typing import Any
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
-    completion_of,
     fault_of_raise,
     fault_of_status,
-    read,
+    read_sdk_response,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.registry import api_key_for
@@ -55,7 +54,7 @@ class GeminiClient:
         response = await self._sdk.aio.models.generate_content(
             model=config.model, contents=user, config=self._settings(config, traits, system)
         )
-        return read(_completion, response, config.endpoint)
+        return read_sdk_response("gemini", response, config.endpoint)
 
     def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
         """Convert an exception of `send` to a fault."""
@@ -122,7 +121,3 @@ def _fault(error: Any, endpoint: str) -> VerifierFault:
             FaultKind.QUOTA, fault.message, endpoint, fault.retry_after_s, fault.status
         )
     return fault
-
-
-def _completion(response: Any) -> Completion:
-    return completion_of("gemini", response.model_dump(by_alias=True, warnings=False))

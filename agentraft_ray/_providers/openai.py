@@ -13,10 +13,9 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     SdkClient,
-    completion_of,
     fault_of_raise,
     fault_of_status,
-    read,
+    read_sdk_response,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.registry import api_key_for
@@ -67,7 +66,7 @@ class OpenAIClient(SdkClient):
             timeout=self._timeout(timeout_s, config.limits),
             **options,
         )
-        return read(_completion, response, config.endpoint)
+        return read_sdk_response("openai_chat", response, config.endpoint)
 
     def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
         """Convert an exception of `send` to a fault."""
@@ -87,7 +86,3 @@ class OpenAIClient(SdkClient):
                 code=str(code),
             )
         return fault_of_raise(error, endpoint)
-
-
-def _completion(response: Any) -> Completion:
-    return completion_of("openai_chat", response.model_dump(by_alias=True, warnings=False))

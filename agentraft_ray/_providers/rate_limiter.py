@@ -237,10 +237,6 @@ class RateLimiter:
         """Hold back all requests except those with IMMEDIATE priority for `seconds`."""
         self._paused_until = asyncio.get_running_loop().time() + seconds
 
-    def in_flight(self, name: str) -> int:
-        """Return the number of requests in flight under the named limit."""
-        return self._usage[name].in_flight
-
     def unused(self, names: list[str]) -> list[str]:
         """Return the limit names that no request has matched so far."""
         return [name for name in names if name not in self._requested]

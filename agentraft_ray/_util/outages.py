@@ -8,6 +8,7 @@ their packages are never imported.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import math
 import re
@@ -408,12 +409,10 @@ def _outage_of_response(
         kind = FaultKind.TIMEOUT if status in _TIMEOUT_STATUSES else FaultKind.SERVER_ERROR
     wait_s = None
     if headers is not None:
-        try:
+        with contextlib.suppress(AttributeError, TypeError, ValueError):
             wait_s = retry_after_s(
                 {str(name).lower(): str(value) for name, value in headers.items()}
             )
-        except (AttributeError, TypeError, ValueError):
-            wait_s = None
     requested_s = min(wait_s, _MAX_RETRY_AFTER_S) if wait_s else None
     return Outage(kind, status in refused or kind is FaultKind.RATE_LIMITED, endpoint, requested_s)
 

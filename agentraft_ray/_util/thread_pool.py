@@ -88,11 +88,6 @@ class ThreadPool(concurrent.futures.ThreadPoolExecutor):
         self._idle: OrderedDict[_Inbox, float] = OrderedDict()
         self._backlog: deque[_Job] = deque()
 
-    @property
-    def size(self) -> int:
-        """The number of threads, busy or idle."""
-        return self._size
-
     async def run(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function in a thread, with a copy of the caller's context variables.
 

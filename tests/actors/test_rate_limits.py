@@ -107,7 +107,7 @@ async def test_slots_stay_taken_when_the_breaker_actor_restarts(
     cluster.kill(names.breaker(cluster.name))
     limiter = cluster.actor(names.breaker(cluster.name))._limiter
     await until(
-        lambda: waiting(cluster) == 4 and limiter.in_flight("search") == 2,
+        lambda: waiting(cluster) == 4 and limiter._usage["search"].in_flight == 2,
         "the workers have reconnected",
     )
     limiter.pause(0)

@@ -6,6 +6,7 @@ from typing import Any
 
 from agentraft_ray import Step, Task
 from agentraft_ray._engine.provider_guard import ProcessGuard
+from agentraft_ray._providers.endpoint import Endpoint
 from agentraft_ray._worker.local_breakers import LocalBreakers
 from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits
@@ -44,3 +45,13 @@ def breaker_state(guard: ProcessGuard, endpoint: str, limits: ProviderLimits) ->
     breakers = guard._of(limits)
     assert isinstance(breakers, LocalBreakers)
     return breakers._scoped.state(endpoint, guard._clock())
+
+
+def in_flight(endpoint: Endpoint) -> int:
+    """Return the number of requests that hold a connection."""
+    return endpoint._connections._usage[endpoint.name].in_flight
+
+
+def count_waiting(endpoint: Endpoint) -> int:
+    """Return the number of requests that wait for a connection."""
+    return sum(not turn.done() for turns in endpoint._waiting.values() for turn in turns)

@@ -17,7 +17,14 @@ from agentraft_ray.breaker import BreakerState
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
-from tests.providers.helpers import PROVIDERS, breaker_state, request, verifier
+from tests.providers.helpers import (
+    PROVIDERS,
+    breaker_state,
+    count_waiting,
+    in_flight,
+    request,
+    verifier,
+)
 
 WAIT_S = 20.0
 
@@ -92,7 +99,7 @@ async def test_requests_beyond_max_connections_wait_in_order(
     asked = [asyncio.create_task(llm.verify(request(f"output {n}"))) for n in range(8)]
     await until(lambda: gate.in_flight == 3)
     limiter = next(iter(loop_connections().endpoints.values()))
-    await until(lambda: limiter.waiting == 5)
+    await until(lambda: count_waiting(limiter) == 5)
     gate.opened.set()
     assert all(verdict.passed for verdict in await asyncio.gather(*asked))
     assert gate.most == 3
@@ -138,13 +145,13 @@ async def test_cancelled_verdict_releases_its_connection(
     await until(lambda: gate.in_flight == 1)
     waiting = asyncio.create_task(llm.verify(request()))
     limiter = next(iter(loop_connections().endpoints.values()))
-    await until(lambda: limiter.waiting == 2)
+    await until(lambda: count_waiting(limiter) == 2)
     waiting.cancel()
     first.cancel()
     gate.opened.set()
     assert (await second).passed
-    await until(lambda: limiter.in_flight == 0)
-    assert limiter.waiting == 0
+    await until(lambda: in_flight(limiter) == 0)
+    assert count_waiting(limiter) == 0
 
 
 async def test_breaker_opens_on_failures_and_sends_one_probe(

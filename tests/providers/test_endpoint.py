@@ -19,6 +19,7 @@ from agentraft_ray._providers.endpoint import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S,
 from agentraft_ray.breaker._scoped import provider_policy
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from tests.providers.helpers import count_waiting, in_flight
 
 Answer = Completion | VerifierFault
 DONE = Completion("fine")
@@ -148,14 +149,14 @@ async def test_requests_wait_out_short_pause_but_fail_on_long_pause() -> None:
         refused = await task
         assert isinstance(refused, VerifierFault)
         assert (refused.kind, refused.retry_after_s) == (FaultKind.CLOSED, 60.0)
-    assert (limiter.in_flight, limiter.waiting, guard.outcomes) == (0, 0, ["success"])
+    assert (in_flight(limiter), count_waiting(limiter), guard.outcomes) == (0, 0, ["success"])
 
 
 async def test_cancellation_in_any_state_leaks_no_connection() -> None:
     limiter, gate, guard = Endpoint("p:m", LIMITS), asyncio.Event(), Guard()
     asked = [asyncio.create_task(limiter.ask(guard, sending(DONE, gate), 5.0)) for _ in range(5)]
     await asyncio.sleep(0)
-    assert (limiter.in_flight, limiter.waiting) == (2, 3)
+    assert (in_flight(limiter), count_waiting(limiter)) == (2, 3)
     full = await limiter.ask(guard, sending(DONE), 5.0)
     assert isinstance(full, VerifierFault)
     assert full.kind is FaultKind.BUSY
@@ -165,7 +166,7 @@ async def test_cancellation_in_any_state_leaks_no_connection() -> None:
     gate.set()
     results = await asyncio.gather(*asked, return_exceptions=True)
     assert [result is DONE for result in results] == [False, True, False, True, True]
-    assert (limiter.in_flight, limiter.waiting) == (0, 0)
+    assert (in_flight(limiter), count_waiting(limiter)) == (0, 0)
     assert guard.outcomes.count("success") == 3
 
 
@@ -175,7 +176,7 @@ async def test_connection_wait_timeout_is_a_busy_fault() -> None:
     await asyncio.sleep(0)
     late = await limiter.ask(Guard(), sending(DONE), 0.01)
     assert isinstance(late, VerifierFault)
-    assert (late.kind, limiter.waiting) == (FaultKind.BUSY, 0)
+    assert (late.kind, count_waiting(limiter)) == (FaultKind.BUSY, 0)
     gate.set()
     await first
 

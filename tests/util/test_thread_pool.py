@@ -40,7 +40,7 @@ def test_pool_grows_on_demand_and_shrinks_when_idle() -> None:
     futures = [pool.submit(barrier.wait, 60) for _ in range(50)]
     assert sorted(future.result() for future in futures) == list(range(50))
     wait_until(lambda: not any(thread.name == "growing" for thread in threading.enumerate()))
-    assert pool.size == 0
+    assert pool._size == 0
     assert pool.submit(str, 1).result() == "1"
 
 
@@ -58,7 +58,7 @@ def test_trim_ends_only_idle_threads(release: threading.Event) -> None:
     busy = pool.submit(release.wait)
     idle = pool.submit(threading.current_thread).result()
     pool.trim()
-    assert (idle.is_alive(), busy.done(), pool.size) == (False, False, 1)
+    assert (idle.is_alive(), busy.done(), pool._size) == (False, False, 1)
     assert pool.submit(str, 1).result() == "1"
     pool.shutdown()
 
@@ -70,7 +70,7 @@ def test_full_pool_queues_calls_and_warns_once(
     pool.submit(release.wait)
     futures = [pool.submit(calls.append, number) for number in range(3)]
     assert futures[1].cancel()
-    assert (calls, pool.size) == ([], 1)
+    assert (calls, pool._size) == ([], 1)
     release.set()
     futures[2].result(60)
     assert calls == [0, 2]

@@ -31,11 +31,14 @@ DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
 
 def test_wrappers_implement_every_verifier_method() -> None:
     """A method that is added to `Verifier` must also be forwarded by these wrappers."""
-    every = {name for name in vars(Verifier) if not name.startswith("_")}
-    assert every - set(vars(TieredVerifier)) == set()
-    assert every - {*vars(CalibratedVerifier), *vars(CalibratedVerifier.__base__)} == set()
-    assert CalibratedVerifier.__base__ is not Verifier
-    assert every - set(vars(QuorumVerifier)) == {"verify_now", "second_opinion"}
+
+    def not_forwarded(wrapper: type) -> set[str]:
+        bases = wrapper.__mro__[: wrapper.__mro__.index(Verifier)]
+        every = {name for name in vars(Verifier) if not name.startswith("_")}
+        return every.difference(*map(vars, bases))
+
+    assert not_forwarded(TieredVerifier) == not_forwarded(CalibratedVerifier) == set()
+    assert not_forwarded(QuorumVerifier) == {"verify_now", "second_opinion"}
 
 
 # --- panels ---
