@@ -160,7 +160,7 @@ def _structural(schema: Schema, definitions: dict[str, Schema]) -> Schema:
         if "default" in schema:
             # `{}` is not enough: the API server checks a default without the defaults inside it.
             schema["default"] = {k: v for k, v in schema["default"].items() if v is not None}
-        if rules := getattr(_resources, title).rules:
+        if rules := (vars(_resources) | globals())[title].rules:
             schema["x-kubernetes-validations"] = [
                 {"rule": rule.cel, "message": rule.message} for rule in rules
             ]
