@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -10,6 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from agentraft_ray import ErrorType, MockVerifier, Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray.checkpoint.redis._group_commit import CommitTally
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import Cost, VerificationResult
 from agentraft_ray.telemetry import metrics
@@ -238,9 +240,9 @@ def _stats_source(role: str) -> str:
         "verifier": ["verifier", "hosting"],
         "breaker": ["breaker/actor"],
     }
-    # Coordinators and the store actor share this module.
-    tally = "../agentraft_ray/checkpoint/redis/_group_commit"
-    return "".join(
+    # Coordinators and the store actor also report the tally of their store.
+    tally = CommitTally().statistics() if role in ("coordinator", "store") else {}
+    return json.dumps(tally) + "".join(
         (ROOT / "actors" / f"{name}.py").read_text()
-        for name in [*files.get(role, [role]), "control", tally]
+        for name in [*files.get(role, [role]), "control"]
     )
