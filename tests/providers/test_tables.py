@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from types import SimpleNamespace
 
+import httpx2
 import pytest
 
 from agentraft_ray._providers import DEFAULT_MODELS, PROVIDERS
@@ -118,8 +119,9 @@ async def test_rate_limit_error_with_numeric_code_is_recognized() -> None:
     import openai
 
     async def create(**_: object) -> None:
-        response = SimpleNamespace(status_code=429, headers={"retry-after": "7"}, request=None)
-        error = openai.RateLimitError("slow down", response=response, body=None)  # type: ignore[arg-type]
+        request = httpx2.Request("POST", "http://127.0.0.1/v1/chat/completions")
+        response = httpx2.Response(429, headers={"retry-after": "7"}, request=request)
+        error = openai.RateLimitError("slow down", response=response, body=None)
         error.code = 429  # type: ignore[assignment]
         raise error
 

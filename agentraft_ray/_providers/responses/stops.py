@@ -53,6 +53,7 @@ _NAMES = {
     StopReason.OTHER: """
         error failed cancelled steered server_timeout other image_other no_image
         finish_reason_unspecified missing_thought_signature pup_limited_disabled
+        reasoning_deadline_exceeded
     """,
 }
 STOPS = {name: stop for stop, names in _NAMES.items() for name in names.split()}
