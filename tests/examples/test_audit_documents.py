@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -13,6 +14,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import ErrorType, StepContext, VerificationResult, VerifyInput
+from benchmarks.harness.processes import descendants
 from examples.audit_documents.checks import audit_verifier
 from examples.audit_documents.licences import declared_ids, licence_ids
 from examples.audit_documents.pipeline import Audit, audit_of
@@ -258,7 +260,12 @@ def test_interrupted_audit_resumes(
     ) as process:
         assert process.stdout is not None
         assert any("survey COMMITTED" in line for line in process.stdout)
+        # A cluster outlives its killed program by a few seconds, and could finish the run.
+        cluster = list(descendants(process.pid)) if how is signal.SIGKILL else []
         process.send_signal(how)  # The files are long, so no shard has finished yet.
+        for pid in cluster:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
         _, errors = process.communicate(timeout=60)
     assert process.returncode == code, errors
     resumed = run_audit(tmp_path, str(folder), *where)
