@@ -122,13 +122,19 @@ class _Store(InMemoryCheckpointStore):
         return [self._append(entry) for entry in entries]
 
     def _append(self, entry: AppendEntry) -> Answer | StoreError:
-        if self._host.store is self:
+        try:
+            self._check_alive()
             self._host.before_append(entry)
-        if self._host.store is self:
+            self._check_alive()
             with self._lock:
                 answer = self.table.append(entry)
             if answer.kind is AnswerKind.APPENDED:
                 self._host.after_append(entry)
-            if self._host.store is self:
-                return answer
-        return StoreError("the process has crashed (simulated)")
+            self._check_alive()
+        except StoreError as error:
+            return error
+        return answer
+
+    def _check_alive(self) -> None:
+        if self._host.store is not self:
+            raise StoreError("the process has crashed (simulated)")
