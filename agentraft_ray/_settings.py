@@ -340,7 +340,7 @@ class ClusterSettings(LayeredSettings):
 
     @property
     def names_a_store(self) -> bool:
-        """Whether a source has selected the store, or set something that only a server has."""
+        """Whether the settings select a store or include an option of a durable store."""
         return (
             bool({"store", "directory", "prefix"} & self.model_fields_set)
             or ("durability" in self.model_fields_set and self.durability != "memory")

@@ -141,7 +141,7 @@ class _Survey:
 
     @property
     def modules(self) -> frozenset[str]:
-        """The modules of the steps and of `code`, or none if there is no such code."""
+        """The modules that define the steps and `code`. The set is empty if `code` is empty."""
         names = {*self._homes, *map(_module_of, self.code)} if self.code else ()
         return frozenset(name for name in names if is_application(name, self._packages))
 

@@ -112,7 +112,7 @@ class DecisionVerbs(ABC):
             wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
 
         Raises:
-            AgentRaftError: There is no such candidate, or the wait has ended.
+            AgentRaftError: The candidate does not exist, or the wait has ended.
         """
         decision = Decision(run_id, wait_id, "pick", candidate, by=by, note=note)
         await self._decide_step(step, decision)
@@ -129,7 +129,7 @@ class DecisionVerbs(ABC):
             by: The name to record in the log.
 
         Raises:
-            AgentRaftError: There is no such open question, or `answer` is not one of its options.
+            AgentRaftError: The question is not open, or `answer` is not one of its options.
         """
 
         async def send(client: _Client) -> None:

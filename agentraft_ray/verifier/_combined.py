@@ -28,7 +28,7 @@ class CombinedVerifier(Verifier):
 
     @property
     def has_score(self) -> bool:
-        """Whether a threshold can be calibrated. False, because verdicts are combined."""
+        """Always False, because a combined verdict has no score to calibrate."""
         return False
 
     def uses_model(self, criticality: Criticality) -> bool:

@@ -270,7 +270,7 @@ def undecided(failure: VerifierFault, problem: str, **facts: Any) -> Verificatio
 
 
 def time_limit_s(request: VerifyInput) -> float:
-    """Return the seconds that a verdict may take, which is the default if there is no deadline."""
+    """Return the timeout of a verdict in seconds, or the default timeout without a deadline."""
     return _DEADLINE_S if request.deadline_s is None else request.deadline_s
 
 
