@@ -340,7 +340,7 @@ class CoordinatorActor(ControlledActor):
         event: StepCalled = decode(called, StepCalled)
         self.scheduler.record(live, event, done)
         reply = await done
-        return encode(await self.manager.accounts.update(live, live.quotes, event, reply))
+        return encode(await self.manager.accounts.update(live, event, reply))
 
     async def recorded(self, run_id: str, position: int) -> bytes:
         """Return the recorded call at a log position, including its output, for replay.
@@ -363,7 +363,7 @@ class CoordinatorActor(ControlledActor):
         if (live := self.scheduler.runs.get(run_id)) is None:
             return encode(VERDICT_ENDED)
         request: tuple[Call, int, Cost, Cost] = decode(message, tuple[Call, int, Cost, Cost])
-        return encode(await self.manager.accounts.permit_verdict(live, live.quotes, *request))
+        return encode(await self.manager.accounts.permit_verdict(live, *request))
 
     async def report_overload(self, run_id: str) -> None:
         """Notify a run's clients that one of its calls was refused or has timed out."""

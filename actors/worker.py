@@ -23,6 +23,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     StepRaised,
     StepReturned,
+    Usage,
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
@@ -121,7 +122,7 @@ class CoordinatorRecorder:
         self._call = call
 
     async def record(
-        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
+        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int, usage: Usage
     ) -> CallAcknowledged | None:
         """Record calls in the run's log, and return the coordinator's acknowledgement.
 
@@ -129,7 +130,7 @@ class CoordinatorRecorder:
         """
         answer: CallAcknowledged | None = decode(
             await self._request(
-                "record", encode(StepCalled(self._call, 0, events, cost, sequence))
+                "record", encode(StepCalled(self._call, 0, events, cost, sequence, usage))
             ),
             CallAcknowledged | None,
         )

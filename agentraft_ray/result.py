@@ -9,6 +9,8 @@ from dataclasses import asdict, dataclass, field
 from functools import partial
 from typing import Any, Literal, Protocol
 
+from msgspec.structs import replace
+
 from agentraft_ray import errors
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.records import (
@@ -16,6 +18,7 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     RunAdmitted,
+    RunCost,
     StepCommitted,
     Wait,
     WaitKind,
@@ -28,7 +31,7 @@ from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import AgentRaftError, ErrorType
 from agentraft_ray.events import verdict_of
-from agentraft_ray.taxonomy import Cost, CostView, VerificationResult
+from agentraft_ray.taxonomy import FREE, Cost, CostView, VerificationResult
 from agentraft_ray.trace import Action, BlockedAction
 
 __all__ = [
@@ -37,6 +40,7 @@ __all__ = [
     "RunStatusName",
     "StepRun",
     "add_actions",
+    "complete",
     "error_result",
     "last_error",
     "result_of",
@@ -63,7 +67,7 @@ class StepRun:
         status: "committed", "failed", "waiting" or "pending".
         attempts: The number of attempts that ran.
         elapsed_ms: The duration of the committed attempt and its verification, in milliseconds.
-        cost: The cost that was recorded with the commit.
+        cost: The cost of the committed attempt and its verification, without child runs.
         load_verdict: A function that loads the value of `verification`.
         load: A function that loads the value of `output`.
         error: Why the last attempt of an uncommitted step failed, with the file and line if it
@@ -184,7 +188,8 @@ class RunResult:
         waiting_for: The conditions for which a waiting run is waiting.
         verified_count: The number of committed steps.
         steps_total: The number of steps in the pipeline.
-        cost: The total cost of the run's attempts and verdicts.
+        cost: The total cost of the run's attempts, verdicts and child runs. It includes the
+            estimates for model calls that a crash has lost.
         error_kind: The name of the exception class that `raise_for_error` raises.
         error_fields: The fields of that exception.
         resume_at: When the wait may end, in seconds since the epoch, or None if that is unknown. A
@@ -343,6 +348,14 @@ class RunResult:
 # Deriving a result from the state of a run.
 
 
+class ReadableCalls(Protocol):
+    """The interface through which a result reads a run's family. See `_log.traces.CallReader`."""
+
+    async def actions(self, state: RunState) -> list[Action]: ...
+
+    async def unlogged_cost(self, state: RunState) -> RunCost: ...
+
+
 class ReadableOutputs(Protocol):
     """The interface through which a result reads a run. See `_log.outputs.RunOutputs`."""
 
@@ -354,7 +367,8 @@ class ReadableOutputs(Protocol):
 
     async def fetch(self, steps: Iterable[int]) -> dict[int, bytes]: ...
 
-    async def actions(self) -> list[Action]: ...
+    @property
+    def calls(self) -> ReadableCalls: ...
 
 
 class Commits:
@@ -408,9 +422,29 @@ async def result_of(
         started,
         (await outputs.fetch((last,)))[last] if has_output else None,
     )
-    if state.may_have_actions:
-        add_actions(result, await outputs.actions())
+    await complete(result, state, outputs.calls)
     return result
+
+
+async def complete(result: RunResult, state: RunState, calls: ReadableCalls) -> None:
+    """Add the effects and costs that require further reads from the store to a result.
+
+    Args:
+        result: The result to update.
+        state: The state of the run.
+        calls: The reader for its calls and child runs.
+    """
+    # Read the cost first, because that waits for cancelled children to end.
+    if state.children or state.in_flight != FREE:
+        more, totals = await calls.unlogged_cost(state), result.totals
+        result.cost += more.cost.view()
+        result.totals = replace(
+            totals,
+            charged=totals.charged + more.charged,
+            estimated=totals.estimated + more.estimated,
+        )
+    if state.may_have_actions:
+        add_actions(result, await calls.actions(state))
 
 
 def result_with(
@@ -420,7 +454,7 @@ def result_with(
     started: float,
     output: bytes | None,
 ) -> RunResult:
-    """Return a run's result without its effects, which require a store read.
+    """Return a run's result without the parts that `complete` adds.
 
     Args:
         state: The state of the run.

@@ -63,7 +63,7 @@ from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import Commits, RunResult, StepRun, add_actions, steps_of
+from agentraft_ray.result import Commits, RunResult, StepRun, complete, steps_of
 from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["CLOSED", "ClusterClient", "CoordinatorClient", "Subscriber", "Subscription", "error_of"]
@@ -499,9 +499,12 @@ class Subscriber:
         result = self._result_from(outcome)
         if outcome.may_have_actions:
             state = await RunLogs(self._store, self._cipher).fold(self.run_id)
-            add_actions(
-                result, await CallReader(self._store, self._cipher, self.run_id).actions(state)
+            # The run may have continued since the outcome, and both parts must share one state.
+            result.cost = state.cost.view()
+            result.totals = msgspec.structs.replace(
+                result.totals, charged=state.charged, estimated=state.estimated
             )
+            await complete(result, state, CallReader(self._store, self._cipher, self.run_id))
         return result
 
     def _result_from(self, outcome: Outcome) -> RunResult:

@@ -23,6 +23,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     StepRaised,
     StepReturned,
+    Usage,
     VerdictReturned,
     Verify,
 )
@@ -112,13 +113,13 @@ class LocalRecorder:
         self._manager = manager
 
     async def record(
-        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
+        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int, usage: Usage
     ) -> CallAcknowledged | None:
         """Durably append journal events. Return None if the attempt was abandoned."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        run, event = self._run, StepCalled(self._call, 0, events, cost, sequence)
+        run, event = self._run, StepCalled(self._call, 0, events, cost, sequence, usage)
         self._manager.appends.after(self._manager.scheduler.record, run, event, done)
-        return await self._manager.accounts.update(run, run.quotes, event, await done)
+        return await self._manager.accounts.update(run, event, await done)
 
     async def recorded(self, position: int) -> CallRecorded:
         """Return the call record at a log position, or None if the attempt is over."""
@@ -285,7 +286,7 @@ class LocalExecutor:
 
     async def _verdict(self, call: _Call, command: Verify) -> AnyEvent:
         run = call.run
-        permit = partial(self.manager.accounts.permit_verdict, run, run.quotes, command.call)
+        permit = partial(self.manager.accounts.permit_verdict, run, command.call)
         running = call.running = RunningVerdict(command.call, command.allowance, permit)
         work = judge(run.hosted, run.outputs, command, running.spending, run.hosted.runner.permits)
         if run.trace is not None:

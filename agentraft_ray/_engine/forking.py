@@ -16,6 +16,7 @@ from agentraft_ray._protocol.records import (
     AttemptStarted,
     CallRecorded,
     CallsForgotten,
+    ChildCharged,
     CommandTaken,
     CostBooked,
     CostReported,
@@ -74,6 +75,7 @@ _OF_A_STEP = (
     | CallRecorded
     | CallsForgotten
     | CostReported
+    | ChildCharged
 )
 
 

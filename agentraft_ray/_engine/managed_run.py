@@ -10,7 +10,6 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from agentraft_ray._engine.budgets.accounts import Quotes
 from agentraft_ray._engine.scheduler import ActiveRun
 from agentraft_ray._protocol.messages import Announce
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
@@ -173,7 +172,6 @@ class ManagedRun(ActiveRun, Generic[P]):
         is_reported: Whether all followers have been notified of the current wait.
         context: The context variables of the submitter, which steps in the same process see.
         lapses: The value of `Owner.lapses` when the ownership of the run was last confirmed.
-        quotes: The paid calls in flight, if the run has a budget.
         rewound_at: The length of the log when a loss of records was detected, or 0.
         stopping: The tasks of cancelled steps and verifiers in this process, which may still be
             cleaning up.
@@ -186,7 +184,6 @@ class ManagedRun(ActiveRun, Generic[P]):
         "joining",
         "lapses",
         "listeners",
-        "quotes",
         "rewound_at",
         "stopping",
     )
@@ -212,7 +209,6 @@ class ManagedRun(ActiveRun, Generic[P]):
         self.context = contextvars.copy_context() if context is None else context
         self.lapses = self.rewound_at = 0
         self.is_reported = False
-        self.quotes: Quotes = {}
         self.joining: list[Follower] = []
         self.stopping: list[asyncio.Task[None]] = []
 

@@ -17,6 +17,7 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from agentraft_ray._engine.judging import waits_long
+from agentraft_ray._protocol.budget import limits_spending
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -77,6 +78,7 @@ class ActiveRun:
     Attributes:
         acknowledged: The store's reply to the last write to the run's log.
         batch: The name of the batch whose budget pays for the run, or "".
+        is_metered: Whether the run has a batch, or a budget in tokens or dollars.
         ready: The log write that is queued or in flight, with the commands to execute once it is
             stored.
         calls: The executor's data for each open call, by number.
@@ -96,6 +98,7 @@ class ActiveRun:
         "hosted",
         "is_draining",
         "is_gone",
+        "is_metered",
         "machine",
         "on_leave",
         "outputs",
@@ -125,6 +128,7 @@ class ActiveRun:
         self.state = state
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        self.is_metered = bool(self.batch or limits_spending(self.machine))
         self.machine.code_of = hosted.code_of
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
@@ -141,7 +145,7 @@ class ActiveRun:
             trace.follow(state.token.epoch, state.traced_epochs[0])
         if hosted.counter is not None:
             hosted.counter.began()
-        self.counted = state.cost  # the cost that the metrics of any owner already include
+        self.counted = state.own_cost  # the cost that the metrics of any owner already include
         self.is_draining = False
         self.is_gone = False
         self.on_leave: Callable[[str], None] | None = None
@@ -270,8 +274,8 @@ class SchedulerHost(Protocol[R_contra]):
     def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
         """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
 
-    def on_batch_change(self, run: R_contra) -> None:
-        """Charge the batch of a run that has advanced or left."""
+    def on_spending(self, run: R_contra) -> None:
+        """Charge the accounts of a run that has advanced or left."""
 
     def on_overload(self, run: R_contra) -> None:
         """Handle a batch's run whose step or verifier was refused or has timed out."""
@@ -431,8 +435,8 @@ class Scheduler(Generic[R]):
     def drop(self, run: R) -> None:
         """Cancel a run's work and remove the run, which has a new owner or will be restored."""
         run.leave()
-        if run.batch:
-            self.host.on_batch_change(run)
+        if run.is_metered:
+            self.host.on_spending(run)
         if self.runs.get(run.run_id) is run:
             del self.runs[run.run_id]
         for number in list(run.calls):
@@ -663,8 +667,8 @@ class Scheduler(Generic[R]):
             self._leave(run)
             self.host.on_finished(run)
             return
-        if run.batch:
-            self.host.on_batch_change(run)
+        if run.is_metered:
+            self.host.on_spending(run)
         wake_at = run.machine.wake_at
         if wake_at is not None and (run.wake_at is None or wake_at < run.wake_at):
             self._seen_time()
@@ -694,8 +698,8 @@ class Scheduler(Generic[R]):
 
     def _leave(self, run: R) -> None:
         run.leave()
-        if run.batch:
-            self.host.on_batch_change(run)
+        if run.is_metered:
+            self.host.on_spending(run)
         if run.trace is not None:
             run.trace.end()
         if self.runs.get(run.run_id) is run:

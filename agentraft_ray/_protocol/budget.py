@@ -8,8 +8,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.attempt import Attempt
+from agentraft_ray._protocol.messages import Usage
 from agentraft_ray._protocol.plan import BudgetSpec
-from agentraft_ray._protocol.records import AttemptStarted
+from agentraft_ray._protocol.records import NO_COST, AttemptStarted, ChildCharged
 from agentraft_ray._protocol.run import Run
 from agentraft_ray.taxonomy import FREE, Allowance, Cost
 
@@ -19,9 +20,11 @@ __all__ = [
     "allowance",
     "batch_shortfall",
     "batch_stop",
+    "changes_total",
     "exceeded",
     "fail",
     "limits_spending",
+    "note_usage",
     "reserve",
     "share",
     "shortfall",
@@ -52,6 +55,29 @@ def reserve(
     if exceeded_limit is None:
         run.persist(AttemptStarted(step, lineage, number, sample, budget.reserved))
     return exceeded_limit
+
+
+def note_usage(run: Run, attempt: Attempt, call: int, usage: Usage) -> None:
+    """Log the totals of an execution's child runs, and note the estimate of its calls in flight."""
+    if usage.in_flight != FREE or run.in_flight:
+        run.in_flight[call] = usage.in_flight
+    for report in usage.children:
+        known, is_found = run.state.child_totals.get(report.child, NO_COST), report.when == "found"
+        if is_found and report.child in run.state.children:
+            continue  # This run has started the child before, and pays for its spending since.
+        added = NO_COST if is_found else report.total.since(known)
+        has_ended = report.when == "ended"
+        if has_ended or report.total != known:
+            step, lineage = attempt.step, attempt.lineage
+            run.persist(
+                ChildCharged(step, lineage, report.child, report.total, added, has_ended, run.now)
+            )
+
+
+def changes_total(run: Run, cost: Cost) -> bool:
+    """Return True if a cost has tokens or dollars, or makes the run's price unknown."""
+    is_unpriced = cost.usd is None and run.state.cost.usd is not None
+    return bool(cost.tokens or cost.usd_at_least or is_unpriced)
 
 
 def exceeded(run: Run, *, starts: bool = True) -> tuple[str, float] | None:
@@ -165,7 +191,7 @@ def batch_stop(error_fields: Mapping[str, Any]) -> tuple[str, float] | None:
 def share(run: Run, attempt: Attempt) -> BudgetSpec | None:
     """Return the budget for a child run of the attempt, which is the whole remaining budget.
 
-    Each child's cost is charged when it ends, and `BudgetAccounts` limits their sum until then.
+    The run's account limits the sum over all children.
     Children get no time limit, because the parent cancels them when its own time runs out.
     """
     budget, left = run.policies.budget, allowance(run, attempt) or Allowance()

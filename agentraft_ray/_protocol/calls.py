@@ -20,7 +20,9 @@ from agentraft_ray._protocol.messages import (
     KnownChild,
     KnownEffect,
     Replay,
+    RequestBudget,
     StepCalled,
+    StopForBudget,
 )
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
@@ -172,24 +174,22 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
     if earlier is not None and event.sequence <= sequence:  # the message was delivered twice
         run.command(replace(earlier, number=event.number))
         return
-    reply, cost, exceeded_limit = (
-        CallAcknowledged(event.number),
-        event.cost,
-        _exhausted(run, attempt, event),
-    )
-    run.of_children += event.events[0].of_children
+    budget.note_usage(run, attempt, event.call.number, event.usage)
+    reply, cost = CallAcknowledged(event.number), event.cost
+    exceeded_limit = _exhausted(run, attempt, event)
     children: list[CallAcknowledged] = []
     for inner in event.events:
         if inner.stage == "began":
-            # The start of a plain call is not recorded. The step reports it only to check the
-            # budget or to read the trace.
+            # The start of a plain call is not recorded. The step reports it only to read the trace.
             if exceeded_limit is not None or inner.kind == "call":
                 break
             known = _reply_if_already_started(run, attempt, inner, reply) or _held_by_guard(
                 run, attempt, event.call.number, inner, reply
             )
             if inner.kind == "run":
-                children.append(replace(known or reply, used=run.state.children.get(inner.name)))
+                children.append(
+                    replace(known or reply, was_started=inner.name in run.state.children)
+                )
             if known is not None:
                 reply = reply if children else known
                 continue
@@ -208,9 +208,9 @@ def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
             budget=share,
             earlier=tuple([replace(child, budget=share) for child in children]),
         )
-    elif inner.inherited is not None:
+    elif event.events and inner.inherited is not None:
         reply = replace(reply, replay=_replay_with(run, attempt, inner.inherited))
-    elif inner.trace_since is not None:
+    elif event.events and inner.trace_since is not None:
         start = run.state.trace_changed_from(attempt.step, inner.trace_since)
         trace = run.state.trace_of(attempt.step, sample, start)
         reply = replace(reply, trace=trace.positions, trace_span=(start, run.state.index))
@@ -225,7 +225,7 @@ def _report_cost(run: Run, attempt: Attempt, sample: int, cost: Cost) -> None:
 
     Every message reports elapsed time, so time alone waits for the sample's next record.
     """
-    if cost.tokens or cost.usd_at_least:
+    if budget.changes_total(run, cost):
         cost = attempt.book(sample, cost)
         run.persist(
             CostReported(attempt.step, attempt.lineage, attempt.number, sample, cost, run.now)
@@ -236,9 +236,14 @@ def _report_cost(run: Run, attempt: Attempt, sample: int, cost: Cost) -> None:
 
 def _exhausted(run: Run, attempt: Attempt, event: StepCalled) -> tuple[str, float] | None:
     """Return the resource and limit for which a message fails the run, or None."""
-    if all(inner.kind == "run" and inner.stage != "began" for inner in event.events):
-        return None  # Further children may have costs to report.
-    return event.events[-1].exhausted or budget.used_up(run, attempt)
+    match event.usage.request:
+        case StopForBudget(resource, limit):
+            return resource, limit
+        case RequestBudget():
+            return budget.used_up(run, attempt)
+    # A step that reports only costs or the ends of child runs may have more of them to report.
+    is_report = all(inner.kind == "run" and inner.stage != "began" for inner in event.events)
+    return None if is_report else budget.used_up(run, attempt)
 
 
 def _replay_with(run: Run, attempt: Attempt, inherited: tuple[CallRecorded, ...]) -> Replay:
@@ -386,7 +391,6 @@ def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, co
             cost,
             run.now,
             inner.question,
-            inner.used,
             inner.path,
             inner.is_delivered,
             inner.is_pinned,

@@ -435,6 +435,7 @@ def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRais
 
 def worker_lost(run: Run, attempt: Attempt, event: WorkerLost) -> None:
     sample = run.close_call(attempt, event.call.number)
+    run.lost += run.in_flight.get(event.call.number, FREE)
     run.running_effects = {
         name: effect
         for name, effect in run.running_effects.items()

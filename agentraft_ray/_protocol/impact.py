@@ -17,6 +17,7 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
     Certificate,
+    ChildCharged,
     CostReported,
     OutputProposed,
     Record,
@@ -92,10 +93,11 @@ class Impact(msgspec.Struct, gc=False):
                     self._add_child(details.accepted)
             case CostReported():
                 is_extra = record.sample > 0 or record.lineage > 0 or record.step in self.replies
-            case AttemptFailed():
+            case AttemptFailed() | ChildCharged():
                 is_extra = record.lineage > 0 or record.step in self.replies
                 # The stage was lost before its first voter returned.
-                if not is_extra and record.cause == FailureCause.NO_MAJORITY.value:
+                cause = record.cause if isinstance(record, AttemptFailed) else ""
+                if not is_extra and cause == FailureCause.NO_MAJORITY.value:
                     self._add_reply(record.step, UNKNOWN_REPLY, plan)
             case RolledBack():
                 is_extra, self.baseline = True, self.baseline or UNKNOWN_REPLY

@@ -84,6 +84,8 @@ class RunMachine(Run):
         state = self.state
         if state.finished is not None:
             return
+        if self.lost is not FREE:
+            self.record_estimates()
         if state.claims > self.policies.max_claims:
             self.persist(
                 RunParked.on(
@@ -123,6 +125,8 @@ class RunMachine(Run):
                     calls.called_late(self, event)
             else:
                 rule(self, attempt, event)
+                if self.in_flight and self.state.finished is None:
+                    self.record_estimates()
                 if (
                     attempt.calls
                     and not self._records
@@ -205,7 +209,7 @@ class RunMachine(Run):
             "" if finished is None else finished.outcome,
             self._commands,
             state.committed,
-            state.cost,
+            state.own_cost,
             entries and [entry for entry in entries if entry not in self._listed],
             self._entries and [entry for entry in self._entries if entry not in entries],
         )
@@ -364,9 +368,11 @@ class RunMachine(Run):
         if state.committed == self.plan.size:
             self.finish("succeeded", None)
             return
+        if self.in_flight:  # A timeout or a command may have closed an execution.
+            self.record_estimates()
         # Without a budget, elapsed time alone does not justify an extra append.
         if (late := self.late) is not FREE and (
-            late.tokens or late.usd_at_least or self._records or self.policies.budget is not None
+            budget.changes_total(self, late) or self._records or self.policies.budget is not None
         ):
             self.record_late_costs()
         if not self.attempts or self.running_effects:

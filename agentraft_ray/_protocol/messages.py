@@ -23,6 +23,7 @@ from agentraft_ray._protocol.records import (
     Payload,
     Question,
     Record,
+    RunCost,
     TaskRecord,
     Wait,
     WaitCause,
@@ -37,12 +38,15 @@ __all__ = [
     "Announce",
     "AnyCommand",
     "AnyEvent",
+    "BudgetRequest",
     "Call",
     "CallAcknowledged",
     "CallSummary",
     "CancelAttempt",
+    "ChildTotal",
     "Claim",
     "CommandReceived",
+    "Decision",
     "InnerCall",
     "KnownChild",
     "KnownEffect",
@@ -55,12 +59,16 @@ __all__ = [
     "ReleasePermit",
     "Replay",
     "ReplayEntry",
+    "ReportCost",
+    "RequestBudget",
     "RunStep",
     "StepAsked",
     "StepCalled",
     "StepRaised",
     "StepReturned",
+    "StopForBudget",
     "Tick",
+    "Usage",
     "VerdictReturned",
     "Verify",
     "WaitEntry",
@@ -131,6 +139,54 @@ class Quote(msgspec.Struct, frozen=True, array_like=True, gc=False):
     may_queue: bool
 
 
+Decision = Literal["start", "wait"] | tuple[str, int | float]
+"""The reply of a budget. A tuple has the resource and the limit that are exhausted."""
+
+
+class ReportCost(_Event, frozen=True):
+    """A request to log a step's cost so far. It never stops the step."""
+
+
+class RequestBudget(_Event, frozen=True):
+    """A request to fail the run if its budget is exhausted, and otherwise to hold `quote`."""
+
+    quote: Quote | None = None
+
+
+class StopForBudget(_Event, frozen=True):
+    """A request to fail the run, because a budget that it shares with other runs is exhausted."""
+
+    resource: str
+    limit: int | float
+
+
+BudgetRequest = ReportCost | RequestBudget | StopForBudget
+
+
+class ChildTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The cost of a child run when a step found it, or when it began to wait or ended."""
+
+    child: str
+    total: RunCost
+    when: Literal["found", "waiting", "ended"]
+
+
+class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The part of a step's message that concerns budgets, apart from the step's own cost.
+
+    Attributes:
+        request: The request of a message that has no events.
+        in_flight: The estimated cost of the execution's model calls in flight.
+        released: The numbers of the quotes that have ended since the last message.
+        children: The totals of child runs that have changed since the last message.
+    """
+
+    request: BudgetRequest | None = None
+    in_flight: Cost = FREE
+    released: tuple[int, ...] = ()
+    children: tuple[ChildTotal, ...] = ()
+
+
 class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An event that a running step reports about one of its calls, such as its start or end.
 
@@ -140,8 +196,6 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     An event with `inherited` adds those effects of other runs to the log, and requests a `Replay`.
     An event with `trace_since` requests the changes to the trace since the log had that length.
-    An event with `quote` requests budget for a call, and `released` numbers the quotes that have
-    ended. An event with `exhausted` fails the run for that resource and limit.
     """
 
     id: bytes
@@ -154,7 +208,6 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     verifier: str = ""
     seconds: float = 0.0
     question: Question | None = None
-    used: Cost = FREE
     path: bytes = b""
     is_delivered: bool = False
     is_pinned: bool = False
@@ -171,10 +224,6 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_lookup: bool = False
     trace_since: int | None = None
     elapsed_s: float | None = None
-    quote: Quote | None = None
-    released: tuple[int, ...] = ()
-    exhausted: tuple[str, int | float] | None = None
-    of_children: Cost = FREE  # The part of the message's cost that child runs have spent.
 
 
 class StepCalled(_Event, frozen=True):
@@ -190,6 +239,7 @@ class StepCalled(_Event, frozen=True):
     events: tuple[InnerCall, ...]
     cost: Cost = FREE
     sequence: int = 0
+    usage: Usage = Usage()
 
 
 class StepAsked(_Event, frozen=True):
@@ -502,11 +552,10 @@ class CallAcknowledged(_Event, frozen=True):
             if the effect may run now.
         is_over: Whether that effect has a result.
         is_running: Whether another step or an earlier attempt is still running that effect, or
-            another guarded effect of this step. For a quote, whether other calls must end first.
+            another guarded effect of this step.
         answer: The answer to a question, if there is one.
         budget: The budget for a child run, or None for no limit.
-        used: The cost of that child run that has already been charged, or None if this run has not
-            started that child before.
+        was_started: Whether this run has started that child before.
         is_abandoned: Whether the step must stop.
         is_budget_spent: Whether the step must report the start of its next call, because the run's
             budget may not allow it.
@@ -515,7 +564,7 @@ class CallAcknowledged(_Event, frozen=True):
         needs_verdicts: Whether the effect has not begun because its guard must pass it first.
         earlier: The replies to the child runs that the message starts before its last event.
         replay: The history of the step, in reply to inherited effects.
-        exhausted: The resource and limit of a shared budget that allows no further call.
+        decision: The decision of the run's budget accounts on the step's next call.
     """
 
     number: int
@@ -524,7 +573,7 @@ class CallAcknowledged(_Event, frozen=True):
     is_running: bool = False
     answer: str | None = None
     budget: BudgetSpec | None = None
-    used: Cost | None = None
+    was_started: bool = False
     is_abandoned: bool = False
     is_budget_spent: bool = False
     trace: tuple[int, ...] = ()
@@ -532,7 +581,7 @@ class CallAcknowledged(_Event, frozen=True):
     earlier: tuple[CallAcknowledged, ...] = ()
     replay: Replay | None = None
     trace_span: tuple[int, int] | None = None
-    exhausted: tuple[str, int | float] | None = None
+    decision: Decision = "start"
 
 
 class CancelAttempt(_Event, frozen=True):
@@ -636,7 +685,7 @@ class Ready(msgspec.Struct, frozen=True, gc=False):
         blobs: The (digest, data) pairs of outputs that are stored outside their records.
         needs: The digests of referenced blobs that earlier appends wrote.
         committed: The number of committed steps after the append.
-        cost: The run's total cost after the append.
+        cost: The run's cost without its child runs after the append.
         listed: The waits to add to the review inbox.
         unlisted: The waits that the append ends.
     """

@@ -25,6 +25,7 @@ from agentraft_ray.trace import TraceKind
 __all__ = [
     "EFFECT_END_STAGES",
     "HUMAN",
+    "NO_COST",
     "ORPHANED",
     "AttemptFailed",
     "AttemptRejected",
@@ -33,8 +34,10 @@ __all__ = [
     "CallKind",
     "CallRecorded",
     "CallStage",
+    "CallsEstimated",
     "CallsForgotten",
     "Certificate",
+    "ChildCharged",
     "CommandTaken",
     "CostBooked",
     "CostReported",
@@ -50,6 +53,7 @@ __all__ = [
     "Remarks",
     "RolledBack",
     "RunAdmitted",
+    "RunCost",
     "RunFinished",
     "RunParked",
     "RunReopened",
@@ -544,7 +548,6 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         verifier: The verifier that passed the result, or "".
         seconds: The duration of the call.
         cost: The cost of the attempt since its previous record.
-        used: The total cost of a child run when it ended.
         path: The identity of the entry in the step's journal; see
             `agentraft_ray._protocol.journal`.
         is_delivered: Whether step code receives this outcome. Only delivered outcomes are replayed.
@@ -576,7 +579,6 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     cost: Cost
     at: float
     question: Question | None = None
-    used: Cost = FREE
     path: bytes = b""
     is_delivered: bool = False
     is_pinned: bool = False
@@ -858,6 +860,65 @@ class CostReported(_Record, frozen=True, tag="reported.1"):
     at: float
 
 
+class CallsEstimated(_Record, frozen=True, tag="estimated.1"):
+    """The record of the estimated cost of model calls that have no response.
+
+    Attributes:
+        in_flight: The estimate for all calls in flight, which the next owner charges after a crash.
+        lost: The estimate for the calls of a lost worker or owner, which is charged now.
+    """
+
+    in_flight: Cost
+    lost: Cost
+    at: float
+
+
+class RunCost(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The cost of a run and its descendants.
+
+    Attributes:
+        cost: The reported total.
+        charged: The total that counts against budgets, in which reserves replace unknown amounts.
+        estimated: The part of `cost` that estimates calls which a crash has lost.
+    """
+
+    cost: Cost = FREE
+    charged: Cost = FREE
+    estimated: Cost = FREE
+
+    def __add__(self, other: RunCost) -> RunCost:
+        return RunCost(
+            self.cost + other.cost, self.charged + other.charged, self.estimated + other.estimated
+        )
+
+    def since(self, earlier: RunCost) -> RunCost:
+        """Return the tokens and dollars that were added to an earlier total."""
+        pairs = zip(msgspec.structs.astuple(self), msgspec.structs.astuple(earlier), strict=True)
+        added = (FREE if new == old else new.less(old) for new, old in pairs)
+        return RunCost(*(msgspec.structs.replace(part, seconds=0.0) for part in added))
+
+
+NO_COST = RunCost()
+
+
+class ChildCharged(_Record, frozen=True, tag="child.1"):
+    """The record of a child run's total when it waits or ends, which outlives the child's log.
+
+    Attributes:
+        added: The part of `total` that is new to this run. A fork does not pay for the spending of
+            a child before the fork has requested it.
+        has_ended: Whether the total is final, unless the child is started again.
+    """
+
+    step: int
+    lineage: int
+    child: str
+    total: RunCost
+    added: RunCost
+    has_ended: bool
+    at: float
+
+
 class CostBooked(_Record, frozen=True, tag="booked.1"):
     """The record of costs that belong to no other record.
 
@@ -928,6 +989,8 @@ Record = (
     | RunResumed
     | CostBooked
     | CostReported
+    | CallsEstimated
+    | ChildCharged
     | RunFinished
     | RunReopened
 )

@@ -22,6 +22,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
+    CallsEstimated,
     CostBooked,
     ErrorInfo,
     Payload,
@@ -49,7 +50,8 @@ class Run:
     Attributes:
         attempts: The open attempts, by step.
         batch_limits: The limits of the run's batch that have lowered a verdict's allowance.
-        of_children: The cost of child runs that steps have reported to this owner.
+        in_flight: The estimated cost of the model calls in flight, by execution.
+        lost: The unrecorded estimate for the model calls of a lost worker or owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
         code_of: Returns the digests of a step's present code. The host may set it.
         replayed: The steps and ids of the effects that this owner has sent for replay.
@@ -73,10 +75,11 @@ class Run:
         "batch_limits",
         "code_of",
         "deferred",
+        "in_flight",
         "late",
         "listening",
+        "lost",
         "now",
-        "of_children",
         "plan",
         "policies",
         "replayed",
@@ -96,7 +99,8 @@ class Run:
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
-        self.of_children: Cost = FREE
+        self.in_flight: dict[int, Cost] = {}
+        self.lost = state.in_flight
         self.batch_limits: BudgetSpec | None = None
         self.code_of: Callable[[str], StepCode] | None = None
         self.replayed: frozenset[tuple[int, bytes]] = frozenset()
@@ -176,6 +180,14 @@ class Run:
             self.persist(CostBooked(self.late, self.now, given_up, unmade))
         self.late = FREE
 
+    def record_estimates(self) -> None:
+        """Record the estimate for the calls in flight if it has changed, and charge lost calls."""
+        self.in_flight = {call: it for call, it in self.in_flight.items() if call in self._calls}
+        in_flight = sum(self.in_flight.values(), FREE)
+        if in_flight != self.state.in_flight or self.lost != FREE:
+            self.persist(CallsEstimated(in_flight, self.lost, self.now))
+        self.lost = FREE
+
     # --- the end of a run ---
 
     def stop_work(self, then: Callable[[], None], grace_s: float = EFFECT_GRACE_S) -> None:
@@ -185,6 +197,8 @@ class Run:
         """
         for attempt in list(self.attempts.values()):
             self.abandon(attempt)
+        if self.in_flight or self.lost is not FREE:
+            self.record_estimates()
         if not self.running_effects:
             then()
             return

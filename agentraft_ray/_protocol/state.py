@@ -26,13 +26,16 @@ from agentraft_ray._protocol.messages import Claim
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
+    NO_COST,
     ORPHANED,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
     CallRecorded,
+    CallsEstimated,
     CallsForgotten,
     Certificate,
+    ChildCharged,
     CommandTaken,
     CostBooked,
     CostReported,
@@ -44,6 +47,7 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     RunAdmitted,
+    RunCost,
     RunFinished,
     RunParked,
     RunReopened,
@@ -190,6 +194,7 @@ class RunState:
         "booked",
         "callers",
         "charged",
+        "child_totals",
         "children",
         "claims",
         "cleared",
@@ -199,6 +204,7 @@ class RunState:
         "cost",
         "edits",
         "effects",
+        "estimated",
         "excused",
         "finished",
         "forked_from",
@@ -208,6 +214,7 @@ class RunState:
         "head",
         "histories",
         "impact",
+        "in_flight",
         "index",
         "inherited",
         "invalid_edits",
@@ -215,6 +222,7 @@ class RunState:
         "keys_of",
         "max_score",
         "not_performed",
+        "of_children",
         "opened",
         "parked",
         "parked_at",
@@ -275,8 +283,8 @@ class RunState:
         self.approved_to_run: Set[tuple[int, int]] = _NOTHING
         self.commands: Set[str] = _NOTHING
         self._init_waits()
-        # The last known cost of each child run whose result no step has received yet.
-        self.children: dict[str, Cost] = {}
+        # The child runs whose results no step has received, and whether each may still spend.
+        self.children: dict[str, bool] = {}
         # The reservations of this epoch, by (step, attempt, sample).
         self.reservations: dict[tuple[int, int, int], Cost] = {}
         self.journals: dict[int, Journal] = {}  # only for uncommitted steps
@@ -297,10 +305,7 @@ class RunState:
         self.attempts_started = 0
         self.attempts_ended = 0  # excluding attempts that a fork has copied
         self.max_score = 0.0  # the highest error probability in any verdict on an attempt
-        # The values of `cost` and `charged` at the end of the records that a fork has copied.
-        self.inherited = _NOTHING_INHERITED
-        self.cost = FREE
-        self.charged = FREE
+        self._init_costs()
         self.impact = Impact()
         self.rollbacks = 0
         self.rejected_count = 0
@@ -320,6 +325,15 @@ class RunState:
         self.trace = ""
         # The trace contexts of the previous epoch and of the current one.
         self.traced_epochs = ("", "")
+
+    def _init_costs(self) -> None:
+        # The fields of `RunCost`. They include `of_children`, the sum of `ChildCharged.added`.
+        self.cost = self.charged = self.estimated = FREE
+        self.of_children = NO_COST
+        self.child_totals: dict[str, RunCost] = {}
+        self.in_flight = FREE  # See `CallsEstimated`.
+        # The values of `cost` and `charged` at the end of the records that a fork has copied.
+        self.inherited = _NOTHING_INHERITED
 
     def _init_waits(self) -> None:
         # For each open step, the positions of its questions by id. The key b"" has the position
@@ -349,6 +363,21 @@ class RunState:
     @property
     def was_reopened(self) -> bool:
         return self.reopened_position > 0
+
+    @property
+    def own_cost(self) -> Cost:
+        """The cost without child runs."""
+        children = self.of_children
+        return self.cost if children is NO_COST else self.cost.less(children.cost)
+
+    @property
+    def open_children(self) -> dict[str, RunCost]:
+        """The recorded total of each child run that may have spent more since."""
+        return {
+            child: self.child_totals.get(child, NO_COST)
+            for child, is_open in self.children.items()
+            if is_open
+        }
 
     def is_committed(self, step: int) -> bool:
         return self._status[step] == _COMMITTED
@@ -582,6 +611,7 @@ class RunState:
             self.version = code.version
         if self.forked_from is not None and self.index == self.forked_from[1]:
             self.claims = 0  # This claim is by the process that created the fork, not by an owner.
+            self.in_flight = FREE
         else:
             self.claims = 1 if self.parked is not None else self.claims + 1
         self._unpark(record.at)
@@ -905,8 +935,8 @@ class RunState:
         if record.kind == "run" and not is_copied:
             if record.stage == "ended":
                 self.children.pop(record.name, None)
-            elif record.stage == "void" or record.name not in self.children:
-                self.children[record.name] = record.used
+            elif record.stage == "began":
+                self.children[record.name] = True
         self.step_effects.get(record.step, {}).pop(record.id, None)  # keeps them in log order
         if record.stage != "void" and entry is not None:
             self.step_effects.setdefault(record.step, {})[record.id] = entry
@@ -1108,6 +1138,19 @@ class RunState:
     def _reported(self, record: CostReported) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)
         self._charge_part(record.step, record.attempt, record.cost, record.sample)
+
+    def _estimated(self, record: CallsEstimated) -> None:
+        self.in_flight, self.estimated = record.in_flight, self.estimated + record.lost
+        self._charge(record.lost)
+
+    def _child_charged(self, record: ChildCharged) -> None:
+        self.child_totals[record.child] = record.total
+        if record.child in self.children:
+            self.children[record.child] = not record.has_ended
+        self.of_children += record.added
+        self.cost += record.added.cost
+        self.charged += record.added.charged
+        self.estimated += record.added.estimated
 
     def _booked(self, record: CostBooked) -> None:
         self._charge(record.cost)
@@ -1334,6 +1377,8 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
     RunParked: RunState._parked,
     RunResumed: RunState._resumed,
     CostReported: RunState._reported,
+    CallsEstimated: RunState._estimated,
+    ChildCharged: RunState._child_charged,
     CostBooked: RunState._booked,
     RunFinished: RunState._finished,
     RunReopened: RunState._reopened,

@@ -22,6 +22,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             attempts that a fork inherited.
         score: The highest score that a verifier gave to an attempt.
         charged: The spending that counts against the budget.
+        estimated: The part of the cost that estimates calls which a crash has lost.
         inherited: The parts of the cost and of `charged` that a fork shares with its origin.
         output: The encoded output, or None if there is none or it is too large to copy into the
             row.
@@ -43,6 +44,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     verdicts: tuple[str, ...] = ()
     versions: dict[str, int] = {}
     edited_by: str = ""
+    estimated: Cost = FREE
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -54,6 +56,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.charged,
             state.inherited,
             versions=state.versions,
+            estimated=state.estimated,
             edited_by="; ".join(
                 f"{state.plan.name(step)}: {edit.command.by}" for step, edit in state.edits.items()
             ),

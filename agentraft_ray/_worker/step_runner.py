@@ -23,7 +23,14 @@ from typing import Any, Protocol, Self, TypeVar
 import msgspec
 
 from agentraft_ray._protocol.journal import WHOLE_STEP
-from agentraft_ray._protocol.messages import Replay, RunStep, StepAsked, StepRaised, StepReturned
+from agentraft_ray._protocol.messages import (
+    Replay,
+    ReportCost,
+    RunStep,
+    StepAsked,
+    StepRaised,
+    StepReturned,
+)
 from agentraft_ray._protocol.records import Payload, TaskRecord
 from agentraft_ray._providers.hooks import install_hooks
 from agentraft_ray._providers.hooks.exchange import (
@@ -120,6 +127,7 @@ class RunningStep:
         "_meter",
         "_outputs",
         "_replay",
+        "_reported",
         "_runner",
         "_stopped_s",
         "_stops",
@@ -162,6 +170,7 @@ class RunningStep:
         self._timer: asyncio.TimerHandle | None = None
         self._began = 0.0
         self._billed = FREE
+        self._reported = (FREE, FREE)  # The cost and the estimate at the last periodic report.
         self._coroutine: Any = None  # used to report where a step hangs
         self._thread: int | None = None
         self._journal: StepJournal | None = None
@@ -404,23 +413,30 @@ class RunningStep:
                 self._stopped_s += time.perf_counter() - since
 
     def watch_timeout(self) -> None:
-        """Set the timer that stops the step at its timeout.
+        """Set the timer that reports the step's cost periodically, and stops it at its timeout.
 
         Time spent waiting for an unavailable service or a rate limit does not count.
         """
         left_s = self.left_s()
         if self._timer is not None:
             self._timer.cancel()
-        if left_s is not None:
-            self._timer = self._loop.call_later(
-                max(left_s, _MIN_TIMER_S) if self._stops[0] else left_s, self._check_timeout
-            )
+        delay_s = _REPORT_INTERVAL_S if left_s is None else min(left_s, _REPORT_INTERVAL_S)
+        self._timer = self._loop.call_later(
+            max(delay_s, _MIN_TIMER_S) if self._stops[0] else delay_s, self._check_timeout
+        )
 
     def _check_timeout(self) -> None:
-        if (self.left_s() or 0.0) > 0.0:
-            self.watch_timeout()
-        else:
+        if (left_s := self.left_s()) is not None and left_s <= 0.0:
             self.suspend()
+        elif not self._is_closed:
+            self.watch_timeout()
+            if (usage := (self._ctx.cost, self.in_flight())) != self._reported:
+                self._reported = usage
+                self.journal.execution.write_later(ReportCost())
+
+    def in_flight(self) -> Cost:
+        """Return the estimated cost of the model calls in flight."""
+        return FREE if (meter := self._meter) is None else meter.in_flight()
 
     @property
     def context(self) -> StepContext:
@@ -624,6 +640,7 @@ class _FinishedHost(_NoHost):
 
 _FINISHED_HOST = _FinishedHost()
 _MIN_TIMER_S = 0.05
+_REPORT_INTERVAL_S = 1.0  # A crash loses at most the costs of this period.
 # Reentrant, because the garbage collector can close an abandoned step while the lock is held.
 _changing = threading.RLock()
 

@@ -14,7 +14,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from agentraft_ray._engine.budgets.batch_account import BatchAccount, larger, stored_account
+from agentraft_ray._engine.budgets.account import Account, batch_account, larger
 from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
 from agentraft_ray.batch._results import PauseKind
@@ -51,7 +51,7 @@ async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool =
     With `reconciles`, the account also gets the costs that only the rows have, for example after a
     crash, and an unknown price no longer exhausts it.
     """
-    stored = stored_account(logs, table.name)
+    stored = batch_account(logs, table.name)
     while True:
         old, head = await stored.read(), await table.head()
         settings, charged = head.settings, Cost(head.charged.tokens, head.charged.usd_at_least)
@@ -62,7 +62,7 @@ async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool =
             continue
         reserve = (settings.reserve.tokens, settings.reserve.usd_at_least, 0.0)
         limits = BudgetSpec(tokens=settings.budget_tokens, usd=settings.budget_usd, reserve=reserve)
-        new = BatchAccount(head.uid, limits, charged)
+        new = Account(head.uid, limits, charged, is_batch=True)
         if old is not None and old.uid == head.uid:
             spent = larger(old.spent, charged) if reconciles else old.spent
             new = replace(old, limits=limits, spent=spent)

@@ -22,10 +22,11 @@ from agentraft_ray.batch._versions import version_after
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
 from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
-from agentraft_ray.result import RunResult, add_actions, status_result_of
+from agentraft_ray.result import RunResult, complete, status_result_of
 
 __all__ = [
     "FINISHED",
@@ -72,8 +73,7 @@ async def outcome_from(client: Client, state: RunState) -> RunOutcome:
     result.totals = RunTotals.of(state).with_output(
         await read_output(client, state) if result.success else None
     )
-    if state.may_have_actions:
-        add_actions(result, await client.outputs_of(state, None).actions())
+    await complete(result, state, CallReader(client.store, client.logs.cipher, state.run_id))
     waits = state.parked or () if state.finished is None else ()
     return RunOutcome(
         result,

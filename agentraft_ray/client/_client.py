@@ -245,13 +245,14 @@ class Client(DecisionVerbs):
         meta = await require_run(self.logs, check_run_id(run_id))
         owner_alive = meta.status == "open" and await self.store.lease_alive(meta.token.owner)
         fold = await self._folds.current(run_id)
-        actions = await CallReader(self.store, self.logs.cipher, run_id).actions(
-            fold.state, self._actions
-        )
+        calls = CallReader(self.store, self.logs.cipher, run_id)
+        actions = await calls.actions(fold.state, self._actions)
+        unlogged = await calls.unlogged_cost(fold.state, self._actions)
         view = run_view(
             fold,
             meta,
             actions,
+            unlogged,
             owner_alive=owner_alive,
             steps_from=steps_from,
             steps_count=steps_count,

@@ -50,7 +50,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Task
-from agentraft_ray.result import RunResult, add_actions, error_result, result_with
+from agentraft_ray.result import RunResult, complete, error_result, result_with
 from agentraft_ray.telemetry._tracing import current_trace
 
 __all__ = ["LocalConnection"]
@@ -260,7 +260,7 @@ class _Caller:
             assert run is not None
             result, state, outputs = outcome, run.state, run.outputs
         if state.may_have_actions:
-            add_actions(result, await outputs.actions())
+            await complete(result, state, outputs.calls)
         return result
 
     def _end(self, outcome: RunReport | RunResult | Exception, run: ManagedRun[Any] | None) -> None:

@@ -173,11 +173,15 @@ def _status(result: RunResult) -> str:
     )
 
 
+def _reported_tokens(result: RunResult) -> int:
+    return result.cost.tokens - result.totals.estimated.tokens
+
+
 def _differences(run: ReplayedRun, expected: ReplayedRun) -> list[str]:
     pairs = {
         "status": (_status(run.result), _status(expected.result)),
         "output": (run.result.output, expected.result.output),
-        "tokens": (run.result.cost.tokens, expected.result.cost.tokens),
+        "tokens": (_reported_tokens(run.result), _reported_tokens(expected.result)),
     }
     found = [
         f"{name}: expected {wanted!r}, got {actual!r}"

@@ -22,7 +22,7 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
-from agentraft_ray._engine.budgets.batch_account import Holds, stored_account
+from agentraft_ray._engine.budgets.account import Holds, batch_account
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from tests.batch.shop import batch_of, coordinator_of, tickets
@@ -164,7 +164,7 @@ async def test_calls_of_a_lost_process_stay_charged() -> None:
     spender = Spender()
     async with coordinator_of(spender.step("loop", 14)) as coordinator:
         await batch_of(coordinator, [], budget=Budget(tokens=1_000)).run()
-        stored = stored_account(coordinator.client.logs, "tickets")
+        stored = batch_account(coordinator.client.logs, "tickets")
         account = await stored.read()
         assert account is not None
         account.owners["lost"] = Holds(calls=Cost(300), attempts={"loop": 5})

@@ -13,16 +13,19 @@ from agentraft_ray._protocol.messages import (
     AcquirePermit,
     AnyCommand,
     AnyEvent,
+    ChildTotal,
     CommandReceived,
     InnerCall,
     PermitDenied,
     PermitGranted,
+    ReportCost,
     RunStep,
     StepAsked,
     StepCalled,
     StepRaised,
     StepReturned,
     Tick,
+    Usage,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -34,6 +37,7 @@ from agentraft_ray._protocol.records import (
     OwnerClaimed,
     Question,
     RunAdmitted,
+    RunCost,
     RunReopened,
     TaskRecord,
     encode_record,
@@ -153,6 +157,13 @@ class ScriptedRun:
         )
         self.messages += 1
         return self.feed(StepCalled(running.call, 1, (made,), Cost(tokens), self.messages))
+
+    def reports(self, *children: ChildTotal, tokens: int = 0, in_flight: int = 0) -> ScriptedRun:
+        """Report the running step's cost, its calls in flight and the totals of its children."""
+        running = next(command for command in self.open if isinstance(command, RunStep))
+        usage = Usage(ReportCost(), Cost(in_flight), children=children)
+        self.messages += 1
+        return self.feed(StepCalled(running.call, 1, (), Cost(tokens), self.messages, usage))
 
     def loses_worker(self) -> ScriptedRun:
         return self.feed(WorkerLost(self._next(RunStep).call))
@@ -323,6 +334,14 @@ def reported_cost() -> ScriptedRun:
     return run.commits("paid")
 
 
+def lost_calls_and_a_child() -> ScriptedRun:
+    run = ScriptedRun(agent=None).reports(tokens=5, in_flight=20).loses_worker()
+    run.reports(ChildTotal("child", RunCost(Cost(100), Cost(100)), "waiting"), in_flight=40)
+    run.claim()
+    run.reports(ChildTotal("child", RunCost(Cost(300), Cost(300)), "ended"), in_flight=80)
+    return run.commits("done")
+
+
 def cancellation() -> ScriptedRun:
     return ScriptedRun(first=None, second=None).commits("one").receives_command("cancel")
 
@@ -398,6 +417,7 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         picked_candidate,
         late_reply_cost,
         reported_cost,
+        lost_calls_and_a_child,
         cancellation,
         drain_and_resume,
         repeated_output,

@@ -7,11 +7,13 @@ import pytest
 from agentraft_ray._protocol import encode_record, fold
 from agentraft_ray._protocol.messages import (
     InnerCall,
+    RequestBudget,
     RunStep,
     StepAsked,
     StepCalled,
     StepRaised,
     StepReturned,
+    Usage,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -28,7 +30,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray.errors import ErrorType, InvalidConfig, LogCorrupted
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Allowance, Cost, FailureCause, VerificationResult
-from tests.protocol.scripted_runs import RUN, ScriptedRun
+from tests.protocol.scripted_runs import RUN, SCRIPTED, ScriptedRun
 
 
 def policies(**budget: object) -> Policies:
@@ -341,7 +343,7 @@ def test_log_validation_rejects_commit_without_approval_to_run() -> None:
         fold(RUN, without)
 
 
-BUDGET_CHECK = InnerCall(b"", "call", "began", "model", b"")
+BUDGET_CHECK = RequestBudget()
 
 
 def result_of(sample: int = 0) -> InnerCall:
@@ -349,10 +351,11 @@ def result_of(sample: int = 0) -> InnerCall:
     return InnerCall(b"", "call", "ended", "model", b"", b"an answer", details=details)
 
 
-def report(run: ScriptedRun, event: InnerCall, cost: Cost, sample: int = 0) -> None:
+def report(run: ScriptedRun, event: InnerCall | RequestBudget, cost: Cost, sample: int = 0) -> None:
     running = [command for command in run.open if isinstance(command, RunStep)]
     run.messages += 1
-    run.feed(StepCalled(running[sample].call, 1, (event,), cost, run.messages))
+    events, usage = ((event,), Usage()) if isinstance(event, InnerCall) else ((), Usage(event))
+    run.feed(StepCalled(running[sample].call, 1, events, cost, run.messages, usage))
 
 
 def report_without_record(run: ScriptedRun, request: str, tokens: int) -> None:
@@ -407,6 +410,18 @@ def test_sample_draws_on_its_own_reservation(is_recorded: bool) -> None:
     run.returns("a", tokens=100).returns("b")
     assert exhausted_resource(run) == ""
     assert run.machine.state.charged.tokens == 400  # Two more samples are running.
+
+
+def test_lost_calls_and_children_are_each_counted_once() -> None:
+    state = fold(RUN, SCRIPTED["lost_calls_and_a_child"]().log)
+    assert (state.own_cost.tokens, state.estimated.tokens) == (5 + 20 + 40, 20 + 40)
+    assert (state.cost.tokens, state.in_flight) == (365, Cost())
+
+
+def test_unknown_price_without_tokens_survives_a_crash() -> None:
+    run = ScriptedRun(agent=None)
+    report(run, BUDGET_CHECK, Cost(0, None))
+    assert fold(RUN, run.log).cost.usd is None
 
 
 def test_call_keeps_its_price_after_an_unpriced_call() -> None:

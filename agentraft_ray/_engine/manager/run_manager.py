@@ -291,9 +291,9 @@ class RunManager(Generic[P]):
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
 
-    def on_batch_change(self, run: ManagedRun[P]) -> None:
-        """Charge the batch of a run that has advanced or left."""
-        self.accounts.batch(run.batch).note(run)
+    def on_spending(self, run: ManagedRun[P]) -> None:
+        """Charge the accounts of a run that has advanced or left."""
+        self.accounts.note(run)
 
     def on_overload(self, run: ManagedRun[P]) -> None:
         """Report that a call of a batch's run was refused or has timed out."""

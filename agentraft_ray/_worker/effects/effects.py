@@ -25,6 +25,7 @@ from agentraft_ray._protocol.messages import (
     KnownEffect,
     LedgerView,
     Replay,
+    ReportCost,
 )
 from agentraft_ray._protocol.records import (
     CallDetails,
@@ -69,7 +70,6 @@ from agentraft_ray.guard import Guard
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
-from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
     "ChildCall",
@@ -1101,7 +1101,6 @@ class ChildCall(_RunOnce):
         self._pipeline = pipeline
         self._task = task
         self._expected = expected
-        self._used = Cost()
 
     async def result(self) -> Any:
         """Return the child's output, validated against the type that the caller expects.
@@ -1124,11 +1123,11 @@ class ChildCall(_RunOnce):
         self.effect = dataclasses.replace(self.effect, id=child_record_id(run_id))
         await self.check_divergence()
         execution, bridge = self.execution, self.bridge
+        is_shared = bool(execution.host.ctx.keys_of)  # A fork shares children with its origin.
+        if is_shared:
+            await bridge.on_host(execution.budget.find_child(run_id))
         reply = await bridge.on_host(execution.request(self.event("began")))
-        # A fork shares the ids of child runs with its origin.
-        mode: ChildMode = (
-            "start" if reply.used is None and not execution.host.ctx.keys_of else "retry"
-        )
+        mode: ChildMode = "retry" if reply.was_started or is_shared else "start"
         if reply.position >= 0:
             record = await bridge.on_host(execution.read(reply.position))
             if reply.is_over:
@@ -1138,7 +1137,6 @@ class ChildCall(_RunOnce):
             reply = await bridge.on_host(
                 execution.request(self.event("began", restarts=reply.position))
             )
-        self._used = reply.used or FREE
         exhausted = None
         with execution.budget.child_running():
             try:
@@ -1148,7 +1146,7 @@ class ChildCall(_RunOnce):
                 outcome = CallOutcome(self.encode(result.output))
             except AgentRaftError as error:
                 outcome = self.failed(error)
-            end = self.event("ended" if outcome.error is None else "void", outcome, used=self._used)
+            end = self.event("ended" if outcome.error is None else "void", outcome)
             if exhausted is None:
                 await self.deliver(end)
             else:  # The error is not delivered, so a replay continues the child.
@@ -1164,7 +1162,7 @@ class ChildCall(_RunOnce):
         return self._pipeline if interceptor is None else interceptor.child(self._pipeline)
 
     async def _run_child(self, reply: CallAcknowledged, mode: ChildMode) -> RunResult:
-        """Return the child's result and charge its cost, or suspend the step if the child waits."""
+        """Return the child's result and report its cost, or suspend the step if the child waits."""
         execution, run_id = self.execution, self.spec.name
         pipeline = self._intercepted_pipeline()
         token = agent_step.set(None)
@@ -1175,7 +1173,9 @@ class ChildCall(_RunOnce):
         finally:
             current_interceptor.reset(intercepted)
             agent_step.reset(token)
+        execution.budget.note_child(result, "waiting" if result.is_parked else "ended")
         if result.is_parked:
+            await execution.request(ReportCost())
             waits = tuple(
                 Wait(wait.kind, f"child run {run_id}: {wait.detail}", wait.cause)
                 for wait in result.waits
@@ -1183,10 +1183,7 @@ class ChildCall(_RunOnce):
             await execution.wait_outside(
                 self.scope, Pause(children=waits, children_due=result.resume_at)
             )
-        used = result.cost.to_cost()
-        new, self._used = used.less(self._used), used
-        self.charge(new, self.scope)
-        execution.budget.of_children += new
+        self.scope.charge(result.cost.to_cost())  # Only the trace shows this amount.
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()
         actions = encode_actions(

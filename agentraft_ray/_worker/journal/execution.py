@@ -16,11 +16,13 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths
 from agentraft_ray._protocol.messages import (
+    BudgetRequest,
     CallAcknowledged,
     InnerCall,
     LedgerView,
     Replay,
     ReplayEntry,
+    Usage,
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
@@ -40,7 +42,7 @@ from agentraft_ray.checkpoint._log.sanitize import described
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
-from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.taxonomy import Cost
 
 __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
 
@@ -60,7 +62,7 @@ class Recorder(Protocol):
     """The connection from a running step to its run's owner, used on the host's event loop."""
 
     async def record(
-        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int
+        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int, usage: Usage
     ) -> CallAcknowledged | None:
         """Durably append journal events. Return None if the attempt was abandoned."""
 
@@ -97,6 +99,9 @@ class HostedAttempt(Protocol):
 
     def bill(self) -> Cost:
         """Return the cost since the previous call of this method."""
+
+    def in_flight(self) -> Cost:
+        """Return the estimated cost of the model calls in flight."""
 
     def note_overload(self) -> None:
         """Note a call that was refused or has timed out."""
@@ -139,18 +144,20 @@ class _Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _Write:
-    event: InnerCall
+    event: InnerCall | BudgetRequest
     done: asyncio.Future[None]
     reply: CallAcknowledged | None = None
 
 
-def _may_extend(batch: list[_Write], event: InnerCall) -> bool:
+def _may_extend(batch: list[_Write], event: InnerCall | BudgetRequest) -> bool:
     """Return True if `event` can be sent in the same message as the events in `batch`.
 
     The step waits for the coordinator's reply to the start of a call (stage "began"), so no event
     may follow it in a message. Only the starts of child runs can be sent together.
     """
     last = batch[-1].event
+    if not isinstance(last, InnerCall) or not isinstance(event, InnerCall):
+        return False
     return last.stage != "began" or (
         last.kind == event.kind == "run" and event.stage == "began" and len(batch) < _MAX_STARTS
     )
@@ -475,7 +482,7 @@ class Execution:
         turns = (outer for outer in scope.lineage() if outer.is_turn)
         return any(turn.is_pinned or turn.path in self._around_effects for turn in turns)
 
-    async def write(self, event: InnerCall) -> CallAcknowledged | None:
+    async def write(self, event: InnerCall | BudgetRequest) -> CallAcknowledged | None:
         """Record an event and return the reply, or None if the attempt is over.
 
         This must run on the host's event loop.
@@ -484,7 +491,7 @@ class Execution:
         await write.done
         return write.reply
 
-    async def request(self, event: InnerCall) -> CallAcknowledged:
+    async def request(self, event: InnerCall | BudgetRequest) -> CallAcknowledged:
         """Record an event and return the reply. If the attempt is over, this never returns."""
         reply = await self.write(event)
         if reply is None or self.is_closed:
@@ -537,7 +544,7 @@ class Execution:
         await cancellation.wait(write.done)
         return write.reply
 
-    def write_later(self, event: InnerCall) -> None:
+    def write_later(self, event: InnerCall | BudgetRequest) -> None:
         """Queue an event without waiting for it. It still precedes all later events."""
         self._enqueue(event).done.cancel()
 
@@ -546,14 +553,15 @@ class Execution:
         if self._writer is not None:
             await asyncio.wait([self._writer])
 
-    def _enqueue(self, event: InnerCall) -> _Write:
-        if event.stage == "cancelled":
-            event = replace(event, elapsed_s=time.perf_counter() - self._began)
-        write = _Write(
-            replace(event, is_delivered=False) if self.is_closed else event,
-            self.host.loop.create_future(),
-        )
-        is_late_result = event.kind == "effect" and event.stage in EFFECT_END_STAGES
+    def _enqueue(self, event: InnerCall | BudgetRequest) -> _Write:
+        is_late_result = False
+        if isinstance(event, InnerCall):
+            if event.stage == "cancelled":
+                event = replace(event, elapsed_s=time.perf_counter() - self._began)
+            if self.is_closed:
+                event = replace(event, is_delivered=False)
+            is_late_result = event.kind == "effect" and event.stage in EFFECT_END_STAGES
+        write = _Write(event, self.host.loop.create_future())
         if self.is_closed and not is_late_result:
             write.done.set_result(None)
             return write
@@ -573,15 +581,12 @@ class Execution:
                 while self._queue and _may_extend(batch, self._queue[0].event):
                     batch.append(self._queue.popleft())
                 self._sequence += 1
-                events = tuple(write.event for write in batch)
-                if events[0].trace_since is None:
-                    events = self.budget.with_releases(events)
-                try:  # A request for the trace writes no record, so it cannot carry a cost.
-                    reply = await recorder.record(
-                        events,
-                        FREE if events[0].trace_since is not None else self._owner.bill(),
-                        self._sequence,
-                    )
+                events = tuple(it.event for it in batch if isinstance(it.event, InnerCall))
+                request = None if isinstance(first := batch[0].event, InnerCall) else first
+                # The usage is read before the bill, so a call that ends meanwhile is never missed.
+                usage = self.budget.usage(request, self._owner.in_flight())
+                try:
+                    reply = await recorder.record(events, self._owner.bill(), self._sequence, usage)
                 except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
                     self.abort(error)
                     reply = None
@@ -598,7 +603,8 @@ class Execution:
         if write.done.done():
             return
         write.reply = reply
-        if reply is None or self.is_closed or not write.event.is_delivered:
+        is_delivered = isinstance(write.event, InnerCall) and write.event.is_delivered
+        if reply is None or self.is_closed or not is_delivered:
             write.done.set_result(None)
         else:
             self._waits.add(write.done)
@@ -816,7 +822,7 @@ class Execution:
             self.pause = Pause(error)
             self._owner.suspend()
 
-    def interrupt(self, question: InnerCall) -> NoReturn:
+    def interrupt(self, question: InnerCall | BudgetRequest) -> NoReturn:
         """Send a last event, such as a question, from code that cannot wait, on any thread.
 
         The execution is closed first, so step code that catches the exception records nothing.

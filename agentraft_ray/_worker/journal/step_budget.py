@@ -1,4 +1,4 @@
-"""The requests with which a running step checks and reserves its run's budget."""
+"""The requests with which a running step reports costs, and reserves its run's budget."""
 
 from __future__ import annotations
 
@@ -10,29 +10,46 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
-from typing import NoReturn, Protocol
-
-from msgspec.structs import replace
+from typing import Literal, NoReturn, Protocol
 
 from agentraft_ray._protocol.budget import batch_shortfall, shortfall
-from agentraft_ray._protocol.messages import CallAcknowledged, InnerCall, Quote, Replay
+from agentraft_ray._protocol.messages import (
+    BudgetRequest,
+    CallAcknowledged,
+    ChildTotal,
+    Quote,
+    Replay,
+    RequestBudget,
+    StopForBudget,
+    Usage,
+)
+from agentraft_ray._protocol.records import NO_COST, RunCost
 from agentraft_ray._worker.journal.bridges import HostLoop
+from agentraft_ray.errors import RunExpired, RunNotFound
+from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
-_CHECK = InnerCall(b"", "call", "began", "", b"")
+_NO_USAGE = Usage()
 _POLL_S = 0.1  # The interval between requests while calls of other steps hold the budget.
 _CHILDREN_GRACE_S = 30.0
+
+
+class _Recorder(Protocol):
+    async def child_result(self, run_id: str) -> RunResult: ...
 
 
 class _Execution(Protocol):
     host: HostLoop
 
     @property
+    def recorder(self) -> _Recorder: ...
+
+    @property
     def clock_stopped(self) -> Callable[[], AbstractContextManager[None]]: ...
 
-    async def request(self, event: InnerCall) -> CallAcknowledged: ...
+    async def request(self, event: BudgetRequest) -> CallAcknowledged: ...
 
-    def interrupt(self, event: InnerCall, /) -> NoReturn: ...
+    def interrupt(self, event: BudgetRequest, /) -> NoReturn: ...
 
 
 class StepBudget:
@@ -44,7 +61,8 @@ class StepBudget:
     def __init__(self, execution: _Execution, replay: Replay) -> None:
         self._execution: _Execution = weakref.proxy(execution)  # A cycle would keep inputs alive.
         self._at_start = ((shortfall, replay.budget), (batch_shortfall, replay.batch_budget))
-        self.of_children = FREE  # The cost of child runs since the last message.
+        self._waiting: Quote | None = None  # The quote that was last told to wait.
+        self._totals: list[ChildTotal] = []
         self._numbers = itertools.count(1)
         self._released: deque[int] = deque()
         self._turn, self._has_released = asyncio.Lock(), asyncio.Event()
@@ -66,22 +84,24 @@ class StepBudget:
 
     async def check(self, quote: Quote | None = None) -> bool:
         """Fail the run if a budget is exhausted, and otherwise return whether `quote` is held."""
-        reply = await self._execution.request(replace(_CHECK, quote=quote))
-        if reply.exhausted is not None:
-            await self.fail(reply.exhausted)
-        return not reply.is_running
+        decision = (await self._execution.request(RequestBudget(quote))).decision
+        if isinstance(decision, tuple):
+            await self.fail(decision)
+        if decision == "wait":
+            self._waiting = quote
+        return decision != "wait"
 
     async def fail(self, exhausted: tuple[str, float]) -> None:
         """Fail the run because a shared budget is exhausted."""
         await self.wait_for_children()
-        await self._execution.request(replace(_CHECK, exhausted=exhausted))
+        await self._execution.request(StopForBudget(*exhausted))
 
     def check_now(self, least: Cost) -> None:
         """Fail the run if this execution has exhausted its budget, for code that cannot wait."""
         cost = self._execution.host.ctx.cost
         for rule, balance in self._at_start:
             if balance and (exhausted := rule(balance[0], balance[1] + cost, least)):
-                self._execution.interrupt(replace(_CHECK, exhausted=exhausted))
+                self._execution.interrupt(StopForBudget(*exhausted))
 
     def release(self, quote: Quote) -> None:
         """End a quote with the step's next message, which has the actual cost. Thread-safe."""
@@ -90,22 +110,35 @@ class StepBudget:
             with contextlib.suppress(RuntimeError):  # The loop may be closed.
                 self._execution.host.loop.call_soon_threadsafe(self._has_released.set)
 
-    def with_releases(self, events: tuple[InnerCall, ...]) -> tuple[InnerCall, ...]:
-        """Add the ended quotes and the cost of ended child runs to the events of a message."""
+    def usage(self, request: BudgetRequest | None, in_flight: Cost) -> Usage:
+        """Return the budget part of the next message."""
+        if request is None and in_flight is FREE and not self._released and not self._totals:
+            return _NO_USAGE
+        quote = request.quote if isinstance(request, RequestBudget) else None
+        if quote is not None and quote is not self._waiting:  # The call is likely to start.
+            in_flight += quote.most
         released = tuple(self._released.popleft() for _ in range(len(self._released)))
-        of_children, self.of_children = self.of_children, FREE
-        if not released and of_children is FREE:
-            return events
-        return (replace(events[0], released=released, of_children=of_children), *events[1:])
+        totals, self._totals = self._totals, []
+        return Usage(request, in_flight, released, tuple(totals))
 
     async def report_releases(self) -> None:
         """Send the ended quotes now, because other runs may be waiting for them."""
         if self._released:
-            await self._execution.request(_CHECK)
+            await self._execution.request(RequestBudget())
+
+    def note_child(self, result: RunResult, when: Literal["found", "waiting", "ended"]) -> None:
+        """Send the total of a child run with the next message."""
+        total = RunCost(result.cost.to_cost(), result.totals.charged, result.totals.estimated)
+        self._totals.append(ChildTotal(result.run_id, total.since(NO_COST), when))
+
+    async def find_child(self, run_id: str) -> None:
+        """Note the amount that other runs have already paid for a child run, if it exists."""
+        with contextlib.suppress(RunNotFound, RunExpired):
+            self.note_child(await self._execution.recorder.child_result(run_id), "found")
 
     @contextlib.contextmanager
     def child_running(self) -> Iterator[None]:
-        """Mark a child run as not yet charged to this run. Thread-safe."""
+        """Mark a child run as running. Thread-safe."""
         done: concurrent.futures.Future[None] = concurrent.futures.Future()
         self._children.add(done)
         try:
@@ -115,6 +148,6 @@ class StepBudget:
             done.set_result(None)
 
     async def wait_for_children(self) -> None:
-        """Let the child runs stop at an exhausted budget, so that the result has their cost."""
+        """Let the child runs stop at an exhausted budget, so that their last calls are recorded."""
         if running := [asyncio.wrap_future(done) for done in list(self._children)]:
             await asyncio.wait(running, timeout=_CHILDREN_GRACE_S)

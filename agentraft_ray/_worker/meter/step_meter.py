@@ -29,7 +29,7 @@ from agentraft_ray._worker.meter.reports import Unreported
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.taxonomy import FREE, Cost
 
 # A step may open more streams than its limits allow before it reads any of them.
 _MAX_UNREAD_S = 60.0
@@ -114,6 +114,10 @@ class StepMeter:
                 permit.exchange.abandon()
         with self._lock:
             return self._unreported.claim(report)
+
+    def in_flight(self) -> Cost:
+        """Return the highest expected cost of the calls that have not been charged yet."""
+        return sum((permit.most for permit in list(self.open)), FREE)
 
     def close(self) -> Exception | None:
         """Charge the calls in flight, and return the error that rejects the output, if any."""
@@ -203,8 +207,7 @@ class _Permit:
         if not self._can_wait:
             execution.budget.check_now(least)
             return
-        most = self._cost(self._estimate(output_tokens_of(self._body)))
-        quote = self._quote = execution.budget.quote(least, most, may_queue=may_queue)
+        quote = self._quote = execution.budget.quote(least, self.most, may_queue=may_queue)
         waiting = execution.host.enter(
             lambda bridge: bridge.on_host(execution.budget.reserve(quote))
         )
@@ -300,6 +303,11 @@ class _Permit:
     def _body(self) -> Json:
         body = self._request.body
         return decoded(body["body"]) if isinstance(body.get("body"), str | bytes) else body
+
+    @cached_property
+    def most(self) -> Cost:
+        """The cost of the prompt and of the longest response."""
+        return self._cost(self._estimate(output_tokens_of(self._body)))
 
     def _output_tokens(self, response: ModelResponse | None) -> int:
         seen = 0 if response is None else tokens_in((response.text, response.tool_calls))

@@ -156,7 +156,7 @@ def _columns_from_log(run: FinishedRun) -> dict[str, Any]:
         "attempts": state.attempts_started,
         "rollbacks": state.rollbacks,
         "tokens": state.cost.tokens,
-        "usd": state.cost.usd,
+        "usd": None if state.open_children else state.cost.usd,
         "usd_at_least": state.cost.usd_at_least,
         "error_kind": error and error.kind,
         "error": error and error.message,

@@ -21,10 +21,12 @@ _STORE_TIMEOUT_S = 60.0
 class StoredValue(Generic[T]):
     """One field of a table, encrypted like the logs."""
 
-    def __init__(self, logs: RunLogs, table: str, field: str, kind: type[T]) -> None:
+    def __init__(
+        self, logs: RunLogs, table: str, field: str, kind: type[T], *, ttl_s: int = 0
+    ) -> None:
         self._store, self._cipher = logs.store, logs.cipher
         self._table, self._field, self._kind = table, field, kind
-        self._version = b""
+        self._version, self._ttl_s = b"", ttl_s
 
     async def read(self) -> T | None:
         """Return the value, or None if there is none."""
@@ -39,7 +41,9 @@ class StoredValue(Generic[T]):
         expected, self._version = self._version, uuid.uuid4().bytes
         plain = msgspec.msgpack.encode(value)
         fields = {self._field: self._cipher.encrypt_blob(self._table, self._field.encode(), plain)}
-        return await self._store.write_table(self._table, expected, self._version, fields, ttl_s)
+        return await self._store.write_table(
+            self._table, expected, self._version, fields, ttl_s or self._ttl_s
+        )
 
     async def change(self, change: Callable[[T | None], T | None], *, ttl_s: int = 0) -> T | None:
         """Store and return the result of `change`. If it returns None, nothing is written.

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import fields
@@ -14,7 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import enclosing_paths
-from agentraft_ray._protocol.records import CallRecorded, Payload, decode_record
+from agentraft_ray._protocol.records import NO_COST, CallRecorded, Payload, RunCost, decode_record
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._values.codec import decode_output
@@ -22,6 +24,7 @@ from agentraft_ray.checkpoint._log_reader import read_blob, read_records
 from agentraft_ray.checkpoint._run_store import RunMeta, RunStore
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import LogCorrupted
+from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import Action, BlockedAction, CallStatus, TracedCall
 
 __all__ = [
@@ -159,15 +162,50 @@ def _data(payload: Payload) -> bytes:
     return payload.data
 
 
+_UNKNOWN = RunCost(Cost(0, None))
+# How long after a run's end a reader waits for the last costs of the children that it cancelled.
+_CANCELLING_S, _POLL_S = 2.0, 0.02
+
+
+class _Balance(NamedTuple):
+    """The cost that a run's log records, and the sources of further costs.
+
+    Attributes:
+        recorded: The total, without the reserves of running attempts.
+        in_flight: The estimate for the calls that are lost if `owner` has died.
+        children: See `RunState.open_children`.
+        ended_at: The Unix time at which the run ended, or 0.
+    """
+
+    recorded: RunCost
+    in_flight: Cost
+    owner: str
+    children: dict[str, RunCost]
+    ended_at: float
+
+    @classmethod
+    def of(cls, state: RunState) -> _Balance:
+        ended_at = 0.0 if state.finished is None else state.finished.at
+        reserved = FREE if ended_at else sum(state.reservations.values(), FREE)
+        return cls(
+            RunCost(state.cost, state.charged.less(reserved), state.estimated),
+            state.in_flight,
+            state.token.owner,
+            state.open_children,
+            ended_at,
+        )
+
+
 class _OwnActions(NamedTuple):
     """The effects and blocked calls of one run, excluding those of its child runs.
 
-    It also holds the `head` hash of the log that was read, and the step of each child run.
+    It also holds the `head` hash of the log, the step of each child run, and the run's cost.
     """
 
     head: bytes
     actions: list[Action]
     children: dict[str, str]
+    balance: _Balance
 
 
 class ActionCache:
@@ -210,6 +248,43 @@ class CallReader:
         actions = await self._with_descendants(await self._own_actions(state), cache)
         return sorted(actions, key=lambda action: action.started_at)
 
+    async def unlogged_cost(self, state: RunState, cache: ActionCache | None = None) -> RunCost:
+        """Return the cost that the run's log lacks.
+
+        This is the new spending of descendants that have not ended for their parents, and the
+        estimate for the calls of owners that have died.
+        """
+        return await self._unlogged(_Balance.of(state), cache)
+
+    async def _unlogged(self, balance: _Balance, cache: ActionCache | None) -> RunCost:
+        total, lost = NO_COST, balance.in_flight
+        if lost != FREE and not await self._store.lease_alive(balance.owner):
+            total = RunCost(lost, lost, lost)
+        metas = await self._metas(list(balance.children), balance.ended_at + _CANCELLING_S)
+        for (run_id, recorded), meta in zip(balance.children.items(), metas, strict=True):
+            if meta is None and recorded == NO_COST:  # The child run has not been created yet.
+                continue
+            reader = CallReader(self._store, self._cipher, run_id)
+            if meta and not meta.expired and (own := await reader._read_own_actions(meta, cache)):
+                child = own.balance.recorded + await reader._unlogged(own.balance, cache)
+                total += child.since(recorded)
+            else:
+                total += _UNKNOWN
+        return total
+
+    async def _metas(self, run_ids: list[str], until: float = 0.0) -> list[RunMeta | None]:
+        """Return the metadata of runs, after waiting for working runs until a Unix time."""
+        deadline = time.monotonic() + min(_CANCELLING_S, until - time.time())
+        while True:
+            metas: list[RunMeta | None] = []
+            for meta in await self._store.metas(run_ids) if run_ids else ():
+                if isinstance(meta, Exception):
+                    raise meta
+                metas.append(meta)
+            if time.monotonic() >= deadline or not any(it and it.status == "open" for it in metas):
+                return metas
+            await asyncio.sleep(_POLL_S)
+
     async def _own_actions(self, state: RunState) -> _OwnActions:
         actions: list[Action] = [
             _blocked(blocked, self._run_id, state.plan.name(blocked.step))
@@ -229,14 +304,12 @@ class CallReader:
                 actions.append(_action(record, self._run_id, step, _outcome(record)))
             elif record.details.actions is not None or record.stage != "ended":
                 children[record.name] = step
-        return _OwnActions(state.head, actions, children)
+        return _OwnActions(state.head, actions, children, _Balance.of(state))
 
     async def _with_descendants(self, own: _OwnActions, cache: ActionCache | None) -> list[Action]:
         actions = list(own.actions)
-        metas = await self._store.metas(list(own.children)) if own.children else []
+        metas = await self._metas(list(own.children))
         for (run_id, step), meta in zip(own.children.items(), metas, strict=True):
-            if isinstance(meta, Exception):
-                raise meta
             if meta is None:  # The child run has not been created yet.
                 continue
             reader = CallReader(self._store, self._cipher, run_id)

@@ -12,6 +12,7 @@ from msgspec import structs
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
+    ChildCharged,
     OutputProposed,
     SampleRecorded,
 )
@@ -156,8 +157,12 @@ class VoteRecorder:
     def _draws(self, run: SandboxRun, outputs: dict[bytes, bytes]) -> list[Draw]:
         """Return the sample of each stage that has ended."""
         draws, draw, step, recording = [], Draw(), len(self.earlier), run.recording
+        of_children = FREE
         for position, record in enumerate(recording.records):
             match record:
+                case ChildCharged() if record.step == step:
+                    of_children += record.added.cost
+                    continue
                 case SampleRecorded(output=output) if record.step == step and output:
                     outputs[output.digest] = recording.data(output)
                     evidence = recording.state_at(position + 1).trace_of(step).evidence
@@ -166,7 +171,7 @@ class VoteRecorder:
                 case AttemptFailed() if record.step == step:
                     if record.final or record.cause == "no_majority":
                         failure = record.message if record.final else ""
-                        draws.append(Draw(failure=failure, usd=record.cost.usd))
+                        draws.append(Draw(failure=failure, usd=(record.cost + of_children).usd))
                 case AttemptRejected(certificate=verdict) | OutputProposed(certificate=verdict) if (
                     verdict is not None and verdict.step == step
                 ):
@@ -177,13 +182,13 @@ class VoteRecorder:
                             score=verdict.confidence if has_passed else None,
                             verdict="" if verdict.is_disagreement else verdict.kind,
                             blames=step > 0 and verdict.calibration == _BLAMED,
-                            usd=record.cost.less(verdict.cost or FREE).usd,
+                            usd=(record.cost + of_children).less(verdict.cost or FREE).usd,
                             verdict_usd=(verdict.cost or FREE).usd,
                         )
                     )
                 case _:
                     continue
-            draw = Draw()
+            draw, of_children = Draw(), FREE
         return draws
 
 

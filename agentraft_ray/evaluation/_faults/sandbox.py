@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import NamedTuple
 
-from agentraft_ray._protocol.records import OutputProposed, waits_only_for_humans
+from agentraft_ray._protocol.records import ChildCharged, OutputProposed, waits_only_for_humans
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray.checkpoint.encryption import NoCipher
@@ -131,6 +131,9 @@ class Sandbox:
                 interceptor.skipped_cost = commit.cost.less(commit.certificate.cost or FREE).less(
                     state.booked.get(injection.site.step, FREE)
                 )
+                for record in clean.records[cut:]:
+                    if isinstance(record, ChildCharged) and record.step == injection.site.step:
+                        interceptor.skipped_cost += record.added.cost
             return await self._finish(coordinator, clean.run_id, None, interceptor, cut, state.cost)
 
     def _coordinator(self, interceptor: TrialInterceptor) -> Coordinator:

@@ -1,23 +1,22 @@
-"""The stored account of a batch's budget, and its rules for starting attempts and calls."""
+"""The account of a run's or a batch's budget, and its rules for starting attempts and calls."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
-from typing import Literal
 
 import msgspec
 
 from agentraft_ray._protocol import budget
-from agentraft_ray._protocol.messages import Quote
+from agentraft_ray._protocol.messages import Decision, Quote
 from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._util.identity import digest
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
 from agentraft_ray.checkpoint._tables import BATCH_BUDGET_PREFIX
 from agentraft_ray.taxonomy import FREE, Cost
 
-Decision = Literal["start", "wait"] | tuple[str, float]
-"""The reply to a request. A tuple has the resource and the limit that are exhausted."""
+_FAMILY_TTL_S = 7 * 24 * 3600  # The outermost run restores an expired account from the logs.
 
 
 class Holds(msgspec.Struct):
@@ -36,10 +35,13 @@ class Holds(msgspec.Struct):
     attempts: dict[str, int] = {}
 
 
-class BatchAccount(msgspec.Struct):
-    """The limits and the spending of the batch with the given `uid`.
+class Account(msgspec.Struct):
+    """The limits and the spending of a batch, or of a run and its descendants.
 
-    `steps` has the number of measured attempts of each step, and their largest cost.
+    Attributes:
+        uid: The identity of the batch or run, which differs if its name is reused.
+        owners: The work in progress of each owner that charges the account.
+        steps: The number of measured attempts of each step, and their largest cost.
     """
 
     uid: str
@@ -47,6 +49,11 @@ class BatchAccount(msgspec.Struct):
     spent: Cost = FREE
     owners: dict[str, Holds] = {}
     steps: dict[str, tuple[int, Cost]] = {}
+    is_batch: bool = False
+
+    def _exhausted(self, needed: Cost) -> tuple[str, float] | None:
+        rule = budget.batch_shortfall if self.is_batch else budget.shortfall
+        return rule(self.limits, self.spent, needed)
 
     def measure(self, step: str, cost: Cost) -> None:
         """Note the cost of an attempt that has ended."""
@@ -55,8 +62,7 @@ class BatchAccount(msgspec.Struct):
 
     def decide_call(self, quote: Quote | None) -> Decision:
         """Decide on a call. Calls never wait for attempts, which may be waiting for them."""
-        least = quote.least if quote else FREE
-        if exhausted := budget.batch_shortfall(self.limits, self.spent, least):
+        if exhausted := self._exhausted(quote.least if quote else FREE):
             return exhausted
         if quote is None or not quote.may_queue:
             return "start"
@@ -68,7 +74,7 @@ class BatchAccount(msgspec.Struct):
     def decide_attempt(self, step: str) -> Decision:
         """Decide on an attempt. This limits the costs that have no quote, such as `ctx.spend`."""
         reserve = self.limits.reserved
-        if exhausted := budget.batch_shortfall(self.limits, self.spent, reserve):
+        if exhausted := self._exhausted(reserve):
             return exhausted
         running = sum((Counter(holds.attempts) for holds in self.owners.values()), Counter[str]())
         if not running:
@@ -88,6 +94,12 @@ def larger(one: Cost, other: Cost) -> Cost:
     return Cost(max(one.tokens, other.tokens), max(one.usd_at_least, other.usd_at_least))
 
 
-def stored_account(logs: RunLogs, batch: str) -> StoredValue[BatchAccount]:
+def batch_account(logs: RunLogs, batch: str) -> StoredValue[Account]:
     """Return a batch's account in the store. It exists only while the batch has a budget."""
-    return StoredValue(logs, BATCH_BUDGET_PREFIX + batch, "account", BatchAccount)
+    return StoredValue(logs, BATCH_BUDGET_PREFIX + batch, "account", Account)
+
+
+def family_account(logs: RunLogs, lineage: str) -> StoredValue[Account]:
+    """Return the account in the store that a run shares with its descendants."""
+    table = f"budget-{digest(lineage.encode()).hex()[:32]}"
+    return StoredValue(logs, table, "account", Account, ttl_s=_FAMILY_TTL_S)

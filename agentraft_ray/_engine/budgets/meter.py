@@ -1,7 +1,4 @@
-"""The charges and requests that the owner of a batch's runs sends to the batch's account.
-
-A run's id names its batch, so the budget applies in every process that continues the run.
-"""
+"""The charges and requests that one owner sends to one account."""
 
 from __future__ import annotations
 
@@ -11,30 +8,26 @@ import random
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
 
 import msgspec
 
-from agentraft_ray._engine.budgets.batch_account import (
-    BatchAccount,
-    Decision,
-    Holds,
-    stored_account,
-)
+from agentraft_ray._engine.budgets.account import Account, Holds, larger
 from agentraft_ray._engine.scheduler import ActiveRun
 from agentraft_ray._protocol import budget
 from agentraft_ray._protocol.attempt import Attempt
-from agentraft_ray._protocol.messages import Call, Quote, RunStep, StepCalled, Verify
+from agentraft_ray._protocol.messages import Call, Decision, Quote, RunStep, Verify
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._log.stored_value import despite_outage
+from agentraft_ray.checkpoint._log.stored_value import StoredValue, despite_outage
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.taxonomy import FREE, Cost
 
-QUOTE_TTL_S = 600.0  # The default timeout of the SDKs. It bounds the wait for a lost call.
-_POLL_S = 0.1  # The interval between reads while attempts wait.
+_QUOTE_TTL_S = 600.0  # The default timeout of the SDKs. It bounds the wait for a lost call.
+POLL_S = 0.1  # The interval between reads while attempts or verdicts wait.
 _RECHECK_S = 1.0  # The interval between checks for a new budget, and for lost owners.
 _MAX_BACKOFF_S = 0.02
 
@@ -59,16 +52,37 @@ class _Request(NamedTuple):
     attempt: Attempt | None
 
 
-class BatchMeter:
-    """One owner's access to one batch's account. Concurrent requests share a write.
+class _Opening(NamedTuple):
+    """The run whose limits an account has, and that run's own spending in the next write."""
+
+    run: ActiveRun
+    charged: Cost
+    is_due: bool
+
+
+class AccountMeter:
+    """One owner's access to one account. Concurrent requests share a write.
+
+    The account is in memory if `stored` is None.
 
     Attributes:
         balance: The limits and the spending at the last read, or None if there is no budget.
+        verdicts: The verdicts that hold permits, oldest first.
         writer: The task that sends the pending charges and requests.
     """
 
-    def __init__(self, logs: RunLogs, batch: str, owner: Callable[[], str], spawn: Spawn) -> None:
-        self._store, self._stored = logs.store, stored_account(logs, batch)
+    def __init__(
+        self,
+        logs: RunLogs,
+        stored: StoredValue[Account] | None,
+        owner: Callable[[], str],
+        spawn: Spawn,
+    ) -> None:
+        self._logs, self._stored, self.is_stored = logs, stored, stored is not None
+        self._in_memory: Account | None = None
+        self._root: ActiveRun | None = None
+        self._opened: ActiveRun | None = None  # The root whose limits and logs the account has.
+        self.verdicts: dict[tuple[ActiveRun, Call], None] = {}
         self._owner, self._spawn = owner, spawn
         self._shares: dict[ActiveRun, _Share] = {}
         self._requests: list[_Request] = []
@@ -85,9 +99,24 @@ class BatchMeter:
         return not self._shares and self.writer is None
 
     def is_unlimited(self, run: ActiveRun) -> bool:
-        """Return True if the run has just found that its batch has no budget."""
+        """Return True if the run has just found that the account does not exist."""
         share = self._shares.get(run)
         return share is not None and time.monotonic() < share.unlimited_until
+
+    def oldest_verdict(self) -> tuple[ActiveRun, Call] | None:
+        """Return the oldest verdict that holds permits, and forget the ended verdicts before it."""
+        while (oldest := next(iter(self.verdicts), None)) is not None and not is_open(*oldest):
+            del self.verdicts[oldest]
+        return oldest
+
+    def join(self, run: ActiveRun, former: AccountMeter | None) -> None:
+        """Add a run with the holds in its former meter. A run without a parent sets the limits."""
+        if former is not None and run in former._shares:
+            self._shares[run] = former._shares.pop(run)
+            self.verdicts |= former.verdicts
+        if not run.state.task.parent:
+            self._root = run
+        self.note(run)
 
     def note(self, run: ActiveRun) -> None:
         """Charge a run's new spending, and release the holds of its ended work."""
@@ -99,6 +128,7 @@ class BatchMeter:
             return
         if is_over or (share.unlimited_until and state.parked is not None):
             del self._shares[run]
+            self.oldest_verdict()  # This releases the runs of ended verdicts.
         if share.unlimited_until:
             return
         before = (share.charged, len(share.quotes), len(share.attempts))
@@ -122,14 +152,16 @@ class BatchMeter:
         attempt = None if run.state.task.parent else run.machine.attempts.get(command.step)
         return await self._request(run, command.call, None, attempt)
 
-    async def called(self, run: ActiveRun, event: StepCalled, quote: Quote | None) -> Decision:
-        """Charge a message of a running step, and decide on the step's next call."""
+    async def called(
+        self, run: ActiveRun, call: Call, quote: Quote | None, released: Iterable[int]
+    ) -> Decision:
+        """Charge a running step or verdict, end its `released` quotes, and decide on a call."""
         if (share := self._shares.get(run)) is not None:
-            for number in event.events[0].released:
-                share.quotes.pop((event.call, number), None)
+            for number in released:
+                share.quotes.pop((call, number), None)
             if quote is not None:  # The message may be delivered twice.
-                share.quotes.pop((event.call, quote.number), None)
-        return await self._request(run, event.call, quote, None)
+                share.quotes.pop((call, quote.number), None)
+        return await self._request(run, call, quote, None)
 
     def _request(
         self, run: ActiveRun, call: Call, quote: Quote | None, attempt: Attempt | None
@@ -150,7 +182,7 @@ class BatchMeter:
         try:
             while self._has_news.is_set() or self._requests:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(_POLL_S):
+                    async with asyncio.timeout(POLL_S):
                         await self._has_news.wait()
                 self._has_news.clear()
                 await self._send()
@@ -172,11 +204,18 @@ class BatchMeter:
         calls = sum((cost for share in shares for cost in share.quotes.values()), FREE)
         holds = Holds(uuid.uuid4().bytes, calls, attempts=Counter(steps))
         cost, measured, self._unsent, self._measured = self._unsent, self._measured, FREE, []
-        decisions = await despite_outage(partial(self._transact, holds, cost, measured, requests))
+        root, opening = self._root, None
+        if root is not None and root in self._shares:
+            opening = _Opening(root, self._shares[root].charged, root is not self._opened)
+        transact = partial(self._transact, holds, cost, measured, requests, opening)
+        decisions = await despite_outage(transact)
+        self._opened = root
         for request, decision in zip(requests, decisions, strict=True):
             if decision == "start":
                 self._hold(request)
-            is_queued = decision == "wait" and request.attempt and _is_open(request)
+            is_queued = (
+                decision == "wait" and request.attempt and is_open(request.run, request.call)
+            )
             if not is_queued and not request.reply.done():
                 request.reply.set_result(decision)
         self._requests = [request for request in self._requests if not request.reply.done()]
@@ -184,7 +223,7 @@ class BatchMeter:
     def _hold(self, request: _Request) -> None:
         run, call, _, quote, attempt = request
         share = self._shares.get(run)
-        if share is None or not _is_open(request):
+        if share is None or not is_open(run, call):
             self._has_news.set()  # The next write releases the stored hold.
         elif self.balance is None:
             self._shares[run] = _Share(FREE, time.monotonic() + _RECHECK_S)
@@ -194,40 +233,67 @@ class BatchMeter:
             share.attempts.setdefault(attempt.step, (attempt, budget.spent(run.machine)))
 
     async def _transact(
-        self, holds: Holds, cost: Cost, measured: list[tuple[str, Cost]], requests: list[_Request]
+        self,
+        holds: Holds,
+        cost: Cost,
+        measured: list[tuple[str, Cost]],
+        requests: list[_Request],
+        opening: _Opening | None,
     ) -> list[Decision]:
-        while (account := await self._stored.read()) is not None:
+        while True:
+            account = self._in_memory if self._stored is None else await self._stored.read()
             before = msgspec.msgpack.encode(account)
-            await self._remove_lost_owners(account)
-            own = account.owners.setdefault(self._owner(), Holds())
-            if own.write != holds.write and (cost != FREE or measured):
-                own.write, account.spent = holds.write, account.spent + cost
-                for step, used in measured:
-                    account.measure(step, used)
+            if account is not None:
+                await self._remove_lost_owners(account)
+                own = account.owners.setdefault(self._owner(), Holds())
+                if own.write != holds.write and (cost != FREE or measured):
+                    own.write, account.spent = holds.write, account.spent + cost
+                    for step, used in measured:
+                        account.measure(step, used)
+            if opening is not None and (opening.is_due or account is None):
+                account = await self._open(account, opening, holds.write)
+            if account is None:
+                self.balance = None
+                return ["start"] * len(requests)
+            own = account.owners[self._owner()]
             own.calls, own.attempts = holds.calls, dict(holds.attempts)
             decisions = self._decide(account, own, requests)
-            if msgspec.msgpack.encode(account) == before or await self._stored.write(account):
-                self.balance = (account.limits, account.spent)
-                return decisions
-            await asyncio.sleep(random.uniform(0, _MAX_BACKOFF_S))  # noqa: S311 - jitter
-        self.balance = None
-        return ["start"] * len(requests)
+            if self._stored is None:
+                self._in_memory = account
+            elif msgspec.msgpack.encode(account) != before and not await self._stored.write(
+                account
+            ):
+                await asyncio.sleep(random.uniform(0, _MAX_BACKOFF_S))  # noqa: S311 - jitter
+                continue
+            self.balance = (account.limits, account.spent)
+            return decisions
 
-    def _decide(
-        self, account: BatchAccount, own: Holds, requests: list[_Request]
-    ) -> list[Decision]:
+    async def _open(self, old: Account | None, opening: _Opening, write: bytes) -> Account:
+        """Return a run's account with its present limits, and at least the total in the logs."""
+        state, logs = opening.run.state, self._logs
+        limits, uid = state.plan.policies.budget, f"{state.run_id}/{state.admitted_at}"
+        assert limits is not None
+        spent = opening.charged + state.of_children.charged
+        spent += (
+            await CallReader(logs.store, logs.cipher, state.run_id).unlogged_cost(state)
+        ).charged
+        if old is None or old.uid != uid:  # A fork starts from its own total.
+            return Account(uid, limits, spent, {self._owner(): Holds(write)})
+        return msgspec.structs.replace(old, limits=limits, spent=larger(old.spent, spent))
+
+    def _decide(self, account: Account, own: Holds, requests: list[_Request]) -> list[Decision]:
         decisions, full, started = list[Decision](), set[str](), set[tuple[ActiveRun, int]]()
         for request in requests:
-            run, _, _, quote, attempt = request
+            run, call, _, quote, attempt = request
             share = self._shares.get(run)
             decision: Decision
-            if share is None or not _is_open(request):
+            if share is None or not is_open(run, call):
                 decision = "wait"
             # The samples and the verdict of an attempt share one hold.
             elif not attempt or attempt.step in share.attempts or (run, attempt.step) in started:
                 decision = account.decide_call(quote)
                 if decision == "start" and quote is not None:
-                    own.calls, own.until = own.calls + quote.most, time.time() + QUOTE_TTL_S
+                    own.calls, own.until = own.calls + quote.most, time.time() + _QUOTE_TTL_S
             else:
                 step = attempt.spec.name
                 decision = "wait" if step in full else account.decide_attempt(step)
@@ -239,23 +305,24 @@ class BatchMeter:
             decisions.append(decision)
         return decisions
 
-    async def _remove_lost_owners(self, account: BatchAccount) -> None:
+    async def _remove_lost_owners(self, account: Account) -> None:
         """Release the holds of lost owners, and charge the estimates of their calls."""
         if time.monotonic() - self._owners_checked_at < _RECHECK_S:
             return
         self._owners_checked_at = time.monotonic()
         for owner in account.owners.keys() - {self._owner()}:
-            if not await self._store.lease_alive(owner):
+            if not await self._logs.store.lease_alive(owner):
                 account.spent += account.owners.pop(owner).calls
 
 
-def _is_open(request: _Request) -> bool:
-    return not request.run.is_gone and request.run.machine.waits_for(request.call)
+def is_open(run: ActiveRun, call: Call) -> bool:
+    """Return True if a run still waits for a step or verdict."""
+    return not run.is_gone and run.machine.waits_for(call)
 
 
 def _own_spending(run: ActiveRun) -> Cost:
     """Return a run's spending without its child runs, which their own owners charge."""
-    cost = budget.spent(run.machine).less(run.machine.of_children)
+    cost = budget.spent(run.machine).less(run.state.of_children.charged)
     return msgspec.structs.replace(cost, seconds=0.0)
 
 
