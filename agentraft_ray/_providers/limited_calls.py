@@ -18,7 +18,8 @@ from dataclasses import dataclass
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.estimates import tokens_in
-from agentraft_ray._providers.http_hooks import install_hooks, request_counter
+from agentraft_ray._providers.hooks import install_hooks
+from agentraft_ray._providers.hooks.exchange import request_counter
 from agentraft_ray._providers.models import model_keys
 from agentraft_ray._providers.permits import Permits, Ticket
 from agentraft_ray._providers.rate_limiter import MAX_TRANSIT_S, LimitClaim, LimitDemand, Priority

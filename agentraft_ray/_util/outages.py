@@ -177,7 +177,7 @@ _STREAM_CODES = {
     for code in codes.split()
 }
 _MODEL_CLIENTS = (
-    "agentraft_ray._providers.responses",
+    "agentraft_ray._providers",
     "anthropic",
     "cohere",
     "google.genai",

@@ -135,7 +135,9 @@ class RunningStep:
         "_timer",
         "call",
         "has_finished",
+        "has_reported",
         "is_async",
+        "is_budgeted",
         "is_evicted",
         "timeout_s",
     )
@@ -175,7 +177,8 @@ class RunningStep:
         self._thread: int | None = None
         self._journal: StepJournal | None = None
         self._meter: StepMeter | None = None
-        self._is_closed = self.has_finished = self.is_evicted = False
+        self._is_closed = self.has_finished = self.has_reported = self.is_evicted = False
+        self.is_budgeted = bool(replay.budget or replay.batch_budget)
         self._interceptor: Interceptor | None = None
 
     def __deepcopy__(self, memo: object) -> Self:
@@ -234,7 +237,7 @@ class RunningStep:
             await self._wait_if_interrupted()
             if self._meter is not None:
                 self._meter.close()
-            event = self.raised(error)
+            event = self.raised((self._meter and self._meter.hidden()) or error)
         finally:
             self._close()
             running_step.reset(labelled)
@@ -258,20 +261,29 @@ class RunningStep:
         if (meter := self._open_meter()) is not None:
             meter.replayed(request, response)
 
+    def note_raised(self, error: Exception) -> None:
+        """Note an error of the hook. This implements `CallMeter`."""
+        if not self._is_closed and (meter := self._open_meter()) is not None:
+            meter.note_raised(error)
+
+    def raise_hidden(self) -> None:
+        """Raise an error that a library has hidden from the caller. This implements `CallMeter`."""
+        if (meter := self._meter) is not None and (error := meter.hidden(is_own=True)):
+            raise error
+
     def note_overload(self) -> None:
         """Let the run's batch lower its concurrency. This works in any thread."""
         if not self._is_closed and self._replay.is_batch:
             asyncio.run_coroutine_threadsafe(self._host.recorder().report_overload(), self._loop)
 
     def _open_meter(self) -> StepMeter | None:
-        is_budgeted = bool(self._replay.budget or self._replay.batch_budget)
         with _changing:
             if self._is_closed:
-                if is_budgeted and not (self._journal and self._journal.scope.is_in_effect):
+                if self.is_budgeted and not (self._journal and self._journal.scope.is_in_effect):
                     raise AttemptOver
                 return None
             meter = self._meter = self._meter or StepMeter(
-                self._ctx, self._loop, self.journal if is_budgeted else None, self._outcomes
+                self._ctx, self._loop, self.journal if self.is_budgeted else None, self._outcomes
             )
         return meter
 
@@ -280,6 +292,7 @@ class RunningStep:
 
     def metered(self, report: Cost) -> list[Cost]:
         """Return the costs of the metered calls that a report of step code repeats."""
+        self.has_reported |= report.tokens > 0 or report.usd == 0
         return [] if (meter := self._meter) is None else meter.claim(report)
 
     async def _settle(self, meter: StepMeter) -> None:

@@ -1,15 +1,15 @@
-"""Hooks in the openai, anthropic, boto3 and Gemini SDKs, through which steps see model calls.
+"""The hook in HTTP clients through which steps meter, limit and record their model calls.
 
-The hooks wrap methods of classes, so they also cover existing clients. An SDK is never imported
-here; it is hooked when the program imports it. Unless `current_meter` or `current_recorder` is set,
-each hook only calls the original method. See `ModelRecorder` for recording and replay.
+`interception` has the logic, and each `*_client` module connects one HTTP library to it. The hook
+wraps methods of classes, so it also covers existing clients. A library is never imported here; it
+is hooked when the program imports it. See `ModelRecorder` for recording and replay.
 """
 
 from __future__ import annotations
 
 import threading
 
-from agentraft_ray._providers.hooks import boto, gemini, stainless
+from agentraft_ray._providers.hooks import aiohttp_client, httpx_client, signatures, urllib3_client
 from agentraft_ray._providers.hooks.exchange import (
     ModelRecorder,
     ModelRequest,
@@ -23,18 +23,17 @@ __all__ = ["ModelRecorder", "ModelRequest", "Send", "WireData", "current_recorde
 
 _installing = threading.Lock()
 _pending = {
-    "openai._base_client": stainless.hook_sdk,
-    "anthropic._base_client": stainless.hook_sdk,
-    "httpx": stainless.hook_httpx,
-    "httpx2": stainless.hook_httpx,
-    "botocore.client": boto.hook_client,
-    "botocore.endpoint": boto.hook_endpoint,
-    "google.genai._api_client": gemini.hook_sdk,
+    "httpx": httpx_client.hook,
+    "httpx2": httpx_client.hook,
+    "aiohttp": aiohttp_client.hook,
+    "urllib3": urllib3_client.hook,
+    "botocore.endpoint": urllib3_client.hook_botocore,
+    "botocore.auth": signatures.hook,
 }
 
 
 def install_hooks() -> None:
-    """Wrap the SDKs that this process has imported or will import. Further calls do nothing."""
+    """Wrap the libraries that this process has imported or will import, once per process."""
     with _installing:
         if _pending:
             after_import(_pending)

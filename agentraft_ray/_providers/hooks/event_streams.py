@@ -1,4 +1,4 @@
-"""The two encodings of streamed responses: server-sent events and AWS event streams."""
+"""The reading and writing of streamed responses: server-sent events and AWS event streams."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ import base64
 import json
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import AbstractContextManager, aclosing, contextmanager
+from typing import Any
 
-from agentraft_ray._providers.hooks.exchange import decoded
+from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, decoded
+from agentraft_ray._providers.responses.converse import error_of
 from agentraft_ray._providers.responses.values import Json
 
 
@@ -21,8 +24,8 @@ class ServerSentEvents:
 
     content_type = "text/event-stream"
 
-    def __init__(self) -> None:
-        self.is_done = False
+    def __init__(self, end: bytes = b"") -> None:
+        self.is_done, self._end = False, end
         self._rest = b""
         self._data: list[bytes] = []
 
@@ -45,31 +48,109 @@ class ServerSentEvents:
         name = f"event: {event['type']}\n" if "type" in event else ""
         return f"{name}data: {json.dumps(event)}\n\n".encode()
 
+    def encode_all(self, events: list[Json]) -> bytes:
+        """Return the bytes of a whole stream."""
+        return b"".join(map(self.encode, events)) + self._end
+
 
 class AwsEvents:
-    """A codec for the chunks of InvokeModelWithResponseStream, which `AnthropicBedrock` reads."""
+    """A codec for the streams of Bedrock. InvokeModel wraps each event in a chunk."""
 
     content_type = "application/vnd.amazon.eventstream"
     is_done = False
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_chunks: bool) -> None:
         from botocore.eventstream import EventStreamBuffer  # noqa: PLC0415 - optional dependency
 
-        self._buffer = EventStreamBuffer()
+        self._buffer, self._has_chunks = EventStreamBuffer(), has_chunks
 
     def decode(self, chunk: bytes) -> Iterator[Json]:
         """Yield the events that a chunk completes."""
         self._buffer.add_data(chunk)
         for message in self._buffer:
-            if data := decoded(message.payload).get("bytes"):
-                yield decoded(base64.b64decode(data))
+            headers, payload = message.headers, decoded(message.payload)
+            name = headers.get(":event-type") or headers.get(":exception-type", "unknownException")
+            if name == "chunk":
+                yield decoded(base64.b64decode(payload.get("bytes", "")))
+            else:
+                yield {name: payload}
 
-    @staticmethod
-    def encode(event: Json) -> bytes:
-        """Return the bytes of an event."""
-        return aws_message(
-            {"chunk": {"bytes": base64.b64encode(json.dumps(event).encode()).decode()}}
-        )
+    def encode_all(self, events: list[Json]) -> bytes:
+        """Return the bytes of a whole stream."""
+        if self._has_chunks:
+            texts = (base64.b64encode(json.dumps(event).encode()).decode() for event in events)
+            events = [{"chunk": {"bytes": text}} for text in texts]
+        return b"".join(map(aws_message, events))
+
+
+def codec_of(request: ModelRequest) -> AwsEvents | ServerSentEvents:
+    """Return a new codec for the response to a request."""
+    if request.wire in ("converse", "invoke_model"):
+        return AwsEvents(has_chunks=request.wire == "invoke_model")
+    return ServerSentEvents(b"data: [DONE]\n\n" if request.wire == "openai_chat" else b"")
+
+
+class StreamTap:
+    """The reporter of a streamed response, which passes on each chunk as it arrives.
+
+    Args:
+        exchange: The call, whose stream this opens.
+        raising: Returns the context manager in which an incomplete response is rejected.
+    """
+
+    def __init__(
+        self, exchange: Exchange, raising: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        self._exchange, self._raising, self._codec = exchange, raising, codec_of(exchange.request)
+        self._is_reading = False  # httpx closes a response itself before the last chunk is decoded.
+        exchange.open_stream()
+
+    def feed(self, chunk: bytes, *, is_last: bool = False) -> None:
+        """Report a chunk, and raise an exception if it ends an incomplete response."""
+        self._is_reading = False
+        # A server may omit the blank line after its last event.
+        end = b"\n\n" if is_last and isinstance(self._codec, ServerSentEvents) else b""
+        for event in self._codec.decode(chunk + end):
+            self._exchange.feed(event)
+            if event.get("error") or error_of(event):  # The SDK raises its own exception for it.
+                self._exchange.abandon()
+        if is_last or self._codec.is_done:
+            with self._raising():
+                self._exchange.finish()
+
+    def chunks(self, read: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Iterator[bytes]:
+        """Yield and report the chunks that a method of the response yields."""
+        with self._reading():
+            for chunk in read(*args, **kwargs):
+                self.feed(chunk)
+                yield chunk
+                self._is_reading = True
+
+    async def async_chunks(
+        self, read: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield and report the chunks that an async method of the response yields."""
+        with self._reading():
+            async with aclosing(read(*args, **kwargs)) as chunks:
+                async for chunk in chunks:
+                    self.feed(chunk)
+                    yield chunk
+                    self._is_reading = True
+
+    def close(self, close: Callable[[], Any]) -> Any:
+        """Call a method that closes the response, and end the call."""
+        if not self._is_reading:
+            self._exchange.abandon()
+        return close()
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        self._is_reading = True
+        try:
+            yield
+            self.feed(b"", is_last=True)
+        finally:
+            self._exchange.abandon()
 
 
 def aws_message(event: Json) -> bytes:

@@ -1,4 +1,4 @@
-"""The path of one SDK call through the recorder and the meter, for all SDKs."""
+"""A model request, and the interfaces through which a step meters, limits and records it."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import functools
 import json
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass, replace
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 import msgspec
 
@@ -30,24 +30,25 @@ T = TypeVar("T")
 WireData = Json | list[Json]
 """A response's body, or the events of its stream, as `interpret` and `StreamReader` take them.
 
-It has no headers. It is JSON data, except that boto3's values may include `bytes`.
+It has no headers.
 """
 Send = Callable[[Json], Awaitable[WireData]]
 
 
 @dataclass(frozen=True, slots=True)
 class ModelRequest:
-    """A paid request of an SDK.
+    """A paid HTTP request to a model API. Each retry of an SDK is a request of its own.
 
     Attributes:
         provider: "openai", "anthropic", "bedrock" or "gemini".
-        operation: The request's path, or the name of the boto3 operation.
+        operation: The end of the request's path, or the name of the Bedrock operation.
         wire: The response's format, or None if it is not a conversation, as for embeddings.
         model: The requested model.
         base_url: The URL of the server.
-        body: The JSON body, or the parameters of the boto3 call. Do not change it in place.
+        body: The JSON body, which is empty for an upload. Do not change it in place.
         is_streamed: Whether the response is a stream of events.
         is_async: Whether the caller awaits the call. Otherwise it blocks its thread.
+        service_tier: The requested tier, such as "priority".
     """
 
     provider: str
@@ -58,30 +59,37 @@ class ModelRequest:
     body: Json
     is_streamed: bool
     is_async: bool
+    service_tier: str | None = None
 
 
 class ModelRecorder(Protocol):
-    """A function that decides the response to each SDK call. Set it in `current_recorder`."""
+    """A function that decides the response to each request. Set it in `current_recorder`."""
 
     async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
-        """Return the data from which the SDK builds its result, or None to leave the call alone.
+        """Return the data of the response, or None to leave the request alone.
 
         `await send(body)` makes the call with `request.body` or a changed copy, and returns the
-        whole response. The call is signed, retried and metered as usual. It raises the SDK's
-        errors, and `OutputRejected` for an incomplete response. Data that is returned without
-        `send` costs nothing. If `request.wire` is None, only embeddings can be supplied.
+        whole response. The field "model" selects another model, in any format.
+        The call is signed and metered as usual. It raises the HTTP client's errors,
+        `ErrorResponse` for an error status, and `OutputRejected` for an incomplete response. Data
+        that is returned without `send` costs nothing. If `request.wire` is None, only embeddings
+        can be supplied.
 
-        The recorder runs in the caller's task or thread, and its exceptions reach the caller.
-        Unless `request.is_async`, it must block instead of suspending, as `send` then does; see
-        `run_blocking`.
+        The recorder runs in the caller's task or thread, and its exceptions reach the caller. An
+        `ErrorResponse` reaches it as a response. Unless `request.is_async`, the recorder must block
+        instead of suspending, as `send` then does; see `run_blocking`.
         """
 
-    def bypassed(self, path: str, /) -> None:
-        """Handle a model request that httpx is about to send. It may not come from an SDK."""
+
+class RequestCounter(Protocol):
+    """The rate-limited call to which the current code's HTTP requests are charged."""
+
+    def http_request(self, *, is_async: bool) -> AbstractContextManager[Awaitable[None] | None]:
+        """Return a context manager around one request. Await its value, if any, before sending."""
 
 
 class CallPermit(Protocol):
-    """The permission for one paid call, including the retries inside its SDK."""
+    """The permission for one paid request."""
 
     def sending(self) -> AbstractContextManager[None]:
         """Return a context manager in which HTTP requests belong to this call."""
@@ -104,9 +112,13 @@ class CallMeter(Protocol):
 
     Attributes:
         has_finished: Whether the step has returned or raised, as opposed to running or stopped.
+        has_reported: Whether step code has reported tokens itself, or that it has used none.
+        is_budgeted: Whether a budget limits the step's tokens or dollars.
     """
 
     has_finished: bool
+    has_reported: bool
+    is_budgeted: bool
 
     async def admit(self, exchange: Exchange) -> CallPermit | None:
         """Wait until the limits allow a call. This suspends only if the request is async."""
@@ -117,9 +129,16 @@ class CallMeter(Protocol):
     def replayed(self, request: ModelRequest, response: ModelResponse) -> None:
         """Note a response that a recorder has supplied without a call."""
 
+    def note_raised(self, error: Exception) -> None:
+        """Note an error that the hook raises, which a library may hide from step code."""
+
+    def raise_hidden(self) -> None:
+        """Raise such a hidden error again, because the library is about to retry its request."""
+
 
 current_meter: ContextVar[CallMeter | None] = ContextVar("agentraft_meter", default=None)
 current_recorder: ContextVar[ModelRecorder | None] = ContextVar("agentraft_recorder", default=None)
+request_counter: ContextVar[RequestCounter | None] = ContextVar("agentraft_counter", default=None)
 current_exchanges: ContextVar[list[Exchange] | None] = ContextVar(
     "agentraft_exchanges", default=None
 )
@@ -171,7 +190,7 @@ def decoded(data: bytes | str) -> Json:
 
 
 class Exchange:
-    """A live call, to which an SDK's hook reports what the server sends.
+    """A live call, to which the hook reports what the server sends.
 
     Attributes:
         data: The latest body, or the events so far if `is_recorded` is set.
@@ -195,24 +214,13 @@ class Exchange:
         """The response so far, or None if the server has sent none."""
         return self._response if (stream := self.stream) is None else stream.response()
 
-    async def run(self, call: SdkCall) -> Any:
-        """Make the call under a permit, and return the SDK's result."""
+    async def admitted(self) -> AbstractContextManager[None]:
+        """Wait for a permit, and return the context manager in which to send the request."""
         if (exchanges := inherited(current_exchanges)) is not None:
             exchanges.append(self)
         if (meter := inherited(current_meter)) is not None:
             self._permit = await meter.admit(self)
-        try:
-            with self._permit.sending() if self._permit else nullcontext():
-                result = await call.send(self)
-        except Exception:
-            self.finish()  # The SDK may have failed to parse a response that was cut off.
-            raise
-        except BaseException:
-            self.abandon()
-            raise
-        if self.stream is None:
-            self.finish()
-        return result
+        return self._permit.sending() if self._permit else nullcontext()
 
     def received(self, body: Json, usage: ModelUsage | None = None) -> None:
         """Report a successful response. `usage` applies if the body has none."""
@@ -222,18 +230,22 @@ class Exchange:
         self.data = body
         self._charge(response)
 
-    def responded(self, status: int) -> None:
-        """Report the HTTP status of one of the SDK's attempts."""
+    def refused(self, status: int) -> None:
+        """Report an error status, which ends the call without a charge."""
         if is_overload_status(status) and (meter := inherited(current_meter)) is not None:
             meter.note_overload()
+        self.abandon()
 
     def failed(self, error: BaseException) -> None:
-        """Report a request without a response. It is charged unless it never reached the server."""
+        """End a call without a whole response. It is charged unless it never reached the server."""
+        if self._is_closed:
+            return
         outage = outage_of(error)
         if outage and outage.kind in OVERLOADS and (meter := inherited(current_meter)) is not None:
             meter.note_overload()
         if not isinstance(error, Exception) or (outage is not None and not outage.is_harmless):
-            self._charge(None)
+            self.give_up()
+        self.abandon()
 
     def open_stream(self) -> None:
         """Report the start of a stream, which `finish` or `abandon` must end."""
@@ -251,16 +263,6 @@ class Exchange:
             if isinstance(self.data, list):
                 self.data.append(event)
 
-    def tapped(self, events: Iterable[Json]) -> Iterator[Json]:
-        """Yield and report the events of the stream, and then end it."""
-        try:
-            for event in events:
-                self.feed(event)
-                yield event
-            self.finish()
-        finally:
-            self.abandon()
-
     def finish(self) -> None:
         """End the call, and raise an exception if its response is incomplete."""
         self._close(is_abandoned=False)
@@ -270,7 +272,7 @@ class Exchange:
         self._close(is_abandoned=True)
 
     def give_up(self) -> None:
-        """End the call because its step has ended. A request in flight counts as lost."""
+        """End the call without waiting for its response. A request in flight counts as lost."""
         with self._closing:
             if self.stream is None and self._response is None:
                 self._charge(None)
@@ -294,35 +296,3 @@ class Exchange:
         with self._closing:
             if self._permit is not None:
                 self._permit.charge(response)
-
-
-class SdkCall(Protocol):
-    """One call of a particular SDK. The methods suspend only if the request is async."""
-
-    async def send(self, exchange: Exchange) -> Any:
-        """Send `exchange.request`, report the outcome, and return the SDK's result."""
-
-    async def drain(self, result: Any) -> None:
-        """Read the stream in a result of `send` to its end."""
-
-    async def supply(self, data: WireData) -> Any:
-        """Return the SDK's result for a response, without sending a request."""
-
-
-async def perform(request: ModelRequest, call: SdkCall) -> Any:
-    """Return the SDK's result for a request."""
-
-    async def send(body: Json) -> WireData:
-        exchange = Exchange(replace(request, body=body), is_recorded=True)
-        result = await exchange.run(call)
-        try:
-            if request.is_streamed:
-                await call.drain(result)
-        finally:
-            exchange.abandon()
-        return exchange.data
-
-    recorder = inherited(current_recorder)
-    if recorder is not None and (data := await recorder(request, send)) is not None:
-        return await call.supply(data)
-    return await Exchange(request).run(call)

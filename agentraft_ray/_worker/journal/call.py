@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.messages import InnerCall
 from agentraft_ray._protocol.records import CallDetails, CallRecorded, ErrorInfo
 from agentraft_ray._providers.callers import unmetered
+from agentraft_ray._providers.hooks.errors import revealed
 from agentraft_ray._providers.limited_calls import limited
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import Outage
@@ -263,7 +264,7 @@ class StepCall:
         except spec.passthrough:
             raise
         except Exception as error:  # noqa: BLE001 - user code may raise anything
-            output, outcome = None, self.failed(error)
+            output, outcome = None, self.failed(revealed(error))
         finally:
             current_scope.reset(token)
         if substitute is None or outcome.error is not None:

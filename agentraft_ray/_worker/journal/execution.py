@@ -33,7 +33,7 @@ from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseReques
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.delivery import DeliveryOrder
-from agentraft_ray._worker.journal.failures import explicit_causes, unavailable_service
+from agentraft_ray._worker.journal.failures import cause_ids, unavailable_service
 from agentraft_ray._worker.journal.interception import Interceptor
 from agentraft_ray._worker.journal.live_trace import LiveTrace, TraceView
 from agentraft_ray._worker.journal.scopes import Scope
@@ -650,7 +650,7 @@ class Execution:
         were cancelled after such a failure are included too. After `blame_results`, the paths
         include `WHOLE_STEP`.
         """
-        chain = {id(cause) for cause in explicit_causes(error)}
+        chain = cause_ids(error)
         paths: list[bytes] = []
         for index, failure in enumerate(self._failures):
             is_suspect = index >= self._handled or id(failure.error) in chain
@@ -668,7 +668,7 @@ class Execution:
 
         Calls that were cancelled after such a failure are included too.
         """
-        chain = {id(cause) for cause in explicit_causes(error)}
+        chain = cause_ids(error)
         paths: list[bytes] = []
         for failure in self._failures:
             if failure.path.startswith(path) and (
@@ -680,9 +680,7 @@ class Execution:
     def outage_in(self, error: BaseException, *, is_model_call: bool = False) -> Outage | None:
         """Return the outage that caused `error`, or None. A replayed error uses its record."""
         chain = (
-            {id(cause) for cause in explicit_causes(error)}
-            if self._failures and not isinstance(error, BaseExceptionGroup)
-            else ()
+            cause_ids(error) if self._failures and not isinstance(error, BaseExceptionGroup) else ()
         )
         known = next(
             (failure for failure in reversed(self._failures) if id(failure.error) in chain), None

@@ -14,6 +14,7 @@ from uuid import UUID
 import msgspec
 
 from agentraft_ray._providers.base import fault_of_status
+from agentraft_ray._providers.hooks.errors import origins_of
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.outages import (
     Outage,
@@ -30,6 +31,7 @@ from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
 from agentraft_ray.taxonomy import FaultKind
 
 __all__ = [
+    "cause_ids",
     "decode_failure",
     "encode_failure",
     "explicit_causes",
@@ -61,6 +63,11 @@ def explicit_causes(error: BaseException, depth: int = _MAX_DEPTH) -> Iterator[B
     for cause in (*members, error.__cause__) if depth else ():
         if cause is not None:
             yield from explicit_causes(cause, depth - 1)
+
+
+def cause_ids(error: BaseException) -> set[int]:
+    """Return the `id` of each explicit cause of an exception, and of the responses behind them."""
+    return {key for cause in explicit_causes(error) for key in (id(cause), *origins_of(cause))}
 
 
 def is_final(error: BaseException) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
+from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -17,11 +18,11 @@ from agentraft_ray._providers.callers import (
     is_incomplete_allowed,
 )
 from agentraft_ray._providers.estimates import lost_output_tokens, output_tokens_of, tokens_in
-from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, current_meter, decoded
+from agentraft_ray._providers.hooks.errors import is_hidden
+from agentraft_ray._providers.hooks.exchange import Exchange, ModelRequest, current_meter
 from agentraft_ray._providers.limited_calls import LimitedCall, model_names
 from agentraft_ray._providers.prices import load_catalogue, usd_of, warn_estimated, warn_unpriced
 from agentraft_ray._providers.responses import ModelResponse, ModelUsage, StopReason
-from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop, thread_origin
 from agentraft_ray._worker.journal.bridges import AttemptOver
@@ -33,6 +34,7 @@ from agentraft_ray.taxonomy import FREE, Cost
 
 # A step may open more streams than its limits allow before it reads any of them.
 _MAX_UNREAD_S = 60.0
+_MAX_RAISED = 100
 
 
 class StepMeter:
@@ -65,6 +67,7 @@ class StepMeter:
         self.open: set[_Permit] = set()
         self.rejection: Exception | None = None
         self.paused: list[Exception] = []
+        self._raised = deque[tuple[object, Exception]](maxlen=_MAX_RAISED)
         self._unreported = Unreported()
         self._lock = threading.RLock()  # The garbage collector may close a stream.
 
@@ -86,6 +89,17 @@ class StepMeter:
         """Note a free response, which step code may report again or fail to continue."""
         del self.paused[-1:]
         _Permit(self, Exchange(request)).replay(response)
+
+    def note_raised(self, error: Exception) -> None:
+        """Remember an error that the hook raises in the calling task or thread."""
+        self._raised.append((_caller(), error))
+
+    def hidden(self, *, is_own: bool = False) -> Exception | None:
+        """Return the first such error that a library has caught, in any caller unless `is_own`."""
+        for caller, error in list(self._raised):
+            if is_hidden(error) and (not is_own or caller is _caller()):
+                return error
+        return None
 
     def note_direct(self, cost: Cost, usage: ModelUsage) -> None:
         """Remember a charge that step code may report again."""
@@ -125,7 +139,7 @@ class StepMeter:
             permit.exchange.give_up()
         for adapter in list(self.adapters):
             adapter.close()
-        return self.rejection or next(iter(self.paused), None)
+        return self.hidden() or self.rejection or next(iter(self.paused), None)
 
 
 def _caller() -> object:
@@ -143,7 +157,7 @@ class _Permit:
 
     def __init__(self, meter: StepMeter, exchange: Exchange) -> None:
         self.exchange, self.caller = exchange, _caller()
-        self._meter, self._request = meter, exchange.request
+        self._meter, self._request, self._body = meter, exchange.request, exchange.request.body
         request, submitter = exchange.request, blocked_submitter()
         origin = thread_origin() if submitter is None and current_meter.get() is None else None
         self._is_in_bare_thread = origin is not None
@@ -300,11 +314,6 @@ class _Permit:
         return request.wire is not None and response.reason not in ("queued", "in_progress")
 
     @cached_property
-    def _body(self) -> Json:
-        body = self._request.body
-        return decoded(body["body"]) if isinstance(body.get("body"), str | bytes) else body
-
-    @cached_property
     def most(self) -> Cost:
         """The cost of the prompt and of the longest response."""
         return self._cost(self._estimate(output_tokens_of(self._body)))
@@ -325,8 +334,6 @@ class _Permit:
         request = self._request
         # Bedrock's price depends on the requested id, and prices may use a framework's names.
         served = "" if request.provider == "bedrock" else usage.model
-        tier = request.body.get("service_tier") or request.body.get("serviceTier")
-        tier = tier.get("type") if isinstance(tier, dict) else tier
         aliases = self._adapter.models if self._adapter else ()
         names = [alias for alias in aliases if alias[1].endswith(request.model)]
         for provider, model in dict.fromkeys([*names, (request.provider, request.model)]):
@@ -336,7 +343,7 @@ class _Permit:
                 model=served or model,
                 requested_model=model,
                 base_url=request.base_url,
-                service_tier=usage.service_tier or tier or None,
+                service_tier=usage.service_tier or request.service_tier,
             )
             if (usd := usd_of(named, self._meter.ctx.prices)) is not None:
                 break

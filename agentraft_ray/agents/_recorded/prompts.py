@@ -6,7 +6,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
+from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.identity import digest
 from agentraft_ray.agents.transcript import Message, text_of
@@ -43,7 +43,7 @@ class Prompt:
     """A view of a request.
 
     Attributes:
-        body: The request's JSON data, which InvokeModel wraps in its parameters.
+        body: The request's JSON data.
         items: The messages in the provider's format.
         messages: The roles and texts in each of `items`.
         instructions: The system prompts outside `items`.
@@ -52,8 +52,7 @@ class Prompt:
 
     def __init__(self, request: ModelRequest) -> None:
         self.request = request
-        is_wrapped = request.wire == "invoke_model"
-        body = self.body = decoded(request.body.get("body", "")) if is_wrapped else request.body
+        body = self.body = request.body
         self._field = next((name for name in _MESSAGE_FIELDS if name in body), "")
         given = body.get(self._field) or ()
         self.items: list[Json] = [
@@ -86,11 +85,10 @@ class Prompt:
         """Return the body to send."""
         if not hints:
             return self.request.body
-        items, wire = list(self.items), self.request.wire
+        items = list(self.items)
         for hint in reversed(hints):
             items[hint.after - 1 : hint.after] = self._followed_by(items[hint.after - 1], hint.text)
-        body = {**self.body, self._field: items}
-        return {**self.request.body, "body": json.dumps(body)} if wire == "invoke_model" else body
+        return {**self.body, self._field: items}
 
     def _followed_by(self, item: Json, text: str) -> list[Json]:
         if self.request.wire == "gemini":

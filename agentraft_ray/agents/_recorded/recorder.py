@@ -23,12 +23,17 @@ from agentraft_ray.agents._recorded.prompts import Hint, Prompt, digest_of
 from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.agents.agent_run import AgentRun, label, unwrap_failure
 from agentraft_ray.agents.transcript import Message, ModelView, Response
-from agentraft_ray.errors import CallFailed, NonRetryableError, OutputRejected
+from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.taxonomy import Cost
 
 T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
+_UNOBSERVED = (
+    "Call the model through httpx, aiohttp, requests or boto3 in this process, or report the usage "
+    "with ctx.spend(tokens=, usd=). If the step used no model, call ctx.spend(tokens=0)."
+)
 
 
 class StepRecorder:
@@ -50,32 +55,26 @@ class StepRecorder:
         self._conversations = Conversations()
         self._matcher = Matcher(self._journal)
         self._takes_hint: bool | None = None
-        self._has_warned = False
+        self._has_warned = self._has_seen_model = False
 
     async def __call__(self, request: ModelRequest, send: Send, /) -> WireData | None:
         """Return the recorded or live response, or None if an enclosing call covers the request."""
         if not _in_caller(self.is_responsible):
             if _in_caller(current_meter.get) is None:
+                self._has_seen_model = True
                 self._warn_about_thread()
             return None
         self._run.check_hosted_tools(request.body)
+        # An agent whose client is not observed may still use an SDK for embeddings or in an effect.
+        self._has_seen_model |= request.wire is not None and not self._journal.scope.is_in_effect
         if problem := _problem_with(request):
             self._reject(problem)
             return None
         if request.wire is None:
             return await self._embed(request, send)
         prompt = Prompt(request)
-        self._run.check_hosted_tools(prompt.body)
         with self._conversations.entered(prompt, self._journal.scope.path) as position:
             return await self._converse(prompt, position, send)
-
-    def bypassed(self, path: str, /) -> None:
-        """Fail the step for a model request outside the SDKs, unless a recorded call covers it."""
-        if _in_caller(self.is_responsible):
-            self._reject(
-                f"the request to {path}, which comes from no supported SDK. Use the openai, "
-                "anthropic, boto3 or google-genai client"
-            )
 
     def is_responsible(self) -> bool:
         """Return False in a child run, a guard's rule or an adapter's model call."""
@@ -90,15 +89,41 @@ class StepRecorder:
         # The function may have caught a refusal, whose abort is still scheduled on the host's loop.
         await self._on_host(self._journal.execution.sleep(0))
         await self._on_host(self._matcher.finish())
-        if not self._journal.execution.deliveries:
-            ctx = self._run.ctx
-            _log.warning(
-                "run %s: step %r made no call that recorded() could see. If it calls a model, use "
-                "a supported SDK, and start threads with ThreadPoolExecutor.",
-                ctx.run_id,
-                ctx.step_name,
-                extra={"run_id": ctx.run_id},
+        if self._is_cost_known():
+            return
+        self._mark_cost_unknown()
+        if self._meter is not None and self._meter.is_budgeted:
+            raise NonRetryableError(
+                "A recorded step under a budget must make a model call that AgentRaft can observe, "
+                f"got none, so its cost is unknown. {_UNOBSERVED}"
             )
+
+    def fail(self, error: Exception) -> None:
+        """End the recording of a function that has raised, possibly before its first model call."""
+        # An unknown cost would exhaust a budget, and so prevent the retry or stop the whole batch.
+        is_budgeted = self._meter is not None and self._meter.is_budgeted
+        if not (is_budgeted or isinstance(error, AgentRaftError) or self._is_cost_known()):
+            self._mark_cost_unknown()
+
+    def _is_cost_known(self) -> bool:
+        """Return True if a model call was observed or reported, or is inside a replayed call."""
+        return (
+            self._has_seen_model
+            or (self._meter is not None and self._meter.has_reported)
+            or (self._root.is_generated and bool(self._journal.replay.entries))
+        )
+
+    def _mark_cost_unknown(self) -> None:
+        ctx = self._run.ctx
+        ctx.add_cost(Cost(0, None), is_extra=True)
+        _log.warning(
+            "run %s: step %r made no model call that recorded() could observe, so its cost is "
+            "unknown, and a replay repeats its model calls. %s",
+            ctx.run_id,
+            ctx.step_name,
+            _UNOBSERVED,
+            extra={"run_id": ctx.run_id},
+        )
 
     def _warn_about_thread(self) -> None:
         """Warn once. The thread may be serving other code, so its call must not fail the step."""
@@ -242,8 +267,8 @@ def _problem_with(request: ModelRequest) -> str | None:
     for option in ("background", "conversation"):
         if request.wire == "openai_responses" and body.get(option):
             return f"a request with {option}=, whose state is at the provider. Remove the option"
-    if request.wire == "invoke_model" and not isinstance(body.get("body", ""), str | bytes):
-        return "a request whose body is a file. Pass its bytes"
+    if not body:
+        return "a request whose body is a file or not JSON. Pass the bytes of a JSON object"
     return None
 
 

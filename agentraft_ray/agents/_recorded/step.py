@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 from agentraft_ray._providers.hooks import current_recorder
@@ -23,9 +24,10 @@ F = TypeVar("F", bound=Callable[..., Any])
 def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
     """Return a step function whose model calls are traced, and replayed after an interruption.
 
-    This covers the openai, anthropic, boto3 and google-genai SDKs, and any framework that uses
-    them. Declare each tool that changes something with `Guard.effect`, because all other tools run
-    again in a replay. A stream is read to its end before `fn` receives its first event.
+    This covers any library that calls a model API through httpx, aiohttp, requests or boto3.
+    Declare each tool that changes something with `Guard.effect`, because all other tools run again
+    in a replay. A stream is read to its end before `fn` receives its first event. If no model call
+    is observed or reported, the step's cost is unknown, and a budget rejects the step.
 
     Args:
         fn: A sync or async step function.
@@ -50,7 +52,7 @@ def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
         if _is_recording():
             return fn(ctx)
         recorder = StepRecorder(ctx, names)
-        with within(ctx), assigned(current_recorder, recorder):
+        with _recording(ctx, recorder):
             output = fn(ctx)
         if inspect.isawaitable(output):
             return _awaiting(ctx, recorder, lambda: output)
@@ -74,10 +76,20 @@ def _is_recording() -> bool:
     return isinstance(recorder, StepRecorder) and recorder.is_responsible()
 
 
+@contextmanager
+def _recording(ctx: StepContext, recorder: StepRecorder) -> Iterator[None]:
+    try:
+        with within(ctx), assigned(current_recorder, recorder):
+            yield
+    except Exception as error:
+        recorder.fail(error)
+        raise
+
+
 async def _awaiting(
     ctx: StepContext, recorder: StepRecorder, start: Callable[[], Awaitable[Any]]
 ) -> Any:
-    with within(ctx), assigned(current_recorder, recorder):
+    with _recording(ctx, recorder):
         output = await start()
     await recorder.finish()
     return output

@@ -9,15 +9,20 @@ import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from http.client import HTTPConnection
 from typing import Any
 
+import anthropic
 import anyio
 import httpx
 import httpx2
 import openai
 import pytest
+from botocore.auth import SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
 
-from agentraft_ray import Budget, MockVerifier, Pipeline, Step, StepContext, Task, recorded
+from agentraft_ray import Budget, MockVerifier, Pipeline, Price, Step, StepContext, Task, recorded
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray.evaluation import Fault, evaluate
 from agentraft_ray.testing.model_server import Reply
@@ -27,6 +32,8 @@ from tests.agents.recorded import loops
 from tests.agents.recorded.shop import GOAL, HINT, TOKENS, Shop
 from tests.certificates import one_authority  # noqa: F401 - a fixture
 from tests.providers.sdk_calls import MESSAGES, SDKS, Sdk, each
+
+PRICES = {"m": Price(input=1, output=1)}
 
 
 @pytest.mark.slow
@@ -80,9 +87,10 @@ async def test_parallel_agents(shop: Shop, orders: str, uses_threads: bool) -> N
         assert watcher.has_crashed
         assert run.result.output == [f"Refunded {name}." for name in names], run.result.error
         assert (sorted(shop.paid), run.calls.count("m")) == (names, needed)
-        # Each of the other agents may have had one call in flight.
+        # Each of the other agents may have had one call in flight, which costs an estimate.
         sent = sum(f"Trial {call}." in text for text in shop.sent)
-        assert needed <= run.result.cost.tokens / TOKENS <= sent < needed + len(orders)
+        assert needed <= sent < needed + len(orders)
+        assert 0 <= run.result.cost.tokens - needed * TOKENS <= (len(orders) - 1) * 1200
 
 
 async def test_hint_stays_in_its_place(shop: Shop) -> None:
@@ -169,9 +177,6 @@ UNRECORDABLE = {
     "read_only=['crm']": lambda client: client.responses.create(
         input="Hi", tools=[{"type": "mcp", "server_label": "crm"}]
     ),
-    "no supported SDK": lambda client: httpx.post(
-        f"{client.base_url}chat/completions", json={"model": "m", "messages": MESSAGES}
-    ),
 }
 
 
@@ -236,11 +241,161 @@ async def test_unrelated_call_in_a_thread_that_the_step_started(shop: Shop) -> N
     assert (result.output, result.cost.tokens) == ("Done.", 0)
 
 
-async def test_ctx_call_covers_another_client(shop: Shop) -> None:
-    post = functools.partial(UNRECORDABLE["no supported SDK"], loops.openai_client(shop))
+def unobserved(shop: Shop) -> int:
+    """Call the model as DSPy does, with a client that is not hooked."""
+    with contextlib.closing(HTTPConnection(shop.server.address.removeprefix("http://"))) as http:
+        body = {"model": "m", "messages": [{"role": "user", "content": GOAL}]}
+        http.request("POST", "/v1/chat/completions", json.dumps(body))
+        return http.getresponse().status
+
+
+def embed() -> list[float]:
+    body = {"data": [{"embedding": [0.5]}], "usage": {"prompt_tokens": 3}}
+    with httpx.Client(
+        transport=httpx.MockTransport(lambda _: httpx.Response(200, json=body))
+    ) as http:
+        reply = http.post("http://host/v1/embeddings", json={"model": "m", "input": "a"})
+    return list(reply.json()["data"][0]["embedding"])
+
+
+@pytest.mark.parametrize("beside", ["effect", "embedding", "call"])
+@pytest.mark.parametrize("budget", [None, Budget(tokens=1000), Budget(usd=100)])
+async def test_unobserved_model_has_an_unknown_cost(
+    shop: Shop, beside: str, budget: Budget | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    def step(ctx: Any) -> str:
+        unobserved(shop)
+        if beside == "call":
+            ctx.call(lambda: unobserved(shop), name="ask", kind="model")
+        else:
+            embed() if beside == "embedding" else shop.tools["refund"]("order-1", 5)
+        return "Done."
+
+    result = await shop.run(recorded(step), budget=budget, prices=PRICES)
+    assert (result.success, result.cost.usd) == (budget is None, None)
+    assert "its cost is unknown" in (caplog.text if budget is None else str(result.error))
+
+
+@pytest.mark.parametrize(("tokens", "usd"), [(150, 0.5), (0, 0.0)])
+async def test_step_may_report_an_unobserved_cost(shop: Shop, tokens: int, usd: float) -> None:
+    step = recorded(lambda ctx: ctx.spend(tokens=tokens, usd=usd) or "Done.")
+    result = await shop.run(step, budget=Budget(usd=1))
+    assert (result.output, result.cost.usd) == ("Done.", usd)
+
+
+@pytest.mark.parametrize("budget", [None, Budget(usd=1)])
+async def test_error_before_any_model_call(shop: Shop, budget: Budget | None) -> None:
+    loop = loops.chat(shop)
+    step = recorded(lambda ctx: loop(GOAL) if ctx.attempt else {}["prompt"])
+    result = await shop.run(step, budget=budget, prices=PRICES)
+    assert (result.success, result.cost.usd is None) == (True, budget is None)
+
+
+@pytest.mark.parametrize("is_enclosed", [False, True])
+async def test_replayed_calls_have_a_known_cost(shop: Shop, is_enclosed: bool) -> None:
+    ask = functools.partial(loops.chat(shop), GOAL)
     shop.server.script = lambda _: Reply(text="Hi.")
-    step = recorded(lambda ctx: ctx.call(lambda: post().status_code, name="post"))
-    assert ((await shop.crash(lambda: step, 1)).output, len(shop.sent)) == (200, 1)
+
+    def step(ctx: Any) -> Any:
+        return [ctx.call(ask, name="ask") if is_enclosed else ask(), ctx.ask("Sure?")][0]
+
+    await shop.run(recorded(step), prices=PRICES)
+    result = await shop.decide(recorded(step), "yes")
+    assert (result.output, result.cost.usd, len(shop.sent)) == ("Hi.", pytest.approx(0.00015), 1)
+
+
+@pytest.mark.parametrize("api", ["chat", "anthropic", "bedrock", "gemini"])
+async def test_error_response_is_replayed_with_its_type(shop: Shop, api: str) -> None:
+    sdk, errors = Sdk(api, api != "bedrock", False), list[tuple[type, str]]()
+    refusal = Reply(status=400, message="No such tool.", headers={"set-cookie": "SECRET"})
+    shop.server.script = lambda _: refusal
+
+    async def step(_: StepContext) -> str:
+        try:
+            return await sdk.ask(shop.server)
+        except Exception as error:
+            errors.append((type(error).__name__, str(error)))
+        return await _.ask("Sure?")
+
+    await shop.run(recorded(step))
+    assert (await shop.decide(recorded(step), "yes")).output == "yes"
+    assert (errors[0], len(shop.sent)) == (errors[1], 1)
+    assert errors[0][0] in ("BadRequestError", "ValidationException", "ClientError")
+    assert "SECRET" not in str(vars(shop.store))
+
+
+async def test_retries_of_the_sdk_are_replayed(shop: Shop) -> None:
+    replies = iter([Reply(status=500, headers={"retry-after-ms": "1"}), Reply(text="Hi.")])
+    shop.server.script = lambda _: next(replies)
+    step = recorded(lambda _: Sdk("anthropic", True, False).ask(shop.server))
+    assert ((await shop.crash(lambda: step, 2)).output, len(shop.sent)) == ("Hi.", 2)
+
+
+@pytest.mark.parametrize("api", ["chat", "bedrock"])
+async def test_retry_repeats_an_error_that_other_calls_followed(shop: Shop, api: str) -> None:
+    replies = iter([Reply(status=400)])
+    shop.server.script = lambda _: next(replies, Reply(text="Hi."))
+
+    async def step(ctx: StepContext) -> str:
+        try:
+            return await Sdk(api, api != "bedrock", False).ask(shop.server)
+        finally:
+            await ctx.call(lambda: "done", name="clean up")
+
+    assert (await shop.run(recorded(step))).output == "Hi."
+
+
+@pytest.mark.parametrize("client", ["boto3", "anthropic"])
+async def test_request_with_a_hint_is_signed_again(shop: Shop, client: str) -> None:
+    def check(url: str, headers: Any, body: bytes) -> None:
+        given = {name.lower(): value for name, value in headers.items()}
+        names = given["authorization"].partition("SignedHeaders=")[2].partition(",")[0]
+        request = AWSRequest(
+            "POST", url, {key: given[key] for key in names.split(";") if key in given}, body
+        )
+        request.context["timestamp"] = given["x-amz-date"]
+        signer = SigV4Auth(Credentials("test", "test"), "bedrock", "us-east-1")
+        text = signer.string_to_sign(request, signer.canonical_request(request))
+        is_valid = given["authorization"].endswith(signer.signature(text, request))
+        seen.append((HINT.encode() in body, is_valid, int(given["content-length"]) == len(body)))
+
+    def respond(request: httpx2.Request) -> httpx2.Response:
+        check(str(request.url), request.headers, request.content)
+        content = [{"type": "text", "text": "Hi."}]
+        return httpx2.Response(200, json={"content": content, "stop_reason": "end_turn"})
+
+    def before_send(request: Any, **_: object) -> None:
+        headers = {k: v if isinstance(v, str) else v.decode() for k, v in request.headers.items()}
+        check(request.url, headers, request.body)
+
+    def step(_: StepContext) -> str:
+        if client == "boto3":
+            (aws := loops.bedrock_client(shop)).meta.events.register("before-send", before_send)
+            aws.converse(modelId="m", messages=[{"role": "user", "content": [{"text": GOAL}]}])
+            return f"Draft {len(seen)}"
+        http = httpx2.Client(transport=httpx2.MockTransport(respond))
+        keys: Any = {"aws_access_key": "test", "aws_secret_key": "test", "aws_region": "us-east-1"}
+        with anthropic.AnthropicBedrock(http_client=http, **keys) as sdk:
+            sdk.messages.create(model="m:0", messages=MESSAGES, max_tokens=9)
+        return f"Draft {len(seen)}"
+
+    seen, shop.rejections = list[tuple[bool, ...]](), 1
+    assert (await shop.run(recorded(step))).success
+    assert seen == [(False, True, True), (True, True, True)]
+
+
+async def test_unknown_signer_cannot_receive_a_hint(shop: Shop) -> None:
+    def step(_: StepContext) -> int:
+        headers = {"authorization": "AWS4-HMAC-SHA256 Credential=key, SignedHeaders=host, S=0"}
+        url, body = (
+            f"{shop.server.address}/v1/chat/completions",
+            {"model": "m", "messages": MESSAGES},
+        )
+        return httpx.post(url, json=body, headers=headers, verify=False).status_code
+
+    shop.server.script, shop.rejections = lambda _: Reply(text="Hi."), 1
+    assert "Put ctx.hint into the prompt" in str((await shop.run(recorded(step))).error)
+    assert len(shop.sent) == 1
 
 
 async def test_embeddings_are_replayed(shop: Shop) -> None:
@@ -277,7 +432,7 @@ async def test_output_type_is_kept(shop: Shop, caplog: pytest.LogCaptureFixture)
         return Answer(text)
 
     assert (await shop.run(recorded(functools.partial(step, "Hi")))).output == Answer("Hi")
-    assert "made no call" in caplog.text
+    assert "made no model call" in caplog.text
 
 
 @pytest.mark.slow

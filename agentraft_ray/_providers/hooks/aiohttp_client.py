@@ -1,0 +1,126 @@
+"""The hook in aiohttp, which the async client of google-genai uses."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import sys
+from collections.abc import Awaitable, Callable, Mapping
+from types import ModuleType
+from typing import Any
+
+from agentraft_ray._providers.hooks.event_streams import StreamTap
+from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
+from agentraft_ray._providers.hooks.signatures import headers_for
+
+_READS = ("read", "readany", "readchunk", "readexactly", "readline", "readuntil")
+
+
+def hook(aiohttp: ModuleType) -> None:
+    """Wrap the method of `ClientSession` through which all its requests pass."""
+    original = aiohttp.ClientSession._request
+
+    @functools.wraps(original)
+    async def request(session: Any, method: str, str_or_url: Any, **options: Any) -> Any:
+        send = functools.partial(original, session, method)
+        if not is_of_interest(method, str(str_or_url)):
+            return await send(str_or_url, **options)
+        url = session._build_url(str_or_url).extend_query(options.pop("params", None) or {})
+        return await intercept(_Call(aiohttp, session, method, url, options, send))
+
+    aiohttp.ClientSession._request = request
+
+
+class _Call(HttpCall):
+    is_async = True
+
+    def __init__(
+        self,
+        aiohttp: ModuleType,
+        session: Any,
+        method: str,
+        url: Any,
+        options: dict[str, Any],
+        original: Callable[..., Awaitable[Any]],
+    ) -> None:
+        headers = session.headers.copy()
+        headers.update(options.get("headers") or {})
+        given = options.get("json")
+        content = options.get("data") if given is None else session.json_serialize(given)
+        super().__init__(method, str(url), headers, content)
+        self._aiohttp, self._url, self._options, self._original = aiohttp, url, options, original
+
+    def change(self, url: str, content: bytes) -> None:
+        headers = headers_for(url, self.headers, content)
+        headers.setdefault("content-type", "application/json")
+        self._url = type(self._url)(url, encoded=True)
+        self._options = {**self._options, "json": None, "data": content, "headers": headers}
+
+    async def send(self) -> tuple[int, Mapping[str, str]]:
+        self.response = await self._original(self._url, **self._options)
+        return self.response.status, self.response.headers
+
+    async def read(self) -> bytes:
+        content: bytes = await self.response.read()
+        self.response.content = self._reader_of(content)
+        return content
+
+    def tap(self, tap: StreamTap) -> None:
+        response = self.response
+        response.content = _TappedReader(response.content, tap)
+        response.release = functools.partial(tap.close, response.release)
+        response.close = functools.partial(tap.close, response.close)
+
+    def supply(self, status: int, headers: dict[str, str], content: bytes) -> Any:
+        # The constructor needs a connection, and its parameters change between releases.
+        response = object.__new__(self._aiohttp.ClientResponse)
+        multidict = sys.modules["multidict"]
+        none = multidict.CIMultiDictProxy(multidict.CIMultiDict())
+        vars(response).update(
+            method=self.method,
+            status=status,
+            reason="Recorded",
+            content=self._reader_of(content),
+            _cache={},
+            _headers=multidict.CIMultiDictProxy(multidict.CIMultiDict(headers)),
+            _loop=asyncio.get_running_loop(),
+            _real_url=self._url,
+            _request_info=self._aiohttp.RequestInfo(self._url, self.method, none, self._url),
+            _traces=[],
+            _url=self._url,
+        )
+        return response
+
+    def _reader_of(self, content: bytes) -> Any:
+        loop = asyncio.get_running_loop()
+        protocol = self._aiohttp.client_proto.ResponseHandler(loop)
+        reader = self._aiohttp.StreamReader(protocol, len(content) + 1, loop=loop)
+        reader.feed_data(content)
+        reader.feed_eof()
+        return reader
+
+
+class _TappedReader:
+    """A proxy of a `StreamReader` that reports what it returns."""
+
+    def __init__(self, reader: Any, tap: StreamTap) -> None:
+        self._reader, self._tap = reader, tap
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("iter_"):  # These call the methods of `_READS`.
+            return functools.partial(getattr(type(self._reader), name), self)
+        found = getattr(self._reader, name)
+        return functools.partial(self._read, found) if name in _READS else found
+
+    def __aiter__(self) -> Any:
+        return type(self._reader).__aiter__(self)
+
+    async def _read(self, read: Callable[..., Awaitable[Any]], *args: Any, **kwargs: Any) -> Any:
+        try:
+            result = await read(*args, **kwargs)
+        except BaseException:
+            self._tap.close(lambda: None)
+            raise
+        chunk = result[0] if isinstance(result, tuple) else result
+        self._tap.feed(chunk, is_last=self._reader.at_eof())
+        return result

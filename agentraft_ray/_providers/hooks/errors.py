@@ -1,0 +1,101 @@
+"""The passage of errors between the hook and step code, through the SDK or library in between."""
+
+from __future__ import annotations
+
+import functools
+import sys
+from collections.abc import Iterator, Mapping
+from types import MappingProxyType
+from typing import Any
+
+from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
+from agentraft_ray._providers.responses.values import error_in
+from agentraft_ray._util.outages import causes_of, http_response_of
+from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputRejected
+
+_MAX_BODY_BYTES = 32 * 1024
+_MAX_CAUSES = 32
+_ORIGIN = "x-agentraft-error"
+_AWS_CODE = "x-amzn-errortype"
+_ENCODING_HEADERS = ("content-encoding", "content-length", "transfer-encoding")
+# The modules that turn any exception of their HTTP client into a connection error, and retry it.
+_WRAPPERS = ("litellm.", "openai._base_client", "anthropic._base_client")
+# The current SDKs do not do that with their own exceptions.
+_SDK_ERRORS = {"openai": "OpenAIError", "anthropic": "AnthropicError"}
+
+
+class ErrorResponse(AgentRaftError):
+    """A response with an error status, as the journal classifies and records it.
+
+    The hook turns it into a response again, so that the SDK raises its own exception.
+    """
+
+    def __init__(
+        self, request: ModelRequest, status: int, headers: Mapping[str, str], content: bytes
+    ) -> None:
+        self.text = content[:_MAX_BODY_BYTES].decode(errors="replace")
+        # The journal records only plain attributes, so it omits this view.
+        self.headers = MappingProxyType({name.lower(): value for name, value in headers.items()})
+        body = decoded(content)
+        code = self.headers.get(_AWS_CODE, "").partition(":")[0] or body.get("__type")
+        self.code = str(code or getattr(error_in(body), "code", ""))
+        self.status_code, self.url = status, request.base_url
+        self.operation_name = request.operation
+        super().__init__(f"{request.model}: HTTP {status} {self.code} {self.text}")
+
+    def response(self) -> tuple[int, dict[str, str], bytes]:
+        """Return the status, headers and body. After a replay, an SDK retries without a delay."""
+        replayed = {"content-type": "application/json", "retry-after-ms": "1", _AWS_CODE: self.code}
+        headers = without_encoding(getattr(self, "headers", replayed))
+        if not self.code:
+            headers.pop(_AWS_CODE, None)
+        return self.status_code, {**headers, _ORIGIN: str(id(self))}, self.text.encode()
+
+
+def without_encoding(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the headers that still apply after the body has been decoded or replaced."""
+    return {name: value for name, value in headers.items() if name.lower() not in _ENCODING_HEADERS}
+
+
+def origins_of(error: BaseException) -> Iterator[int]:
+    """Yield the `id` of each `ErrorResponse` for which an SDK has raised `error`."""
+    for cause in causes_of(error):
+        if (response := http_response_of(cause)) and isinstance(response[1], Mapping):
+            yield from map(int, filter(str.isdecimal, [response[1].get(_ORIGIN, "")]))
+
+
+def mark_for_sdk(error: AgentRaftError, request: ModelRequest) -> None:
+    """Make an error an instance of the SDK's base exception too, which the SDK does not wrap."""
+    sdk = "anthropic" if request.wire in ("anthropic", "invoke_model") else "openai"
+    base = getattr(sys.modules.get(sdk), _SDK_ERRORS[sdk], None)
+    if base is not None and not isinstance(error, base):
+        kind: type = type(error)
+        error.__class__ = _with_base(kind, base)
+
+
+@functools.cache
+def _with_base(kind: type, base: type) -> type[AgentRaftError]:
+    def reduce(error: AgentRaftError) -> tuple[Any, ...]:
+        return functools.partial(kind, **error.fields), (str(error),)
+
+    return type(kind.__name__, (kind, base), {"__module__": kind.__module__, "__reduce__": reduce})
+
+
+def is_hidden(error: BaseException) -> bool:
+    """Return True for a rejection or refusal that a library has caught before step code could."""
+    catcher = error.__traceback__  # A traceback starts at the last frame that the error reached.
+    return (
+        isinstance(error, OutputRejected | NonRetryableError)
+        and catcher is not None
+        and catcher.tb_frame.f_globals.get("__name__", "").startswith(_WRAPPERS)
+    )
+
+
+def revealed(error: Exception) -> Exception:
+    """Return the hidden error that a library has replaced with `error`, or else `error`."""
+    cause: BaseException | None = error
+    for _ in range(_MAX_CAUSES):
+        if isinstance(cause, AgentRaftError):
+            return cause.with_traceback(error.__traceback__) if is_hidden(cause) else error
+        cause = cause and (cause.__cause__ or cause.__context__)
+    return error

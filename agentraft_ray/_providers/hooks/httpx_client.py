@@ -1,0 +1,93 @@
+"""The hook in httpx and httpx2, which the SDKs of OpenAI, Anthropic and Google and LiteLLM use."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Mapping
+from datetime import timedelta
+from types import ModuleType
+from typing import Any
+
+from agentraft_ray._providers.hooks.event_streams import StreamTap
+from agentraft_ray._providers.hooks.interception import HttpCall, intercept, is_of_interest
+from agentraft_ray._providers.hooks.signatures import headers_for
+from agentraft_ray._util.blocking import run_blocking
+
+
+def hook(httpx: ModuleType) -> None:
+    """Wrap the method to which the `send` of each client passes its request.
+
+    A tracing library may hold a reference to the original `send`, which would bypass a wrapper.
+    """
+    name = "_send_handling_auth" if hasattr(httpx.Client, "_send_handling_auth") else "send"
+    blocking, asynchronous = getattr(httpx.Client, name), getattr(httpx.AsyncClient, name)
+
+    @functools.wraps(blocking)
+    def send(client: Any, request: Any, *args: Any, **options: Any) -> Any:
+        if not is_of_interest(request.method, request.url.path):
+            return blocking(client, request, *args, **options)
+        call = _Call(httpx, request, lambda sent: blocking(client, sent, *args, **options))
+        return run_blocking(call.run())
+
+    @functools.wraps(asynchronous)
+    async def async_send(client: Any, request: Any, *args: Any, **options: Any) -> Any:
+        if not is_of_interest(request.method, request.url.path):
+            return await asynchronous(client, request, *args, **options)
+        call = _Call(httpx, request, lambda sent: asynchronous(client, sent, *args, **options))
+        call.is_async = True
+        return await call.run()
+
+    setattr(httpx.Client, name, send)
+    setattr(httpx.AsyncClient, name, async_send)
+
+
+class _Call(HttpCall):
+    def __init__(self, httpx: ModuleType, request: Any, original: Callable[[Any], Any]) -> None:
+        content = request.read() if isinstance(request.stream, httpx.ByteStream) else None
+        super().__init__(request.method, str(request.url), request.headers, content)
+        self._httpx, self._request, self._original = httpx, request, original
+
+    async def run(self) -> Any:
+        try:
+            return await intercept(self)
+        except self._httpx.RequestError as error:
+            error.request = getattr(error, "_request", None) or self._request  # It was replayed.
+            raise
+
+    def change(self, url: str, content: bytes) -> None:
+        headers, old = headers_for(url, self.headers, content), self._request
+        self._request = self._httpx.Request(
+            old.method, url, headers=headers, content=content, extensions=old.extensions
+        )
+
+    async def send(self) -> tuple[int, Mapping[str, str]]:
+        result = self._original(self._request)
+        self.response = await result if self.is_async else result
+        return self.response.status_code, self.response.headers
+
+    async def read(self) -> bytes:
+        response = self.response
+        try:
+            content: bytes = await response.aread() if self.is_async else response.read()
+        except BaseException:
+            await response.aclose() if self.is_async else response.close()
+            raise
+        return content
+
+    def tap(self, tap: StreamTap) -> None:
+        response = self.response
+        if response.is_closed:  # A transport or an event hook has read the body.
+            tap.feed(response.content, is_last=True)
+        elif self.is_async:
+            response.aiter_bytes = functools.partial(tap.async_chunks, response.aiter_bytes)
+            response.aclose = functools.partial(tap.close, response.aclose)
+        else:
+            response.iter_bytes = functools.partial(tap.chunks, response.iter_bytes)
+            response.close = functools.partial(tap.close, response.close)
+
+    def supply(self, status: int, headers: dict[str, str], content: bytes) -> Any:
+        response = self._httpx.Response(
+            status, headers=headers, content=content, request=self._request
+        )
+        response.elapsed = timedelta()
+        return response

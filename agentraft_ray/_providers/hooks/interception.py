@@ -1,0 +1,186 @@
+"""The path of one HTTP request through the recorder, the meter and the rate limits."""
+
+from __future__ import annotations
+
+import json
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from typing import Any, NamedTuple
+
+from agentraft_ray._providers.hooks.errors import ErrorResponse, mark_for_sdk
+from agentraft_ray._providers.hooks.event_streams import StreamTap, codec_of
+from agentraft_ray._providers.hooks.exchange import (
+    Exchange,
+    ModelRequest,
+    WireData,
+    current_meter,
+    current_recorder,
+    decoded,
+    inherited,
+    is_observed,
+    request_counter,
+)
+from agentraft_ray._providers.hooks.model_apis import PATH_ENDINGS, model_request, with_body
+from agentraft_ray._providers.responses import ModelUsage
+from agentraft_ray._providers.responses.values import Json
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray.errors import AgentRaftError
+
+
+class HttpCall(ABC):
+    """One request of a particular HTTP library. The methods suspend only if it `is_async`.
+
+    Attributes:
+        headers: The request's headers, whose names are not case-sensitive.
+        content: The request's body, or b"" if it is a stream or a file.
+        response: The library's response, once `send` has returned.
+    """
+
+    is_async = False
+    response: Any
+
+    def __init__(self, method: str, url: str, headers: Mapping[str, str], content: object) -> None:
+        self.method, self.url, self.headers = method.upper(), url, headers
+        content = content.encode(errors="replace") if isinstance(content, str) else content
+        self.content = bytes(content) if isinstance(content, bytes | bytearray) else b""
+
+    def model_request(self) -> ModelRequest | None:
+        """Return the description of the request, or None unless it is a paid call of a model."""
+        if not _may_be_observed(self.method, self.url):
+            return None
+        return model_request(self.url, self.headers, self.content, is_async=self.is_async)
+
+    @abstractmethod
+    def change(self, url: str, content: bytes) -> None:
+        """Change the path and body that `send` sends. The caller's request stays as it is."""
+
+    @abstractmethod
+    async def send(self) -> tuple[int, Mapping[str, str]]:
+        """Send the request, set `response`, and return its status and headers."""
+
+    @abstractmethod
+    async def read(self) -> bytes:
+        """Return the decompressed body of `response`, which the caller can still read."""
+
+    @abstractmethod
+    def tap(self, tap: StreamTap) -> None:
+        """Report the decompressed chunks of `response` as the caller reads them."""
+
+    @abstractmethod
+    def supply(self, status: int, headers: dict[str, str], content: bytes) -> Any:
+        """Return a response of the library, without sending the request."""
+
+
+class _Sending(NamedTuple):
+    library: type[HttpCall]
+    is_for_model: bool
+
+
+# One library may be the transport of another, as aiohttp is for LiteLLM's httpx.
+_sending: ContextVar[_Sending | None] = ContextVar("agentraft_sending", default=None)
+
+
+def is_of_interest(method: str, url: str) -> bool:
+    """Return False if a request needs no `intercept`. `url` may be only the path."""
+    return request_counter.get() is not None or _may_be_observed(method, url)
+
+
+def _may_be_observed(method: str, url: str) -> bool:
+    return (
+        url.partition("?")[0].endswith(PATH_ENDINGS) and method.upper() == "POST" and is_observed()
+    )
+
+
+async def intercept(call: HttpCall) -> Any:
+    """Return the library's response to a request."""
+    outer = _sending.get()
+    is_covered = outer is not None and outer.is_for_model
+    if is_covered or (request := call.model_request()) is None:
+        await _send(call, is_for_model=is_covered)
+        return call.response
+
+    async def send(body: Json) -> WireData:
+        sent = request
+        if body is not request.body:
+            sent, url = with_body(request, call.url, body)
+            call.change(url, json.dumps(sent.body).encode())
+        exchange = Exchange(sent, is_recorded=True)
+        await _exchange(call, exchange)
+        if exchange.response is not None and exchange.response.error is not None:
+            raise exchange.response.error
+        return exchange.data
+
+    with _raising(request):
+        if (meter := inherited(current_meter)) is not None:
+            meter.raise_hidden()
+        recorder = inherited(current_recorder)
+        try:
+            data = None if recorder is None else await recorder(request, send)
+        except ErrorResponse as error:
+            return call.supply(*error.response())
+        if data is None:
+            await _exchange(call, Exchange(request))
+            return call.response
+    if isinstance(data, list):
+        codec = codec_of(request)
+        return call.supply(200, {"content-type": codec.content_type}, codec.encode_all(data))
+    return call.supply(200, {"content-type": "application/json"}, json.dumps(data).encode())
+
+
+async def _send(call: HttpCall, *, is_for_model: bool) -> tuple[int, Mapping[str, str]]:
+    """Send a request, and count it against the rate limits of the enclosing call."""
+    outer, counter = _sending.get(), request_counter.get()
+    # urllib3 retries a request by calling itself.
+    is_new = outer is None or outer.library is type(call)
+    counted = counter.http_request(is_async=call.is_async) if counter and is_new else nullcontext()
+    with counted as permit, assigned(_sending, _Sending(type(call), is_for_model)):
+        if permit is not None:
+            await permit
+        return await call.send()
+
+
+async def _exchange(call: HttpCall, exchange: Exchange) -> None:
+    """Make a live call. Unless it is recorded, a stream stays open until its caller has read it."""
+    request = exchange.request
+    with await exchange.admitted():
+        try:
+            status, headers = await _send(call, is_for_model=True)
+            if not 200 <= status < 300:
+                exchange.refused(status)
+                if exchange.is_recorded:
+                    raise ErrorResponse(request, status, headers, await call.read())  # noqa: TRY301
+            elif request.is_streamed:
+                call.tap(StreamTap(exchange, lambda: _raising(request)))
+                if exchange.is_recorded:
+                    await call.read()
+                    exchange.finish()
+                return
+            elif request.wire is not None or "json" in headers.get("content-type", ""):
+                exchange.received(decoded(await call.read()), _usage_in(headers))
+            else:  # Audio may be played while it arrives.
+                exchange.received({})
+        except BaseException as error:
+            exchange.failed(error)
+            raise
+    exchange.finish()
+
+
+@contextmanager
+def _raising(request: ModelRequest) -> Iterator[None]:
+    """Keep the library that sent a request from retrying or swallowing the block's own errors."""
+    try:
+        yield
+    except AgentRaftError as error:
+        mark_for_sdk(error, request)
+        if (meter := inherited(current_meter)) is not None:
+            meter.note_raised(error)
+        raise
+
+
+def _usage_in(headers: Mapping[str, str]) -> ModelUsage | None:
+    read, written = (
+        int(headers.get(f"x-amzn-bedrock-{kind}-token-count", 0)) for kind in ("input", "output")
+    )
+    return ModelUsage("bedrock", "", read, written) if read + written else None

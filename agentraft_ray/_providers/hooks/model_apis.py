@@ -1,0 +1,132 @@
+"""The recognition of a paid request to a model API, from its URL, headers and body.
+
+Other services use paths such as `/v1/messages` too, so a path alone is not enough.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from urllib.parse import quote, unquote, urlsplit
+
+from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
+from agentraft_ray._providers.responses import Wire
+from agentraft_ray._providers.responses.values import Json
+
+# The format of each operation, and the fields of which its JSON body has at least one.
+_OPERATIONS: dict[str, tuple[Wire | None, tuple[str, ...]]] = {
+    "/chat/completions": ("openai_chat", ("messages",)),
+    "/responses": ("openai_responses", ("input", "prompt", "previous_response_id", "instructions")),
+    "/v1/messages": ("anthropic", ("messages",)),
+    "/audio/speech": (None, ("voice",)),
+    "/audio/transcriptions": (None, ()),
+    "/audio/translations": (None, ()),
+    "/v1/messages/batches": (None, ("requests",)),
+    "/batches": (None, ("input_file_id",)),
+    "/completions": (None, ("prompt",)),
+    "/embeddings": (None, ("input",)),
+    "/images/edits": (None, ("prompt",)),
+    "/images/generations": (None, ("prompt",)),
+    "/images/variations": (None, ()),
+    "/responses/compact": (None, ("model",)),
+    "/v1/complete": (None, ("prompt",)),
+    "/videos": (None, ("prompt",)),
+}
+_BEDROCK: dict[str, tuple[str, Wire]] = {
+    "/converse": ("Converse", "converse"),
+    "/converse-stream": ("ConverseStream", "converse"),
+    "/invoke": ("InvokeModel", "invoke_model"),
+    "/invoke-with-response-stream": ("InvokeModelWithResponseStream", "invoke_model"),
+}
+_GENERATING = (":generateContent", ":streamGenerateContent")
+_OF_PARTNERS = (":rawPredict", ":streamRawPredict")  # Other vendors' models on Vertex AI.
+_GOOGLE = (
+    *_GENERATING,
+    *_OF_PARTNERS,
+    *(":batchGenerateContent", ":embedContent", ":batchEmbedContents"),
+    *(":predict", ":predictLongRunning"),
+)
+_BEDROCK_PATH = re.compile(r"/model/(.+)(/[^/]+)")
+_MODEL_IN_PATH = re.compile(r"(?<=/model/).+(?=/)|(?<=/models/)[^/]+(?=:)|(?<=/deployments/)[^/]+")
+
+PATH_ENDINGS = (*_OPERATIONS, *_BEDROCK, *_GOOGLE)
+"""The endings of all paths that `model_request` may recognize."""
+
+
+def model_request(
+    url: str, headers: Mapping[str, str], content: bytes, *, is_async: bool
+) -> ModelRequest | None:
+    """Return the description of a POST request, or None unless it is a paid call of a model.
+
+    Args:
+        url: The absolute URL.
+        headers: The headers, whose names are not case-sensitive.
+        content: The body, or b"" if it is a stream or a file.
+        is_async: Whether the caller awaits the response.
+    """
+    parts = urlsplit(url)
+    path, body = unquote(parts.path), decoded(content)
+    ending = next((ending for ending in PATH_ENDINGS if path.endswith(ending)), "")
+    host = parts.netloc.rpartition("@")[2]
+    base_url = f"{parts.scheme}://{host}"
+    is_aws = "bedrock" in host or "/bedrock" in headers.get("authorization", "")
+    model, is_streamed = body.get("model"), body.get("stream") is True
+    wire: Wire | None
+    if ending in _OPERATIONS:
+        wire, fields = _OPERATIONS[ending]
+        is_from_sdk = "x-stainless-lang" in headers
+        if not body and is_from_sdk:  # An upload, or a body that cannot be read.
+            wire = None
+        elif body.keys().isdisjoint(fields) or not (model or is_from_sdk or wire == "openai_chat"):
+            return None
+        vendor = "anthropic" if ending.startswith("/v1/") else "openai"
+        provider, operation = "bedrock" if is_aws else vendor, ending
+        base_url += path.removesuffix(ending)
+    elif ending in _BEDROCK:
+        is_known = is_aws or "amz-sdk-request" in headers or _has_bedrock_fields(ending, body)
+        if not is_known or (found := _BEDROCK_PATH.search(path)) is None:
+            return None
+        (operation, wire), model = _BEDROCK[ending], found[1]
+        provider, is_streamed = "bedrock", ending.endswith("-stream")
+    else:
+        model = path.removesuffix(ending).rpartition("/")[2]
+        is_google = host.endswith(".googleapis.com") or "x-goog-api-client" in headers
+        is_known = ending in _GENERATING or "anthropic_version" in body
+        if (
+            not ending
+            or model == "count-tokens"
+            or not (is_known or (is_google and "/models/" in path))
+        ):
+            return None
+        provider, operation = "anthropic" if "anthropic_version" in body else "gemini", ending[1:]
+        is_streamed, wire = ending.startswith(":stream"), _google_wire(ending, body, parts.query)
+    tier = body.get("service_tier") or body.get("serviceTier")
+    tier = tier.get("type") if isinstance(tier, dict) else tier
+    tier = tier or headers.get("x-amzn-bedrock-service-tier")
+    return ModelRequest(
+        provider, operation, wire, str(model or ""), base_url, body, is_streamed, is_async, tier
+    )
+
+
+def with_body(request: ModelRequest, url: str, body: Json) -> tuple[ModelRequest, str]:
+    """Return a request with another body, and its URL. The field "model" may belong in the URL."""
+    model = str(body.get("model") or request.model)
+    path, mark, query = url.partition("?")
+    if model != request.model:
+        path = _MODEL_IN_PATH.sub(quote(model, safe=""), path, count=1)
+    if "model" not in request.body and _MODEL_IN_PATH.search(path):
+        body = {name: value for name, value in body.items() if name != "model"}
+    return replace(request, model=model, body=body), path + mark + query
+
+
+def _has_bedrock_fields(ending: str, body: Json) -> bool:
+    return "anthropic_version" in body or (ending.startswith("/converse") and "messages" in body)
+
+
+def _google_wire(ending: str, body: Json, query: str) -> Wire | None:
+    if ending in _OF_PARTNERS and "messages" in body:
+        return "anthropic" if "anthropic_version" in body else "openai_chat"
+    # Without this parameter, a stream is one JSON array.
+    is_readable = ending == ":generateContent" or "alt=sse" in query
+    return "gemini" if ending in _GENERATING and is_readable else None
