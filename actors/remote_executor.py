@@ -97,8 +97,8 @@ class RemoteExecutor:
             del self._open[ticket]
 
     def spent(self, run: LiveRun) -> Cost:
-        """Return zero, because only the workers know the cost of calls in flight."""
-        return FREE
+        """Return the estimate for the model calls in flight at the workers' last reports."""
+        return sum(run.machine.in_flight.values(), FREE)
 
     # --- Replies ---
 

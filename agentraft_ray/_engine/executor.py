@@ -200,10 +200,9 @@ class LocalExecutor:
         return event
 
     def spent(self, run: LocalRun) -> Cost:
-        """Return the cost so far of the run's steps and verifications that are in progress."""
-        return sum(
-            (call.running.bill() for call in run.calls.values() if call.running is not None), FREE
-        )
+        """End the metering of the run's steps and verifications, and return their new costs."""
+        running = [call.running for call in run.calls.values() if call.running is not None]
+        return sum((work.cancelled_event().cost for work in running), FREE)
 
     # --- one call ---
 

@@ -12,6 +12,7 @@ import heapq
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar
 
 import msgspec
@@ -198,7 +199,7 @@ class ActiveRun:
 
     def leave(self) -> None:
         """Mark the run as removed from this scheduler, so that its steps cannot record calls."""
-        self.is_gone = True
+        self.is_gone, self.machine.unreported = True, None
         # Call it only once, because a successor may later have the same run id.
         on_leave, self.on_leave = self.on_leave, None
         if on_leave is not None:
@@ -256,7 +257,7 @@ class Executor(Protocol[R_contra]):
         """Stop a call, and return the event that reports its cost if that is already known."""
 
     def spent(self, run: R_contra) -> Cost:
-        """Return the cost of the run's open calls so far, as far as it is known."""
+        """Return the unreported cost of the run's open calls, which are about to be cancelled."""
 
 
 class SchedulerHost(Protocol[R_contra]):
@@ -373,6 +374,7 @@ class Scheduler(Generic[R]):
     def adopt(self, run: R, commands: Iterable[Command] = ()) -> None:
         """Add a run that this process has taken ownership of, and continue it."""
         self.runs[run.run_id] = run
+        run.machine.unreported = partial(self.executor.spent, run)
         now = self.clock()
         try:
             if self.is_draining:
@@ -424,7 +426,6 @@ class Scheduler(Generic[R]):
     def _drain(self, run: R, now: float) -> None:
         if not run.is_draining:
             run.is_draining = True
-            run.machine.late = run.machine.late + self.executor.spent(run)
             run.machine.drain(now, _EFFECT_SHARE_OF_DRAIN * self.drain_s)
 
     def _drop_broken(self, run: R, error: Exception) -> None:

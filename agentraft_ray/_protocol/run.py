@@ -54,6 +54,8 @@ class Run:
         lost: The unrecorded estimate for the model calls of a lost worker or owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
         code_of: Returns the digests of a step's present code. The host may set it.
+        unreported: Returns the cost of the work in progress that is about to be abandoned. The
+            host may set it, because replies after the end of a run cannot be logged.
         replayed: The steps and ids of the effects that this owner has sent for replay.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
@@ -86,6 +88,7 @@ class Run:
         "running_effects",
         "state",
         "token",
+        "unreported",
     )
 
     def __init__(
@@ -103,6 +106,7 @@ class Run:
         self.lost = state.in_flight
         self.batch_limits: BudgetSpec | None = None
         self.code_of: Callable[[str], StepCode] | None = None
+        self.unreported: Callable[[], Cost] | None = None
         self.replayed: frozenset[tuple[int, bytes]] = frozenset()
         self.running_effects: dict[bytes, RunningEffect] = {}
         self.deferred: tuple[Callable[[], None], ...] = ()
@@ -195,6 +199,8 @@ class Run:
 
         Effects get at most `grace_s` seconds to finish.
         """
+        if self._calls and self.unreported is not None:
+            self.late += self.unreported()
         for attempt in list(self.attempts.values()):
             self.abandon(attempt)
         if self.in_flight or self.lost is not FREE:

@@ -326,6 +326,7 @@ class RunningStep:
             journal.execution.close()
         if self._timer is not None:
             self._timer.cancel()
+            self._timer = None  # Its context refers to this object.
 
     def _in_thread(self, ctx: StepContext) -> Any:
         self._thread = threading.get_ident()

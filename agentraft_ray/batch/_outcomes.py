@@ -27,6 +27,7 @@ from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, complete, status_result_of
+from agentraft_ray.taxonomy import Cost
 
 __all__ = [
     "FINISHED",
@@ -228,6 +229,7 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
         cause=cause,
         reason=reason,
         log_index=max(1, entry.log_index),
+        cost=entry.cost + Amount.of(Cost(usd=None)),  # The run may have spent more.
     )
 
 
