@@ -326,7 +326,6 @@ class RunningStep:
             journal.execution.close()
         if self._timer is not None:
             self._timer.cancel()
-            self._timer = None  # Its context refers to this object.
 
     def _in_thread(self, ctx: StepContext) -> Any:
         self._thread = threading.get_ident()
@@ -436,7 +435,9 @@ class RunningStep:
             self._timer.cancel()
         delay_s = _REPORT_INTERVAL_S if left_s is None else min(left_s, _REPORT_INTERVAL_S)
         self._timer = self._loop.call_later(
-            max(delay_s, _MIN_TIMER_S) if self._stops[0] else delay_s, self._check_timeout
+            max(delay_s, _MIN_TIMER_S) if self._stops[0] else delay_s,
+            self._check_timeout,
+            context=contextvars.Context(),  # A cancelled timer would keep the step in memory.
         )
 
     def _check_timeout(self) -> None:

@@ -119,6 +119,7 @@ class Host:
         pass
 
     on_append = on_timer = on_event = on_ending = on_finished = on_waiting = on_refused = ignore
+    on_spending = ignore
 
 
 def scheduler_of(
