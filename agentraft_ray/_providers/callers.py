@@ -12,45 +12,8 @@ from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.running_step import assigned
 
 
-@dataclass
-class AdapterCall:
-    """A model call of an adapter, whose framework may or may not use a hooked SDK.
-
-    Attributes:
-        models: The framework's names for the provider and the model of each candidate.
-        metered: The models that were requested through a hooked SDK.
-        tokens: The tokens that the meter has charged.
-    """
-
-    models: tuple[tuple[str, str], ...]
-    metered: set[str] = field(default_factory=set)
-    tokens: int = 0
-    _charges: list[Callable[[], None]] = field(default_factory=list)
-    _is_closed: bool = False
-
-    def on_close(self, charge: Callable[[], None]) -> None:
-        """Make a charge when the call ends, so that it is logged together with the result."""
-        self._charges.append(charge)
-        if self._is_closed:
-            self.close()
-
-    def close(self) -> None:
-        """Make the pending charges. This is thread-safe."""
-        self._is_closed = True
-        with suppress(IndexError):
-            while True:
-                self._charges.pop()()
-
-    def covers(self, usage: ModelUsage) -> bool:
-        """Return True if the meter charges the call for which a framework reports `usage`."""
-        return bool(self.metered) and (
-            len(self.models) == 1
-            or usage.input_tokens + usage.output_tokens in (0, self.tokens)
-            or (usage.requested_model or usage.model).endswith(tuple(self.metered))
-        )
 
 
-current_adapter_call: ContextVar[AdapterCall | None] = ContextVar("agentraft_adapter", default=None)
 is_incomplete_allowed: ContextVar[bool] = ContextVar("agentraft_incomplete", default=False)
 
 
@@ -63,11 +26,6 @@ def allow_incomplete() -> AbstractContextManager[None]:
     return assigned(is_incomplete_allowed, True)
 
 
-@contextmanager
-def adapter_call(*models: tuple[str, str]) -> Iterator[None]:
-    """Return a context manager around a call that an adapter checks and reports itself."""
-    with closing(AdapterCall(models)) as call, assigned(current_adapter_call, call):
-        yield
 
 
 @contextmanager

@@ -133,6 +133,7 @@ class StepJournal:
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self._effect_keys: dict[Scope, EffectKey | None] = {}
         self._count = 0
+        self.pauses: tuple[type[BaseException], ...] = ()
         self._clarifications = dict(replay.clarifications)
 
     # --- the operations of `StepContext` ---
@@ -269,6 +270,7 @@ class StepJournal:
             fn=functools.partial(function, *args, **kwargs),
             arguments=key.arguments,
             output_type=_type_of(function, ReceiptType),
+            passthrough=self.pauses,
             trace=TraceSpec("effect", name, lambda: arguments, received=lambda: arguments),
         )
         action = GuardedAction(declared.guard, declared.name, arguments)

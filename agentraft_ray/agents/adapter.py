@@ -18,13 +18,11 @@ from agentraft_ray.pipeline import StepContext, StepFunction, SyncStepContext
 from agentraft_ray.taxonomy import REJECTION_NOTICE
 
 __all__ = [
-    "AgentUnfinished",
     "as_final_error",
     "correction",
     "current_step",
     "describe_rejection",
     "model_settings_of",
-    "running_step",
     "step_function",
     "within",
 ]
@@ -34,10 +32,6 @@ __all__ = [
 _CONNECTION_SETTINGS = frozenset(
     {"extra_args", "extra_headers", "extra_query", "metadata", "retry", "timeout"}
 )
-
-
-class AgentUnfinished(Exception):
-    """A model's response is incomplete or malformed, so it must not be used."""
 
 
 @overload
@@ -70,11 +64,6 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
             "await its calls."
         )
     return step
-
-
-def running_step() -> StepContext | None:
-    """Return the context of the step whose agent is running, or None outside a step."""
-    return agent_step.get()
 
 
 def within(ctx: StepContext) -> AbstractContextManager[None]:

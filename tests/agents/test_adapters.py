@@ -12,10 +12,10 @@ from importlib.metadata import version
 from pathlib import Path
 
 import pytest
+from agentraft_ray.agents._releases import check_release
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, agents, wrap
 from agentraft_ray.agents import TESTED_RELEASES, current_step, prompt_of
-from agentraft_ray.agents._releases import check_release
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig
 

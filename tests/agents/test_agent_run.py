@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from agentraft_ray.agents.agent_run import LOST_RESULT, AgentRun
 from pydantic_ai import Agent, ModelRetry, RunContext, Tool
 from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.messages import ModelMessage
@@ -23,7 +24,6 @@ from agentraft_ray import (
 )
 from agentraft_ray.agents import current_step, pydantic_ai
 from agentraft_ray.agents.adapter import describe_rejection
-from agentraft_ray.agents.agent_run import LOST_RESULT, AgentRun
 from agentraft_ray.client import Decision
 from agentraft_ray.errors import EffectNotPerformed
 from agentraft_ray.pipeline import StepFunction

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from agentraft_ray.agents.costs import ModelUsage, charge
 
 from agentraft_ray import (
     Budget,
@@ -22,7 +23,6 @@ from agentraft_ray import (
 )
 from agentraft_ray._worker.compiled_pipeline import RunSettings, compile_pipeline
 from agentraft_ray.agents.adapter import step_function, within
-from agentraft_ray.agents.costs import ModelUsage, charge
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import Completion
 from tests.verifier.scripted_models import Model, judge, verdict_json

@@ -27,7 +27,6 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._spool import Spool
 from agentraft_ray.checkpoint.redis import RedisCheckpointStore
@@ -36,6 +35,7 @@ from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.errors import ActionBlocked, CallFailed
 from agentraft_ray.evaluation import BatchAudit, evaluate
+from tests.agents.plain_agent import agent_run
 
 CARD = SecretStr("MARKER_card")
 guard = Guard()
@@ -67,7 +67,7 @@ async def negotiate(ctx: StepContext) -> str:
     with suppress(ActionBlocked):
         await ctx.once("blocked", charge, CARD, 500, "MARKER_argument")
     await ctx.once("unusual", charge, CARD, 70, "MARKER_argument")
-    await AgentRun(ctx, "agent").next_turn().approve(0, "tool", {"card": CARD})
+    await agent_run(ctx).approve("tool", {"card": CARD})
     await ctx.ask("MARKER_question?")
     await ctx.run(CHILD, Task("MARKER_child"))
     return "MARKER_blob " + " ".join(map(str, range(15_000)))

@@ -139,10 +139,6 @@ class CallMeter(Protocol):
 current_meter: ContextVar[CallMeter | None] = ContextVar("agentraft_meter", default=None)
 current_recorder: ContextVar[ModelRecorder | None] = ContextVar("agentraft_recorder", default=None)
 request_counter: ContextVar[RequestCounter | None] = ContextVar("agentraft_counter", default=None)
-current_exchanges: ContextVar[list[Exchange] | None] = ContextVar(
-    "agentraft_exchanges", default=None
-)
-"""The list to which each live call is appended, so that an adapter can read its response."""
 
 
 def inherited(variable: ContextVar[T | None]) -> T | None:
@@ -169,11 +165,10 @@ def _warn_outlived() -> None:
 
 
 def is_observed() -> bool:
-    """Return True if the calling code has a meter, a recorder or a list of exchanges."""
+    """Return True if the calling code has a meter or a recorder."""
     return (
         inherited(current_meter) is not None
         or inherited(current_recorder) is not None
-        or inherited(current_exchanges) is not None
     )
 
 
@@ -216,8 +211,6 @@ class Exchange:
 
     async def admitted(self) -> AbstractContextManager[None]:
         """Wait for a permit, and return the context manager in which to send the request."""
-        if (exchanges := inherited(current_exchanges)) is not None:
-            exchanges.append(self)
         if (meter := inherited(current_meter)) is not None:
             self._permit = await meter.admit(self)
         return self._permit.sending() if self._permit else nullcontext()

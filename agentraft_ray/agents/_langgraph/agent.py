@@ -1,66 +1,47 @@
 """The adapter for LangGraph and LangChain: a compiled graph as a step.
 
-Each execution runs the graph from its start, and the journal replays the nodes, routers, model
-calls and tool calls that have finished.
+Each execution runs the graph from its start, and the journal replays the nodes, model calls and
+tool calls that have finished.
 """
 
 from __future__ import annotations
 
 import base64
-import dataclasses
 import inspect
-from collections.abc import Callable, Collection, Mapping
-from typing import Any, Literal, TypeAlias, Union
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, TypeAlias, Union
 
 from langchain_core.exceptions import ContextOverflowError
 from langchain_core.messages import BaseMessage, HumanMessage, convert_to_messages
 from langchain_core.messages.base import TextAccessor
 from langchain_core.runnables import RunnableConfig
 from langchain_core.runnables.config import var_child_runnable_config
-from langgraph.errors import GraphRecursionError
+from langgraph.errors import GraphBubbleUp, GraphRecursionError
 from langgraph.graph import StateGraph
 from langgraph.graph.state import CompiledStateGraph
 from langgraph.pregel import Pregel
-from pydantic import BaseModel
 
-from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray._worker.journal.answers import HumanAnswer
-from agentraft_ray.agents._hosted_tools import read_only_names
-from agentraft_ray.agents._langgraph import private
-from agentraft_ray.agents._langgraph.graphs import (
-    graphs_within,
-    is_prebuilt_agent,
-    tools_of,
-    unsupported_feature,
-)
+from agentraft_ray.agents._agent_run import running_agent
+from agentraft_ray.agents._langgraph.graphs import graphs_within, tools_of, unsupported_feature
 from agentraft_ray.agents._langgraph.hooks import install_hooks
-from agentraft_ray.agents._langgraph.run import Frame, GraphRun
+from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.values import with_stable_ids
+from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
-from agentraft_ray.agents._state import AgentState
-from agentraft_ray.agents.adapter import describe_rejection, step_function
-from agentraft_ray.agents.agent_run import (
-    AgentRun,
-    check_guard,
-    check_tool_names,
-    describe_effects,
-    other_tools,
-)
+from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
-from agentraft_ray.pipeline import StepContext, StepFunction
+from agentraft_ray.pipeline import StepFunction
 
 __all__ = ["langgraph"]
 
 _Graph: TypeAlias = CompiledStateGraph[Any, Any, Any, Any]
 # These errors are matched by name, because the langchain package is optional.
 _FINAL_ERRORS = ("ModelCallLimitExceededError", "ToolCallLimitExceededError", "PIIDetectionError")
-_RUNNABLE_METHODS = frozenset(
-    {"invoke", "ainvoke", "stream", "astream", "batch", "abatch", "run", "arun"}
-)
 
 
 def langgraph(
@@ -71,19 +52,21 @@ def langgraph(
     output: str | Callable[[Any], Any] | None = None,
     returns: Any = None,
     context: Any = None,
+    stateful: Collection[str] | None = None,
     effects: Collection[str] = (),
     repeatable: Collection[str] = (),
     guard: Guard | None = None,
     read_only: Collection[str] = (),
-    on_outage: Literal["wait", "raise"] = "wait",
+    sub_agents: Sequence[_Graph] = (),
+    on_outage: OnOutage = "wait",
     max_steps: int | None = None,
 ) -> StepFunction:
     """Return a step function that runs a compiled graph, such as the result of `create_agent`.
 
-    Nodes, routers, chat model calls and tool calls are journaled, including those of graphs that
-    nodes and tools invoke. `interrupt()`, static breakpoints and the human-in-the-loop middleware
-    ask a human. After a rejection, the graph continues after the superstep that contains its last
-    effect, and its model calls receive the hint. The graph is not modified.
+    Finished nodes, model calls and tool calls are replayed after an interruption, also those of
+    graphs that nodes and tools invoke. `interrupt()`, static breakpoints and the human-in-the-loop
+    middleware ask a human. After a rejection, the graph continues from its last effect, and its
+    model calls receive the hint. The graph is not modified.
 
     Not supported: the functional API, node caches, checkpointers that keep state between
     invocations, state that cannot be recorded, and nodes that change the state in place without
@@ -98,17 +81,20 @@ def langgraph(
             The default is the structured response, else the text of the last message if the graph
             added it, else the state without the conversation.
         returns: The type of the output. The default is the `response_format` of an agent.
-        context: The graph's runtime context, or a factory that takes the step context. Changes to a
-            factory's result are restored on replay, and nodes and tools then run one at a time.
-            Changes to any other context fail the step.
-        effects: The names of the tools that must not run twice. A tool call that a human approved
-            is always an effect.
+        context: The graph's runtime context, or a function that creates it from the step context or
+            no argument. If nodes or tools change it, it must be a function.
+        stateful: The names of the nodes and tools that change `context`. They run again in each
+            replay, so they cannot be effects or need approval. It is required with `context`, and
+            may be empty.
+        effects: The names of the tools that must not run twice. A tool whose function has
+            `Guard.effect`, and a tool call that a human approved, are always effects.
         repeatable: The names of the effects that may run again when the model repeats a call with
             equal arguments.
         guard: A guard that lists remote tools by name, also those of sub-agents. Functions with
             `Guard.effect` are guarded without it.
         read_only: The names of the provider's hosted tools that change nothing, such as the label
             of a hosted MCP server. Any other hosted tool that may write fails the step.
+        sub_agents: The graphs that the tools of an agent invoke. They are used to check tool names.
         on_outage: Whether a model call waits for an unavailable provider, or raises so that the
             graph's own fallback can run.
         max_steps: Overrides the graph's `recursion_limit`.
@@ -117,72 +103,49 @@ def langgraph(
         InvalidConfig: An argument is invalid, or the graph uses an unsupported feature.
     """
     _check_graph(graph)
-    _check_options(graph, messages, prompt, output, on_outage)
-    tools = _checked_tools(graph, effects, repeatable, guard)
-    read_only = read_only_names(read_only)
+    _check_options(graph, messages, prompt, output)
+    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage)
+    graphs = [inner for member in (graph, *sub_agents) for inner in graphs_within(member)]
+    tools = {name: tool for member in graphs for name, tool in tools_of(member).items()}
+    options.check_tools(
+        {
+            **{name: None for one in graphs for name in one.nodes if name in (stateful or ())},
+            **tools,
+        },
+        # The code of any other node may call further tools.
+        is_complete=all(map(_agent_arguments, (graph, *sub_agents))),
+        advice="For a tool of a graph that another tool invokes, list that graph in sub_agents=.",
+    )
+    make_context = options.state_factory(context, "context")
     install_hooks()
-    if isinstance(context, dict) and _has_context_class(graph):
-        context = graph.context_schema(**context)
 
-    async def run(ctx: StepContext) -> Any:
-        state = AgentState.create(context, ctx, "context")
-        if isinstance(state.value, dict) and _has_context_class(graph):
-            raise NonRetryableError(
-                f"The context factory must return a {graph.context_schema.__name__}, got dict. "
-                "Return an instance."
-            )
-        agent = AgentRun(
-            ctx,
-            graph.get_name(),
-            state=None if context is None else state,
-            effects=effects,
-            repeatable=repeatable,
-            guard=guard,
-            read_only=read_only,
-        )
-        agent.note_tools(tools)
-        earlier = await agent.journal.execution.host.enter(agent.journal.earlier_effects)
-        graph_run = GraphRun(
-            agent,
-            _hints(agent, earlier),
-            earlier,
-            agent.effects,
-            on_outage,
-            is_serial=state.is_mutable,
-        )
+    async def run_graph(run: GraphRun) -> Any:
+        ctx = run.ctx
+        run.note_tools(tools)
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
         if max_steps is not None:
             config["recursion_limit"] = max_steps
-        initial = with_stable_ids(
-            _initial_state(await awaited(prompt(ctx)), messages),
-            graph.channels,
-            graph_run.seed,
-            renew=True,
-        )
+        request = _initial_state(await run.hinted(await awaited(prompt(ctx))), messages)
+        initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
         # A graph around this run must not become the parent of this graph.
-        with (
-            Frame(graph_run, is_graph_only=True).entered(),
-            assigned(var_child_runnable_config, None),
-        ):
-            final = await _invoke(graph, initial, config, state.value)
+        with assigned(var_child_runnable_config, None):
+            final = await _invoke(graph, initial, config, make_context(ctx))
         if output is None:
             return _default_output(final, initial, messages)
         return output(final) if callable(output) else final.get(output)
 
     def settings() -> dict[str, object]:
-        graphs = list(graphs_within(graph))
         return {
-            "agents": [private.prompt_and_model(one) for one in graphs if is_prebuilt_agent(one)],
+            "agents": [*map(_prompt_and_model, filter(None, map(_agent_arguments, graphs)))],
             "run": (prompt, output, messages, max_steps),
             "tools": sorted(name for one in graphs for name in (*one.nodes, *tools_of(one))),
         }
 
-    undeclared = other_tools(tools, effects, guard)
     return step_function(
-        run,
+        running_agent(run_graph, options, pauses=[GraphBubbleUp], kind=GraphRun),
         f"the graph {graph.get_name()!r}",
         _output_type(graph, output) if returns is None else returns,
-        undeclared,
+        options.other_tools(tools),
         settings,
     )
 
@@ -199,15 +162,6 @@ async def _invoke(graph: _Graph, state: Any, config: RunnableConfig, context: An
                 f"The graph stopped with {type(error).__name__}: {error}"
             ) from error
         raise
-
-
-def _hints(agent: AgentRun, earlier: list[CallRecorded]) -> dict[str, str]:
-    journal, hints = agent.journal, {}
-    if earlier:
-        hints["effects"] = describe_effects(earlier)
-    if journal.feedback is not None:
-        hints[f"rejection {journal.feedback[0]}"] = describe_rejection(journal.feedback[1])
-    return hints
 
 
 def _initial_state(request: Any, messages: str) -> Any:
@@ -290,8 +244,8 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
     This is an agent's response format, or else a type that accepts any value and names the classes
     in the graph's state.
     """
-    if is_prebuilt_agent(graph) and output is None:
-        strategy = private.response_format(graph)
+    if (arguments := _agent_arguments(graph)) and output is None:
+        strategy = arguments.get("initial_response_format")
         return Any if strategy is None or isinstance(strategy.schema, dict) else strategy.schema
     found = classes_within(graph.builder.output_schema, {})[0]
     classes = [
@@ -302,12 +256,19 @@ def _output_type(graph: _Graph, output: str | Callable[[Any], Any] | None) -> An
     return Union[(Any, BaseMessage, TextAccessor, HumanAnswer, *classes)]
 
 
-def _has_context_class(graph: _Graph) -> bool:
-    """Return True if LangGraph would convert a dict context to a new, untracked object."""
-    schema = graph.context_schema
-    return isinstance(schema, type) and (
-        dataclasses.is_dataclass(schema) or issubclass(schema, BaseModel)
-    )
+def _agent_arguments(graph: Pregel[Any, Any, Any, Any]) -> Mapping[str, Any]:
+    """Return the arguments of `create_agent`, or {} for another graph. No attribute has them."""
+    metadata = (graph.config or {}).get("metadata", {})
+    if metadata.get("ls_integration") != "langchain_create_agent":
+        return {}
+    return inspect.getclosurevars(graph.nodes["model"].bound.func).nonlocals
+
+
+def _prompt_and_model(arguments: Mapping[str, Any]) -> tuple[object, object]:
+    """Return the system prompt of an agent, and the settings of its model."""
+    settings: Mapping[str, object] = getattr(arguments.get("model"), "_get_ls_params", dict)()
+    names = ("ls_model_name", "ls_temperature", "ls_max_tokens", "ls_stop")
+    return getattr(arguments.get("system_message"), "content", None), [*map(settings.get, names)]
 
 
 def _check_graph(graph: object) -> None:
@@ -323,9 +284,7 @@ def _check_graph(graph: object) -> None:
             raise InvalidConfig(problem)
 
 
-def _check_options(
-    graph: _Graph, messages: str, prompt: Prompt, output: object, on_outage: str
-) -> None:
+def _check_options(graph: _Graph, messages: str, prompt: Prompt, output: object) -> None:
     inputs, outputs = (
         sorted(graph.builder.schemas[schema])
         for schema in (graph.builder.input_schema, graph.builder.output_schema)
@@ -339,40 +298,3 @@ def _check_options(
         raise InvalidConfig(
             f"output must be a function or one of the output fields {outputs}, got {output!r}."
         )
-    if on_outage not in ("wait", "raise"):
-        raise InvalidConfig(f"on_outage must be 'wait' or 'raise', got {on_outage!r}.")
-
-
-def _checked_tools(
-    graph: _Graph, effects: Collection[str], repeatable: Collection[str], guard: Guard | None
-) -> dict[str, Any]:
-    """Check the tool names in the arguments, and return the graph's known tools by name.
-
-    The names are not collected from tool calls at run time, because a replay skips the calls of
-    finished nodes.
-    """
-    tools = {
-        name: tool for subgraph in graphs_within(graph) for name, tool in tools_of(subgraph).items()
-    }
-    is_complete = is_prebuilt_agent(graph) and not any(map(_may_run_other_tools, tools.values()))
-    check_tool_names(effects, repeatable, tools if is_complete else None)
-    check_guard(guard, tools, is_complete=is_complete)
-    return tools
-
-
-def _may_run_other_tools(tool: Any) -> bool:
-    """Return whether a tool might call other tools.
-
-    The result is False only for a function that uses no runnable and no helper that could call one.
-    """
-    function = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
-    if not inspect.isfunction(function):
-        return True
-    try:
-        used = inspect.getclosurevars(function)
-    except ValueError:  # The closure variable is not assigned yet.
-        return True
-    values = (*used.nonlocals.values(), *used.globals.values())
-    return bool(_RUNNABLE_METHODS.intersection(function.__code__.co_names)) or any(
-        map(inspect.isfunction, values)
-    )

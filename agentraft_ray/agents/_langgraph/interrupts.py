@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import itertools
 import json
@@ -21,19 +22,19 @@ from langgraph.errors import GraphBubbleUp, GraphInterrupt, is_invalid_resume
 from langgraph.types import Interrupt
 
 from agentraft_ray._util.blocking import awaited
-from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.call import CallSpec
-from agentraft_ray._worker.journal.questions import AnswerForm, checked_question
-from agentraft_ray._worker.journal.scopes import Scope
-from agentraft_ray.agents._langgraph import private
-from agentraft_ray.agents._langgraph.run import Frame, GraphRun, has_event_loop
-from agentraft_ray.agents.agent_run import as_json
+from agentraft_ray._worker.journal.questions import AnswerForm, as_json, checked_question
+from agentraft_ray._worker.journal.scopes import Scope, current_scope
+from agentraft_ray.agents._langgraph.run import GraphRun, call_key
+from agentraft_ray.agents._recorded.calls import invoke
 
 __all__ = ["ask", "invalid_answers_escaping", "with_interrupts"]
 
 T = TypeVar("T")
 
+_SCRATCHPAD = "__pregel_scratchpad"  # The private config key from which `interrupt()` reads.
 _BOOLEANS = {"true": True, "yes": True, "y": True, "false": False, "no": False, "n": False}
 
 
@@ -72,16 +73,15 @@ def invalid_answers_escaping() -> Iterator[None]:
 
 
 async def with_interrupts(
-    frame: Frame,
-    scope: Scope,
+    run: GraphRun,
     config: RunnableConfig,
     work: Callable[[RunnableConfig], Awaitable[T]],
 ) -> T:
     """Run `work`, and restart it with a human's answer after each interrupt.
 
-    Its calls in `scope` are replayed when it restarts.
+    Its calls in the current scope are replayed when it restarts.
     """
-    run, answers, request = frame.run, list[Any](), _Request(0)
+    scope, answers, request = run.journal.scope, list[Any](), _Request(0)
     for number in itertools.count():
         identity = b"interrupt", b"%d" % number
         if run.journal.execution.is_recorded(path := scope.next_path(*identity)):
@@ -89,7 +89,7 @@ async def with_interrupts(
             await awaited(run.journal.skip_to(path, scope))
         else:
             counter = itertools.count()
-            resumable = private.with_answers(config, answers, counter)
+            resumable = _with_answers(config, answers, counter)
             try:
                 with assigned(var_child_runnable_config, resumable), invalid_answers_escaping():
                     return await work(resumable)
@@ -105,13 +105,14 @@ async def with_interrupts(
                     text=f"{request.text} (The previous answer is not valid: {invalid})"
                 )
         request = _Request(
-            *await run.call(
+            *await invoke(
+                run.journal,
                 scope.child(*identity),
                 CallSpec(name="interrupt", fn=functools.partial(_as_data, request)),
             )
         )
         answers[request.position :] = [
-            await _answer(frame, scope.child(b"answer", b"%d" % number), request)
+            await _answer(run, scope.child(b"answer", b"%d" % number), request)
         ]
         scope.restart()
     raise AssertionError("internal error: the loop over a node's interrupts ended without a result")
@@ -129,6 +130,19 @@ async def ask(
         text, options, form, None, None, run.journal.execution.limits.max_payload_bytes
     )
     return await awaited(run.journal.question(scope, question, form, b""))
+
+
+def _with_answers(
+    config: RunnableConfig, answers: list[Any], counter: Iterator[int]
+) -> RunnableConfig:
+    """Return a config in which `interrupt()` returns `answers` and advances `counter`."""
+    configurable = config.get("configurable", {})
+    if _SCRATCHPAD not in configurable:
+        return config
+    scratchpad = dataclasses.replace(
+        configurable[_SCRATCHPAD], resume=list(answers), interrupt_counter=counter.__next__
+    )
+    return {**config, "configurable": {**configurable, _SCRATCHPAD: scratchpad}}
 
 
 async def _as_data(request: _Request) -> tuple[Any, ...]:
@@ -166,12 +180,12 @@ def _describe(interrupt: Interrupt[Any], position: int) -> _Request:
             )
 
 
-async def _answer(frame: Frame, scope: Scope, request: _Request) -> Any:
+async def _answer(run: GraphRun, scope: Scope, request: _Request) -> Any:
     if not request.actions:
         if request.schema is not None:
-            return await ask(frame.run, scope, request.text, form=_SchemaForm(request.schema))
-        return _untyped(await ask(frame.run, scope, request.text))
-    pending = [_decide(frame, scope.child(b"action"), *action) for action in request.actions]
+            return await ask(run, scope, request.text, form=_SchemaForm(request.schema))
+        return _untyped(await ask(run, scope, request.text))
+    pending = [_decide(run, scope.child(b"action"), *action) for action in request.actions]
     decisions = (
         await asyncio.gather(*pending)
         if has_event_loop()
@@ -181,9 +195,8 @@ async def _answer(frame: Frame, scope: Scope, request: _Request) -> Any:
 
 
 async def _decide(
-    frame: Frame, scope: Scope, tool: str, arguments: Any, allowed: list[str]
+    run: GraphRun, scope: Scope, tool: str, arguments: Any, allowed: list[str]
 ) -> dict[str, str]:
-    run = frame.run
     if "approve" not in allowed:
         if "respond" not in allowed:
             run.reject(
@@ -196,17 +209,10 @@ async def _decide(
                 run, scope, f"The agent calls {tool} with {as_json(arguments)}. What is the result?"
             ),
         }
-    found, schema = frame.tool_of(tool)
-    run.agent.inspect_tool(tool, found)
-    if (
-        await awaited(
-            run.agent.request_approval(
-                scope, b"", tool, arguments, schema, is_known=found is not None
-            )
-        )
-        == "yes"
-    ):
-        frame.approve(tool, arguments)
+    with assigned(current_scope, scope):
+        is_approved = await run.approve(tool, arguments)
+    if is_approved:
+        run.approved.add(call_key(tool, arguments))
         return {"type": "approve"}
     if "reject" not in allowed:
         run.reject(

@@ -8,62 +8,28 @@ from __future__ import annotations
 
 import copy
 import dataclasses
-import importlib
 import itertools
 import operator
 import re
-import sys
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any
 
-from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import BaseMessage, convert_to_messages
 from langgraph.channels import BaseChannel, BinaryOperatorAggregate
 from langgraph.graph.message import add_messages
 from langgraph.types import Command, Overwrite, Send
 from pydantic import BaseModel
 
 from agentraft_ray._util.identity import digest, digest_of_parts
-from agentraft_ray._values.codec import Codec
 from agentraft_ray._worker.journal.answers import HumanAnswer
-from agentraft_ray.agents._state import LoadedClasses
-from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
-
-__all__ = [
-    "Containers",
-    "GraphCodec",
-    "LostArtifact",
-    "fingerprint",
-    "has_generated_id",
-    "stable_id",
-    "with_ids",
-    "with_stable_ids",
-]
+from agentraft_ray.agents._results import ResultCodec
+from agentraft_ray.errors import OutputNotEncodable
 
 _ROOT = "__root__"  # the only channel of a state that has no fields
 _GENERATED_ID = re.compile(r"lc_[0-9a-f-]{36}")
 _NewId = Callable[[BaseMessage], str | None]
-
-
-class LostArtifact:
-    """A placeholder for a tool artifact that could not be recorded. Using it fails the step."""
-
-    def __init__(self, kind: str) -> None:
-        self._kind = kind
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("_"):
-            raise AttributeError(name)
-        self._fail()
-
-    def _fail(self, *_: object) -> NoReturn:
-        raise NonRetryableError(
-            "The graph uses a tool artifact that was lost in a restart. An artifact must be data "
-            f"or a numpy array to be recorded, got {self._kind}. Return data from the tool."
-        )
-
-    __bool__ = __len__ = __iter__ = __getitem__ = __str__ = _fail
 
 
 @dataclass
@@ -73,78 +39,18 @@ class _Send:
     timeout: Any
 
 
-@dataclass
-class _Array:
-    dtype: str
-    shape: tuple[int, ...]
-    data: bytes
-
-
-@dataclass
-class _Artifact:
-    kind: str
-    token: str
-
-
-class _Classes(LoadedClasses):
-    """A class lookup by name that prefers the classes whose instances it has helped to encode.
-
-    This matters because classes defined inside functions can share a name.
-    """
-
-    def name_of(self, kind: type) -> str | None:
-        name = super().name_of(kind)
-        if name is not None:
-            self._found[name] = kind
-        return name
-
-
-class GraphCodec(Codec):
-    """The output codec, extended with loaded data classes, `Send`, arrays and tool artifacts."""
-
-    def __init__(self, *, sort_keys: bool = False) -> None:
-        super().__init__(_Classes([_Send, _Array, _Artifact]), sort_keys=sort_keys)
-        self._artifacts: dict[str, Any] = {}
+class GraphCodec(ResultCodec):
+    """The codec of a node's output, which may contain `Send` and `Command`."""
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
-        numpy = sys.modules.get("numpy")
         if isinstance(value, Send):
             value = _Send(value.node, value.arg, value.timeout)
-        elif numpy is not None and kind is numpy.ndarray and value.dtype.kind not in "OV":
-            value = _Array(value.dtype.str, value.shape, value.tobytes())
-        elif isinstance(value, ToolMessage) and value.artifact is not None:
-            value = value.model_copy(update={"artifact": self._recordable(value.artifact)})
         return super()._special(value, type(value), depth)
-
-    def _recordable(self, artifact: Any) -> Any:
-        """Return a tool artifact if it can be encoded, or else an in-memory reference to it.
-
-        The reference does not survive a restart. The model is unaffected, because it never reads
-        artifacts.
-        """
-        try:
-            self.encode(artifact)
-        except OutputNotEncodable:
-            token = uuid.uuid4().hex
-            self._artifacts[token] = artifact
-            return _Artifact(
-                vars(artifact)["_kind"]
-                if isinstance(artifact, LostArtifact)
-                else type(artifact).__name__,
-                token,
-            )
-        return artifact
 
     def _restore_instance(self, code: int, name: str, content: Any, *rest: Any) -> Any:
         value = super()._restore_instance(code, name, content, *rest)
         if isinstance(value, _Send):
             return Send(value.node, value.arg, timeout=value.timeout)
-        if isinstance(value, _Array):
-            # Import lazily, because only graphs that use NumPy need it.
-            np = importlib.import_module("numpy")
-            return np.frombuffer(value.data, value.dtype).reshape(value.shape).copy()
-        if isinstance(value, _Artifact):
-            return self._artifacts.get(value.token, LostArtifact(value.kind))
         if isinstance(value, Command) and value.graph == Command.PARENT:
             # `ToolNode` compares `Command.PARENT` by identity.
             return dataclasses.replace(value, graph=Command.PARENT)
@@ -180,16 +86,11 @@ def fingerprint(value: Any) -> bytes:
         return digest_of_parts(*sorted(fingerprint(field) for field in _fields(value).items()))
 
 
-def has_generated_id(message: BaseMessage) -> bool:
-    """Return True if a message has no id, or a random id from LangChain's constructor."""
-    return message.id is None or _is_generated(message.id)
-
-
 def _is_generated(value: Any) -> bool:
     return isinstance(value, str) and _GENERATED_ID.fullmatch(value) is not None
 
 
-def stable_id(*seed: bytes) -> str:
+def _stable_id(*seed: bytes) -> str:
     """Return a message id that depends only on `seed`.
 
     It looks like a generated id, so LangChain ignores it when it compares messages.
@@ -198,18 +99,18 @@ def stable_id(*seed: bytes) -> str:
 
 
 def with_stable_ids(
-    update: Any, channels: Mapping[str, Any], seed: bytes, *, renew: bool = False
+    update: Any, channels: Mapping[str, Any], seed: bytes, renew: Callable[[BaseMessage], bool]
 ) -> Any:
     """Return an update in which messages without an id have stable ids.
 
-    With `renew`, generated ids are replaced too.
+    The generated ids of the messages that `renew` selects are replaced too.
     """
     counter = itertools.count()
 
     def new_id(message: BaseMessage) -> str | None:
         return (
-            stable_id(seed, b"%d" % next(counter))
-            if message.id is None or (renew and has_generated_id(message))
+            _stable_id(seed, b"%d" % next(counter))
+            if message.id is None or (renew(message) and _is_generated(message.id))
             else message.id
         )
 

@@ -28,6 +28,8 @@ class Position:
         history: The digest of the messages, without system prompts.
         system: The digest of the system prompts.
         keys: The digests by which a later execution finds the call, most specific first.
+        exact_keys: The number of leading keys whose call is replayed wherever it is. With the
+            others, it is replayed only before the step's last effect or question.
         is_opening: Whether the request starts a conversation, or a further branch of one.
         is_in_first: Whether the request belongs to the execution's first conversation.
         hints: The hints that the conversation has received.
@@ -43,6 +45,7 @@ class Position:
     history: bytes
     system: bytes
     keys: tuple[bytes, ...]
+    exact_keys: int
     is_opening: bool
     is_in_first: bool
     hints: list[Hint]
@@ -64,8 +67,12 @@ class Conversations:
         self._in_flight: set[Position] = set()
 
     @contextmanager
-    def entered(self, prompt: Prompt, scope: bytes) -> Iterator[Position]:
-        """Yield the position of a request that is in flight, inside the call at path `scope`."""
+    def entered(self, prompt: Prompt, scope: bytes, agent: bytes | None) -> Iterator[Position]:
+        """Yield the position of a request that is in flight, inside the call at path `scope`.
+
+        `agent` is the path of the running adapter, or None. An adapter records the tool results, so
+        the instructions of its requests may change freely, and so may its prompt before an effect.
+        """
         said = (
             self._digest([message for message in item if message[0] != "system"])
             for item in prompt.messages
@@ -75,12 +82,18 @@ class Conversations:
         with self._lock:
             previous, start = self._previous(prompt, histories, system)
             is_first = not self._by_history and not self._in_flight
+            keys = self._keys(prompt, scope, previous, system)
+            if agent is not None:
+                keys = _agent_keys(
+                    keys, prompt, histories[-1], scope, is_root=scope == agent and previous is None
+                )
             position = Position(
                 previous,
                 start,
                 histories[-1],
                 system,
-                self._keys(prompt, scope, previous, system),
+                keys,
+                exact_keys=0 if agent is None else 2,
                 is_opening=previous is None
                 or previous.is_continued
                 or any(other.previous is previous for other in self._in_flight),
@@ -152,6 +165,17 @@ class Conversations:
 
     def _digest(self, *values: Any) -> bytes:
         return digest_of(without_clock(as_text(values), self._began))
+
+
+def _agent_keys(
+    keys: tuple[bytes, ...], prompt: Prompt, history: bytes, scope: bytes, *, is_root: bool
+) -> tuple[bytes, ...]:
+    """Add the keys of a request with other instructions, and of an agent with another prompt."""
+    request, pairs = prompt.request, zip(prompt.items, prompt.messages, strict=True)
+    first = next((item for item, messages in pairs if messages[0][0] != "system"), prompt.body)
+    place = digest_of(scope, request.wire, request.is_streamed, prompt.tools)
+    same_messages = digest_of(place, request.model, first, history)
+    return keys[0], same_messages, *keys[1:], *([place] if is_root else [])
 
 
 def _marks(value: Any) -> Iterator[int]:

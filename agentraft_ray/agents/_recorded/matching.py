@@ -81,13 +81,6 @@ class Matcher:
         self._suspects.update(others)
         position.may_replace = bool(others)
 
-    async def had_one_conversation(self) -> bool:
-        """Return True if the step's latest rejection is about exactly one conversation."""
-        records = [await self._execution.read(at) for at in self._journal.replay.rejected_calls]
-        openings = [record for record in records if record.arguments.startswith(OPENING)]
-        answered = sum(record.error is None for record in openings)
-        return answered <= 1 == len({record.arguments for record in openings})
-
     async def finish(self) -> None:
         """Remove the calls after the last effect that the step has not repeated."""
         await self._load()
@@ -106,7 +99,9 @@ class Matcher:
                         "several conversations start with the same message and tools. Give each "
                         "its own first message, or retry the run with fresh=True."
                     )
-            elif found.position < max(self._last_effect(), self._last_answer):
+            elif level < position.exact_keys or found.position < max(
+                self._last_effect(), self._last_answer
+            ):
                 self._overruled.update(found.call["keys"][:level])
                 return found.record.path
             else:

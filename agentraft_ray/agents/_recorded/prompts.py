@@ -95,6 +95,10 @@ class Prompt:
             return [item, {"role": "user", "parts": [{"text": text}]}]
         if item.get("role") != "user":
             return [item, {"role": "user", "content": text}]
+        if any(isinstance(block, Mapping) and "toolResult" in block for block in item["content"]):
+            # Some models on Bedrock reject text in the same turn as tool results.
+            reply = {"role": "assistant", "content": [{"text": "I have the results."}]}
+            return [item, reply, {"role": "user", "content": [{"text": text}]}]
         # Bedrock and many chat templates require alternating roles.
         content = item["content"]
         if isinstance(content, str):

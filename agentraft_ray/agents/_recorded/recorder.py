@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Collection, Coroutine, Mapping
-from typing import Any, TypeVar
+from contextvars import ContextVar
+from typing import Any, Protocol, TypeVar
 
-from agentraft_ray._providers.callers import current_adapter_call, is_incomplete_allowed
+from agentraft_ray._providers.callers import is_incomplete_allowed
 from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
@@ -16,14 +17,21 @@ from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import TraceSpec
-from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray._worker.journal.scopes import Scope, agent_step
+from agentraft_ray._worker.step_journal import StepJournal, journal_of
+from agentraft_ray.agents._hosted_tools import hosted_tool_problem
+from agentraft_ray.agents._recorded.calls import invoke, label, on_host, reject
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
+from agentraft_ray.agents._recorded.hints import (
+    describe_effects,
+    is_one_conversation,
+    rejected_openings,
+)
 from agentraft_ray.agents._recorded.matching import CONTINUING, OPENING, Matcher, StoredCall
 from agentraft_ray.agents._recorded.prompts import Hint, Prompt, digest_of
 from agentraft_ray.agents.adapter import describe_rejection
-from agentraft_ray.agents.agent_run import AgentRun, label, unwrap_failure
-from agentraft_ray.agents.transcript import Message, ModelView, Response
-from agentraft_ray.errors import AgentRaftError, CallFailed, NonRetryableError, OutputRejected
+from agentraft_ray.agents.transcript import ConversationRecorder, Message, ModelView, Response
+from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Cost
 
@@ -36,6 +44,33 @@ _UNOBSERVED = (
 )
 
 
+class RunningAgent(Protocol):
+    """An adapter's agent, whose model calls a recorder receives. See `AgentRun`."""
+
+    ctx: StepContext
+    journal: StepJournal
+    root: Scope
+    waits_for_outage: bool
+
+    @property
+    def is_main(self) -> bool:
+        """Whether the calling code belongs to the agent itself."""
+
+    def admit(self, prompt: Prompt) -> ModelRequest:
+        """Return the request to send."""
+
+
+current_agent: ContextVar[RunningAgent | None] = ContextVar("agentraft_agent", default=None)
+
+
+def agent_of_step() -> RunningAgent | None:
+    """Return the agent of the calling code. A child run and a guard's rule have none."""
+    agent = current_agent.get()
+    if agent is None or agent.ctx is not agent_step.get() or agent.journal.scope.is_in_guard:
+        return None
+    return agent
+
+
 class StepRecorder:
     """The `ModelRecorder` of one execution of a step.
 
@@ -43,12 +78,15 @@ class StepRecorder:
     """
 
     def __init__(self, ctx: StepContext, read_only: Collection[str]) -> None:
-        self._run = AgentRun(ctx, "recorded", read_only=read_only)
-        self._journal = self._run.journal
+        self._ctx = ctx
+        self._journal = journal_of(ctx)
+        self._read_only = read_only
+        self._transcript = ConversationRecorder(ctx.task)
         if self._journal.history.preconditions:  # Each recorder would discard the other's calls.
-            self._run.reject(
+            reject(
+                self._journal,
                 "A step must have only one recorded function. Wrap the step's own function in "
-                "recorded()."
+                "recorded().",
             )
         self._root = self._journal.scope
         self._meter = current_meter.get()
@@ -64,7 +102,7 @@ class StepRecorder:
                 self._has_seen_model = True
                 self._warn_about_thread()
             return None
-        self._run.check_hosted_tools(request.body)
+        self._check_hosted_tools(request.body)
         # An agent whose client is not observed may still use an SDK for embeddings or in an effect.
         self._has_seen_model |= request.wire is not None and not self._journal.scope.is_in_effect
         if problem := _problem_with(request):
@@ -73,22 +111,25 @@ class StepRecorder:
         if request.wire is None:
             return await self._embed(request, send)
         prompt = Prompt(request)
-        with self._conversations.entered(prompt, self._journal.scope.path) as position:
+        agent = agent_of_step()
+        if agent is not None and (admitted := agent.admit(prompt)) is not request:
+            prompt = Prompt(admitted)
+        scope, root = self._journal.scope.path, None if agent is None else agent.root.path
+        with self._conversations.entered(prompt, scope, root) as position:
             return await self._converse(prompt, position, send)
 
     def is_responsible(self) -> bool:
-        """Return False in a child run, a guard's rule or an adapter's model call."""
+        """Return False in a child run or a guard's rule."""
         return (
             current_meter.get() is self._meter
-            and current_adapter_call.get() is None
             and not self._journal.scope.is_in_guard
         )
 
     async def finish(self) -> None:
         """End the recording of a function that has returned."""
         # The function may have caught a refusal, whose abort is still scheduled on the host's loop.
-        await self._on_host(self._journal.execution.sleep(0))
-        await self._on_host(self._matcher.finish())
+        await on_host(self._journal, self._journal.execution.sleep(0))
+        await on_host(self._journal, self._matcher.finish())
         if self._is_cost_known():
             return
         self._mark_cost_unknown()
@@ -114,7 +155,7 @@ class StepRecorder:
         )
 
     def _mark_cost_unknown(self) -> None:
-        ctx = self._run.ctx
+        ctx = self._ctx
         ctx.add_cost(Cost(0, None), is_extra=True)
         _log.warning(
             "run %s: step %r made no model call that recorded() could observe, so its cost is "
@@ -129,7 +170,7 @@ class StepRecorder:
         """Warn once. The thread may be serving other code, so its call must not fail the step."""
         if self._has_warned:
             return
-        self._has_warned, ctx = True, self._run.ctx
+        self._has_warned, ctx = True, self._ctx
         _log.warning(
             "run %s: step %r does not record a model call in a plain threading.Thread, so a replay "
             "repeats the call. Use a ThreadPoolExecutor.",
@@ -138,9 +179,16 @@ class StepRecorder:
             extra={"run_id": ctx.run_id},
         )
 
+    def _check_hosted_tools(self, body: Json) -> None:
+        if problem := hosted_tool_problem(self._read_only, body):
+            reject(self._journal, problem)
+
     def _reject(self, problem: str) -> None:
         if _in_caller(lambda: self._journal.scope) is self._root:
-            self._run.reject(f"recorded() cannot record {problem}, or wrap the call in ctx.call().")
+            reject(
+                self._journal,
+                f"recorded() cannot record {problem}, or wrap the call in ctx.call().",
+            )
 
     async def _embed(self, request: ModelRequest, send: Send) -> WireData:
         identity, is_live = digest_of(request.model, request.body), False
@@ -158,8 +206,8 @@ class StepRecorder:
     async def _converse(self, prompt: Prompt, position: Position, send: Send) -> WireData:
         request, execution = prompt.request, self._journal.execution
         identity = digest_of(request.operation, request.model, request.body)
-        scope = await self._on_host(
-            self._matcher.scope_for(self._journal.scope, identity, position)
+        scope = await on_host(
+            self._journal, self._matcher.scope_for(self._journal.scope, identity, position)
         )
         position.path, is_live = scope.path, False
         hints = [] if execution.has_result(scope.path) else await self._new_hints(prompt, position)
@@ -186,13 +234,13 @@ class StepRecorder:
             return response.text, response.tool_calls
 
         view = ModelView((), _new_messages(prompt, position, hints)[::-1], shown, provider_tools)
-        trace = self._run.transcript.model_trace(_name_of(request), view)
+        trace = self._transcript.model_trace(_name_of(request), view)
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
         data = _unpacked(stored)
         response = _interpreted(request, data)
         if stored["may_replace"] and not is_live:
-            await self._on_host(self._matcher.note_unmatched(position))
+            await on_host(self._journal, self._matcher.note_unmatched(position))
         if stored["hint"] and (after := prompt.hint_position):
             position.hints.append(Hint(after, *stored["hint"]))
         if not is_live and self._meter is not None:
@@ -202,17 +250,34 @@ class StepRecorder:
         return data
 
     async def _new_hints(self, prompt: Prompt, position: Position) -> list[Hint]:
-        feedback, after = self._journal.feedback, prompt.hint_position
-        if feedback is None or after is None or not position.is_in_first:
+        """Return the message that tells the model about a rejection and about earlier effects."""
+        journal, agent, after = self._journal, agent_of_step(), prompt.hint_position
+        if after is None or not (position.is_in_first if agent is None else agent.is_main):
             return []
-        attempt, hint = feedback
+        attempt, texts = -1, []
+        if agent and prompt.tools and position.previous is None and journal.has_earlier_effects:
+            effects = await awaited(journal.execution.host.enter(journal.earlier_effects))
+            journal.note_shown(effects)
+            texts += [describe_effects(effects)] if effects else []
+        if journal.feedback and await self._needs_hint(prompt, position, *journal.feedback):
+            attempt = journal.feedback[0]
+            texts.append(describe_rejection(journal.feedback[1]))
+        return [Hint(after, attempt, "\n\n".join(texts))] if texts else []
+
+    async def _needs_hint(
+        self, prompt: Prompt, position: Position, attempt: int, hint: str
+    ) -> bool:
         if any(known.attempt == attempt for known in position.hints) or any(
             hint in text for text in (*prompt.instructions, *prompt.texts("system", "user"))
         ):
-            return []
+            return False
+        if (agent := agent_of_step()) is not None:
+            # A later conversation without tools is a helper, such as an output validator.
+            is_in_node = self._journal.scope is not agent.root
+            return position.is_in_first or is_in_node or bool(prompt.tools)
         if self._takes_hint is None:
-            self._takes_hint = await self._on_host(self._matcher.had_one_conversation())
-        return [Hint(after, attempt, describe_rejection(hint))] if self._takes_hint else []
+            self._takes_hint = is_one_conversation(await rejected_openings(self._journal))
+        return self._takes_hint
 
     async def _invoke(
         self,
@@ -226,22 +291,10 @@ class StepRecorder:
             name=_name_of(request),
             fn=call if request.is_async else lambda: run_blocking(call()),
             arguments=arguments,
+            waits_for_outage=(agent := agent_of_step()) is None or agent.waits_for_outage,
             trace=trace,
         )
-        try:
-            result: T = await awaited(self._journal.invoke(scope, spec))
-        except (CallFailed, NonRetryableError) as failure:
-            error, is_final = unwrap_failure(failure)
-        else:
-            return result
-        if is_final:
-            await self._on_host(self._journal.execution.abort_with(error))
-        # Raise outside the `except` block, so that the error's own cause and context stay intact.
-        raise error
-
-    async def _on_host(self, work: Coroutine[Any, Any, T]) -> T:
-        host = self._journal.execution.host
-        result: T = await awaited(host.enter(lambda bridge: bridge.on_host(work)))
+        result: T = await invoke(self._journal, scope, spec)
         return result
 
 

@@ -23,9 +23,11 @@ from agentraft_ray import (
     VerifyInput,
     wrap,
 )
-from agentraft_ray.agents.agent_run import AgentRun, Turn
-from agentraft_ray.agents.transcript import Message, ModelView
-from agentraft_ray.errors import AgentRaftError, CallFailed, EffectNotPerformed
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray.agents._agent_run import AgentRun, ToolCall, ToolFailed
+from agentraft_ray.agents._options import AgentOptions
+from agentraft_ray.agents.transcript import ConversationRecorder, Message, ModelView
+from agentraft_ray.errors import AgentRaftError, EffectNotPerformed
 from agentraft_ray.evaluation._training.chats import Chat
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.trace import TracedCall
@@ -109,19 +111,19 @@ class _Replay:
 
     async def agent(self, ctx: StepContext) -> str:
         effects = {call.name for call in self._calls if call.kind == "effect"}
-        run = AgentRun(ctx, "recorded", effects=effects, repeatable=effects, guard=self._guard)
-        number = 0
+        run = AgentRun(ctx, AgentOptions(effects, effects, None, self._guard, (), "wait"))
+        run.note_tools(run.options.named_effects)
+        transcript, number = ConversationRecorder(ctx.task), 0
         for call in self._calls:
             if call.kind == "model":
-                turn = run.next_turn()
-                await _call_model(turn, call)
+                await _call_model(run, transcript, call)
                 continue
             if call.status in ("succeeded", "failed"):
-                await self._call_tool(turn, number, call)
+                await self._call_tool(run, number, call)
             number += 1
         return self._report
 
-    async def _call_tool(self, turn: Turn, number: int, call: TracedCall) -> None:
+    async def _call_tool(self, run: AgentRun, number: int, call: TracedCall) -> None:
         requested, delays = time.process_time(), []
 
         async def tool() -> Any:
@@ -131,8 +133,10 @@ class _Replay:
             return call.result
 
         try:
-            await turn.tool(number, call.name, dict(call.arguments), tool)
-        except (CallFailed, RecordedError):
+            await run.run_tool(
+                ToolCall(call.name, dict(call.arguments), {}, None, lambda result: result), tool
+            )
+        except (ToolFailed, RecordedError):
             if call.status != "failed":
                 raise
             return
@@ -219,7 +223,7 @@ def _report_position(calls: Sequence[TracedCall]) -> int | None:
     return next(reversed(reports or answers), None)
 
 
-async def _call_model(turn: Turn, call: TracedCall) -> None:
+async def _call_model(run: AgentRun, transcript: ConversationRecorder, call: TracedCall) -> None:
     async def respond() -> Any:
         return call.result
 
@@ -227,8 +231,6 @@ async def _call_model(turn: Turn, call: TracedCall) -> None:
         ("system" if role == "system" else "human", text) for role, text in messages_of(call)
     ]
     requests = [(request["name"], request["arguments"]) for request in call.result["tool_calls"]]
-    await turn.model(
-        call.name,
-        respond,
-        ModelView((), reversed(messages), lambda result: (result["content"], requests)),
-    )
+    view = ModelView((), reversed(messages), lambda result: (result["content"], requests))
+    spec = CallSpec(name=call.name, fn=respond, trace=transcript.model_trace(call.name, view))
+    await run.journal.invoke(run.journal.scope.child(b"model"), spec)

@@ -53,7 +53,12 @@ def make_tool(kit: Kit, name: str) -> StructuredTool:
     )
 
 
-def make_agent(kit: Kit, depth: int = 0, checkpointer: InMemorySaver | None = None) -> Any:
+def make_agent(
+    kit: Kit,
+    depth: int = 0,
+    checkpointer: InMemorySaver | None = None,
+    sub_agents: list[Any] | None = None,
+) -> Any:
     @dynamic_prompt
     def instructions(request: ModelRequest) -> str:
         return kit.instructions(depth, request.runtime.context)
@@ -66,7 +71,9 @@ def make_agent(kit: Kit, depth: int = 0, checkpointer: InMemorySaver | None = No
 
     tools, middleware = [make_tool(kit, name) for name in kit.tools(depth)], [instructions]
     if kit.delegates(depth):
-        inner = make_agent(kit, depth + 1)
+        inner = make_agent(kit, depth + 1, sub_agents=sub_agents)
+        if sub_agents is not None:
+            sub_agents.append(inner)
         tools.append(StructuredTool.from_function(coroutine=delegate))
     if reviewed := {
         name: {"allowed_decisions": ["approve", "reject"]}
@@ -104,6 +111,12 @@ async def run_bare(kit: Kit) -> str:
 
 def step(kit: Kit) -> StepFunction:
     context = (lambda ctx: State()) if kit.stateful else None
+    sub_agents: list[Any] = []
     return langgraph(
-        make_agent(kit), context=context, effects=kit.effects, repeatable=kit.repeatable
+        make_agent(kit, sub_agents=sub_agents),
+        context=context,
+        stateful=kit.stateful_tools,
+        sub_agents=sub_agents,
+        effects=kit.effects,
+        repeatable=kit.repeatable,
     )

@@ -74,6 +74,7 @@ def step(kit: Kit) -> StepFunction:
     return openai_agents(
         make_agent(kit),
         context=context,
+        stateful=kit.stateful_tools,
         effects=kit.effects,
         repeatable=kit.repeatable,
         on_stream=(lambda event: None) if kit.streamed else None,

@@ -89,5 +89,10 @@ def step(kit: Kit) -> StepFunction:
     deps = (lambda ctx: State()) if kit.stateful else None
     agent, *sub_agents = make_agents(kit, [])
     return pydantic_ai(
-        agent, deps=deps, effects=kit.effects, repeatable=kit.repeatable, sub_agents=sub_agents
+        agent,
+        deps=deps,
+        stateful=kit.stateful_tools,
+        effects=kit.effects,
+        repeatable=kit.repeatable,
+        sub_agents=sub_agents,
     )

@@ -81,5 +81,8 @@ async def run_bare(kit: Kit) -> str:
 
 def step(kit: Kit) -> StepFunction:
     return agents.strands(
-        lambda ctx: make_agent(kit), effects=kit.effects, repeatable=kit.repeatable
+        lambda ctx: make_agent(kit),
+        stateful=kit.stateful_tools,
+        effects=kit.effects,
+        repeatable=kit.repeatable,
     )

@@ -12,6 +12,7 @@ from typing import Any
 
 import agents
 import pytest
+from agentraft_ray.agents.agent_run import LOST_RESULT
 from agents import (
     Agent,
     GuardrailFunctionOutput,
@@ -39,7 +40,6 @@ from agentraft_ray import (
 )
 from agentraft_ray._protocol import outage
 from agentraft_ray.agents import current_step, openai_agents
-from agentraft_ray.agents.agent_run import LOST_RESULT
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import Price
 from agentraft_ray.pipeline import StepFunction

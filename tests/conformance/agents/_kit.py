@@ -88,6 +88,7 @@ class Kit:
         client: The OpenAI client. Retries are turned off in all clients.
         prompt: The user message of the top-level agent.
         stateful: Whether each run needs a new `State`. If not, pass None in its place.
+        stateful_tools: The names of the tools to declare as changing the state, or None.
         effects: The names of the tools to declare as effects.
         repeatable: The names of the tools to declare as repeatable.
     """
@@ -114,6 +115,8 @@ class Kit:
         }
         self.effects = sorted({tool for _, tool in self._tools if tool == "send"})
         self.repeatable = sorted({tool for _, tool in self._tools if tool == "refund"})
+        changing = {tool for _, tool in self._tools if tool.startswith(("note", "delegate"))}
+        self.stateful_tools = sorted(changing) if spec.stateful else None
         self._ctx: StepContext | None = None
         self._clock = 0
 
@@ -218,10 +221,14 @@ class Kit:
                 f"{TOOL_QUESTION} {argument[-100:]}, call {call_id.rpartition('_')[2]} of its turn?"
             )
             argument = f"{quote} {label}"
-        result = await request(argument)
+        if tool == "note" and self.stateful and self._ctx is not None:
+            # The tool runs again in each replay, so it records its request itself.
+            result = await current_step().call(request, argument, name="note")
+        else:
+            result = await request(argument)
         if tool == "fail":
             raise ToolError(result)
-        if tool in ("note", "refund") and state is not None:
+        if tool == "note" and state is not None:
             state.notes.append(result)
         return {1: (result, 2.5)} if tool == "look_up" and self._spec.structured_results else result
 

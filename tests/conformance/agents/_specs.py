@@ -47,7 +47,7 @@ class PlannedCall:
         tool: `look_up` returns a new value each time. `fail` raises an error that the model reads.
             `note` changes the per-run state. `confirm` uses `ctx.call` and `ctx.ask`. `reserve`
             uses `ctx.once`. `send` is declared as an effect. `pay` needs approval. `refund` needs
-            approval, is repeatable and changes the state. `delegate` runs a sub-agent.
+            approval and is repeatable. `delegate` runs a sub-agent.
         item: Calls with the same tool and item in one conversation have equal arguments.
         granted: The reviewer's decision, if the tool needs approval.
         turns: The turns of the sub-agent, for `delegate`.
@@ -130,9 +130,7 @@ class AgentSpec:
             found["repeated arguments"] += len({(call.tool, call.item) for call in calls}) < len(
                 calls
             )
-            found["mutable state"] += self.stateful and any(
-                call.tool == "note" or (call.tool == "refund" and call.granted) for call in calls
-            )
+            found["mutable state"] += self.stateful and any(call.tool == "note" for call in calls)
             found["long approval"] += bool(self.long_arguments and approvals)
             found["structured result"] += self.structured_results and any(
                 call.tool == "look_up" for call in calls

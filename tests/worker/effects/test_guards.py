@@ -26,7 +26,6 @@ from agentraft_ray import (
 from agentraft_ray._cli.output import describe_block
 from agentraft_ray._protocol.records import CallRecorded, GuardCheck, decode_record, encode_record
 from agentraft_ray._protocol.state import fold
-from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.client import Client
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, LogCorrupted, NonRetryableError
 from agentraft_ray.guard import SyncGuardTrace
@@ -34,6 +33,7 @@ from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
 from agentraft_ray.telemetry import metrics
 from agentraft_ray.testing import check_replay
 from agentraft_ray.verifier import CallableVerifier
+from tests.agents.plain_agent import agent_run, call_tool
 from tests.worker.helpers import (
     TASK,
     HttpError,
@@ -484,9 +484,7 @@ async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(
     async def support(ctx: StepContext) -> str:
         if not has_started.is_set():
             call = asyncio.ensure_future(
-                AgentRun(ctx, "agent", effects=["refund"])
-                .next_turn()
-                .tool(0, "refund", {"to": "Quine"}, refund)
+                call_tool(agent_run(ctx, effects=["refund"]), "refund", {"to": "Quine"}, refund)
             )
             await has_started.wait()
             if course == "cancels":

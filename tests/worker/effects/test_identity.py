@@ -18,8 +18,8 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
-from agentraft_ray.agents.agent_run import AgentRun
 from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
+from tests.agents.plain_agent import agent_run, call_tool, show_earlier_effects
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
 
 
@@ -29,17 +29,16 @@ def acting(
     """Return a step that calls one effect with each argument. The argument "?" asks a question."""
 
     async def step(ctx: StepContext) -> list[str]:
-        run, results = AgentRun(ctx, "agent", effects=["act"], repeatable=["act"] * repeatable), []
+        run, results = agent_run(ctx, effects=["act"], repeatable=["act"] * repeatable), []
+        if has_model:
+            await show_earlier_effects(run)
         for action in actions:
-            turn = run.next_turn()
-            if has_model:
-                await turn.hint()
             try:
                 if action == "?":
                     await ctx.ask("Go on?")
                 else:
                     results.append(
-                        await turn.tool(0, "act", {"action": action}, partial(service, action))
+                        await call_tool(run, "act", {"action": action}, partial(service, action))
                     )
             except (EffectRepeated, TimeoutError) as error:
                 results.append(type(error).__name__)
@@ -298,7 +297,7 @@ async def test_rules_see_the_effects_of_a_removed_step(route: str) -> None:
 
     async def after(ctx: StepContext) -> str:
         if route == "shown":
-            await AgentRun(ctx, "agent").next_turn().hint()
+            await show_earlier_effects(agent_run(ctx))
         elif route == "covered":
             await before(ctx)
         with contextlib.suppress(ActionBlocked):

@@ -1,0 +1,369 @@
+"""The part of an adapter that is the same for all frameworks.
+
+`recorded` replays an agent's model calls. An adapter passes the tool calls and approvals from its
+framework's hooks to an `AgentRun`.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, NoReturn
+
+from agentraft_ray._providers.hooks import ModelRequest
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.failures import explicit_causes
+from agentraft_ray._worker.journal.interception import InjectedError
+from agentraft_ray._worker.journal.questions import approval_text, checked_question
+from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray._worker.step_journal import journal_of
+from agentraft_ray.agents._arguments import Schema, normalized
+from agentraft_ray.agents._options import AgentOptions
+from agentraft_ray.agents._recorded.calls import fail, invoke, label, reject
+from agentraft_ray.agents._recorded.hints import rejected_openings
+from agentraft_ray.agents._recorded.prompts import Prompt, digest_of
+from agentraft_ray.agents._recorded.recorder import current_agent
+from agentraft_ray.agents._recorded.step import recorded
+from agentraft_ray.agents._results import ResultCodec, shown_part
+from agentraft_ray.agents.adapter import describe_rejection
+from agentraft_ray.agents.transcript import by_name
+from agentraft_ray.errors import (
+    ActionBlocked,
+    EffectRepeated,
+    InvalidConfig,
+    NonRetryableError,
+    OutputRejected,
+)
+from agentraft_ray.guard import Guard
+from agentraft_ray.guard._rules import DeclaredEffect
+from agentraft_ray.guard._tools import describe_schema
+from agentraft_ray.pipeline import StepContext, StepFunction
+
+LOST_RESULT = "The action was carried out, but its result is not available."
+"""The result of an effect that a human has confirmed after its result was lost."""
+
+Work = Callable[[], Awaitable[Any]]
+
+
+class ToolFailed(ToolReport):
+    """A failure of a tool that the model is told. The message is the text for the model."""
+
+
+class ToolPaused(ToolReport):
+    """A tool has stopped to wait for a human. The message is the adapter's description."""
+
+    def text(self) -> None:
+        """Return None, because a pause is not in the trace."""
+
+
+class _Unrecorded(Exception):
+    """The carrier of a stateful tool's result or failure, which must not be recorded."""
+
+
+@dataclass(frozen=True, slots=True)
+class ToolCall:
+    """A model's call of a tool.
+
+    Attributes:
+        name: The name under which the model calls the tool.
+        arguments: The arguments as JSON data or JSON text.
+        schema: The JSON Schema of the tool's parameters.
+        tool: The framework's tool, or None if its function is unknown.
+        view: Converts a result to the plain data that the model sees.
+        validated: The arguments after the framework's validation, if they are known.
+        is_approved: Whether a human has approved the call, which makes it an effect.
+        is_agent: Whether the tool only runs an agent whose own tools pass through the adapter.
+    """
+
+    name: str
+    arguments: Any
+    schema: Schema
+    tool: object
+    view: Callable[[Any], Any]
+    validated: Mapping[str, Any] | None = None
+    is_approved: bool = False
+    is_agent: bool = False
+
+    @property
+    def normalized(self) -> dict[str, Any]:
+        """The arguments by name, in the form that equal calls share, with their defaults."""
+        return {**self.defaults, **by_name(normalized(self.arguments, self.schema))}
+
+    @property
+    def defaults(self) -> Mapping[str, Any]:
+        """The default values of the parameters."""
+        return describe_schema(self.name, self.schema).defaults
+
+
+class AgentRun:
+    """One execution of an agent as a step.
+
+    Args:
+        ctx: The context of the step.
+        options: The declarations about the agent's tools.
+    """
+
+    def __init__(self, ctx: StepContext, options: AgentOptions) -> None:
+        self.ctx = ctx
+        self.options = options
+        self.journal = journal_of(ctx)
+        self.root = self.journal.scope
+        self.codec = ResultCodec()
+        self.waits_for_outage = options.on_outage == "wait"
+        self._guard = options.guard or Guard()
+        self._unmatched = set(options.remote_effects)
+        self._listed: defaultdict[Scope, set[str]] = defaultdict(set)
+        self._auxiliary: set[Scope] = set()
+        self._replayed_whole: dict[Scope, str] = {}
+
+    # --- model calls ---
+
+    def admit(self, prompt: Prompt) -> ModelRequest:
+        """Return the request to send. Fail if it offers an effect that would not be intercepted."""
+        offered = self.options.named_effects.intersection(prompt.tools)
+        if missed := sorted(offered - self._listed[self.journal.scope]):
+            self.reject(
+                f"The tools {missed} are declared as effects by name, but an agent that the "
+                "adapter cannot reach offers them to its model. Declare that agent as a sub-agent, "
+                "or decorate the functions with @guard.effect."
+            )
+        return prompt.request
+
+    @property
+    def is_main(self) -> bool:
+        """Whether the calling code belongs to the agent itself, and not to a tool or guardrail."""
+        return self._auxiliary.isdisjoint(self.journal.scope.lineage())
+
+    def auxiliary_scope(self, *identity: bytes) -> Scope:
+        """Return a new scope for which `mark_auxiliary` was called."""
+        scope = self.journal.scope.child(*identity)
+        self.mark_auxiliary(scope)
+        return scope
+
+    def mark_auxiliary(self, scope: Scope) -> None:
+        """Note that the model calls in a scope are not the agent's own, so they get no hints."""
+        self._auxiliary.add(scope)
+
+    async def hinted(self, prompt: Any) -> Any:
+        """Add the hint to a prompt, if the model's requests cannot be given it over HTTP."""
+        feedback = self.journal.feedback
+        if feedback is None or await rejected_openings(self.journal):
+            return prompt
+        hint = describe_rejection(feedback[1])
+        if isinstance(prompt, list) and prompt and isinstance(prompt[0], str):
+            return [f"{prompt[0]}\n\n{hint}", *prompt[1:]]
+        return f"{prompt}\n\n{hint}" if isinstance(prompt, str) else prompt
+
+    # --- tool calls ---
+
+    def note_tools(self, names: Collection[str]) -> None:
+        """Note the tools that an agent in the current scope has, and that the adapter wraps."""
+        self._listed[self.journal.scope].update(names)
+        self._unmatched.difference_update(names)
+
+    async def approve(self, name: str, arguments: Any) -> bool:
+        """Ask a human whether a tool call may run. The answer covers one execution."""
+        with self.checking():
+            self.options.check_replayable(name)
+        limit = self.journal.execution.limits.max_payload_bytes
+        text = approval_text(name, by_name(arguments))
+        question = checked_question(text, ("yes", "no"), None, None, None, limit)
+        call = TraceSpec("effect", label(name), lambda: by_name(arguments))
+        answer = self.journal.question(self.journal.scope, question, None, b"", approves=call)
+        return bool(await awaited(answer) == "yes")
+
+    async def run_tool(self, call: ToolCall, work: Work) -> Any:
+        """Return the result of a tool call, from the journal or from `work`.
+
+        If only the receipt of an effect is left, the result is the value of `call.view`.
+
+        Raises:
+            ToolFailed: `work` has raised it, or the call was blocked or is a repeat.
+            ToolPaused: `work` has raised it.
+        """
+        return await self.record(call, lambda: self.perform(call, work))
+
+    async def perform(self, call: ToolCall, work: Work) -> Any:
+        """Run `work`, as an effect if the tool is named as one or the call was approved."""
+        if self._declaration(call) is not None or not self._is_named_effect(call):
+            return await work()
+        results = []
+
+        async def effect(**_: Any) -> Any:
+            results.append(await work())
+            return call.view(results[-1])
+
+        is_repeatable = call.name in self.options.repeatable
+        if self._guard.lists(call.name):
+            with self.checking():
+                parameters = describe_schema(call.name, call.schema).parameters
+                self._guard.check_parameters({call.name: parameters})
+        guard = self._guard if self._guard.lists(call.name) else Guard([call.name])
+        declared = DeclaredEffect(guard, call.name, effect, call.defaults, is_repeatable)
+        receipt = await self.journal.perform(declared, (), call.normalized)
+        return results[-1] if results else LOST_RESULT if receipt is None else receipt
+
+    async def record(
+        self, call: ToolCall, work: Work, passthrough: tuple[type[BaseException], ...] = ()
+    ) -> Any:
+        """Record the outcome of `work` as a tool call. `passthrough` exceptions are no outcome."""
+        is_effect = self._declaration(call) is not None or self._is_named_effect(call)
+        if not is_effect:
+            self._check_guard_names(call.name)
+        identity = call.name.encode(), digest_of(call.arguments)
+        scope = self.auxiliary_scope(b"tool", *identity)
+        work = functools.partial(self._reporting, work)
+        if not is_effect and (call.is_agent or call.name in (self.options.stateful or ())):
+            body = self.auxiliary_scope(b"tool body", *identity)
+            work = await self._run_again(call, body, work, passthrough)
+            scope.is_generated = body.is_generated
+
+        async def packed() -> Any:
+            return self.codec.pack(await work(), call.view)
+
+        trace = TraceSpec(
+            "tool",
+            label(call.name),
+            lambda: by_name(call.arguments),
+            shown_part,
+            lambda: call.normalized if call.validated is None else call.validated,
+        )
+        # An effect adds itself to the trace.
+        spec = CallSpec(
+            name=trace.name, fn=packed, passthrough=passthrough, trace=None if is_effect else trace
+        )
+        try:
+            return self.codec.unpack(await self.replay_whole(scope, spec), call.view)
+        except InjectedError as error:
+            raise ToolFailed(f"Error: {error}") from None
+
+    async def replay_whole(self, scope: Scope, spec: CallSpec) -> Any:
+        """Run or replay a call. No code inside it runs again once it has finished."""
+        self._replayed_whole[scope] = spec.name
+        try:
+            return await invoke(self.journal, scope, spec)
+        finally:
+            del self._replayed_whole[scope]
+
+    def check_runs_again(self, name: str) -> None:
+        """Fail the step if a replay would skip the stateful tool or node that is starting."""
+        for scope in self.journal.scope.lineage():
+            if outer := self._replayed_whole.get(scope):
+                self.reject(
+                    f"stateful must list {outer!r} too, because it runs {name!r}, which changes "
+                    "the state."
+                )
+
+    async def _run_again(
+        self, call: ToolCall, scope: Scope, work: Work, passthrough: tuple[type[BaseException], ...]
+    ) -> Work:
+        """Run a tool even in a replay, and return a function that repeats its outcome."""
+        if not call.is_agent:
+            self.check_runs_again(call.name)
+
+        async def attempt() -> NoReturn:
+            try:
+                raise _Unrecorded(await work())
+            except ToolFailed as failure:
+                if self.journal.execution.outage_in(failure) is not None:
+                    raise
+                raise _Unrecorded(failure) from None
+
+        spec = CallSpec(
+            name=label(call.name), fn=attempt, passthrough=(_Unrecorded, ToolPaused, *passthrough)
+        )
+        try:
+            await invoke(self.journal, scope, spec)
+        except _Unrecorded as unrecorded:
+            [outcome] = unrecorded.args
+
+        async def repeat() -> Any:
+            if isinstance(outcome, ToolFailed):
+                raise outcome
+            return outcome
+
+        return repeat
+
+    async def _reporting(self, work: Work) -> Any:
+        """Run `work`, and decide which of its errors the model is told."""
+        try:
+            return await work()
+        except Exception as error:
+            for cause in explicit_causes(error):
+                if isinstance(cause, ActionBlocked | EffectRepeated):
+                    raise ToolFailed(str(cause)) from cause
+            await self.check_error(error)
+            raise
+
+    async def check_error(self, error: BaseException) -> None:
+        """End the attempt if a framework must not turn `error` into a message for its model."""
+        for cause in explicit_causes(error):
+            if isinstance(cause, NonRetryableError | OutputRejected):
+                await fail(self.journal, cause)
+
+    def _declaration(self, call: ToolCall) -> DeclaredEffect | None:
+        with self.checking():
+            return self.options.declaration_of(call.name, call.tool)
+
+    def _is_named_effect(self, call: ToolCall) -> bool:
+        return call.name in self.options.named_effects or (call.is_approved and not call.is_agent)
+
+    def _check_guard_names(self, tool: str) -> None:
+        """Fail the step if `tool` might be a guarded tool whose name the guard misspells."""
+        guard = self._guard
+        if self._unmatched and not guard.shadow and tool not in guard.unguarded:
+            self.reject(
+                f"The tool {tool!r} did not run, because the guard's effects "
+                f"{sorted(self._unmatched)} are not among the agent's known tools and may be "
+                "misspelled. Correct these names. If those tools appear only later, list the "
+                f"others in Guard(unguarded=[{tool!r}, ...])."
+            )
+
+    # --- the end of the attempt ---
+
+    def reject(self, message: str) -> NoReturn:
+        """Raise NonRetryableError, and fail the step even if the framework catches it."""
+        reject(self.journal, message)
+
+    @contextmanager
+    def checking(self) -> Iterator[None]:
+        """Fail the step if the block raises InvalidConfig."""
+        try:
+            yield
+        except InvalidConfig as error:
+            self.reject(str(error))
+
+    def discard_answer(self) -> None:
+        """Make the next attempt continue from the last effect instead of replaying the answer."""
+        self.journal.execution.blame_results()
+
+
+def running_agent(
+    run: Callable[[Any], Awaitable[Any]],
+    options: AgentOptions,
+    *,
+    pauses: Iterable[type[BaseException]] = (),
+    kind: type[AgentRun] = AgentRun,
+) -> StepFunction:
+    """Return a recorded step function that calls `run` with a new `AgentRun`.
+
+    Args:
+        run: Runs the agent, and returns its output.
+        options: The declarations about the agent's tools.
+        pauses: The exceptions with which a tool of the framework stops to wait for a human.
+        kind: The class of the run.
+    """
+
+    async def step(ctx: StepContext) -> Any:
+        agent = kind(ctx, options)
+        agent.journal.pauses = (ToolPaused, *pauses)
+        with assigned(current_agent, agent):
+            return await run(agent)
+
+    return recorded(step, read_only=options.read_only)

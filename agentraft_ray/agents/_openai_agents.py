@@ -1,0 +1,451 @@
+"""The adapter that runs an agent of the OpenAI Agents SDK as a step.
+
+The SDK has no hook that reaches the tools of `as_tool` agents and MCP servers. So the first call of
+`openai_agents` wraps `Agent.get_all_tools`, which changes nothing outside a step of this adapter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import copy
+import functools
+import operator
+from collections.abc import Callable, Collection, Iterator
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any
+
+import agents
+from agents import (
+    Agent,
+    AgentOutputSchema,
+    AgentOutputSchemaBase,
+    FunctionTool,
+    RunConfig,
+    RunErrorHandlers,
+    RunHooks,
+    Runner,
+    StreamEvent,
+)
+from agents.run import DEFAULT_MAX_TURNS
+from agents.tool import (
+    maybe_invoke_function_tool_failure_error_function,
+    set_function_tool_failure_error_function,
+)
+from agents.tool_context import ToolContext
+from pydantic_core import to_jsonable_python
+
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._worker.journal.scopes import current_scope
+from agentraft_ray.agents._agent_run import (
+    AgentRun,
+    ToolCall,
+    ToolFailed,
+    ToolPaused,
+    running_agent,
+)
+from agentraft_ray.agents._options import AgentOptions, OnOutage
+from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._recorded.recorder import agent_of_step
+from agentraft_ray.agents._results import plain_or
+from agentraft_ray.agents._voters import new_name
+from agentraft_ray.agents.adapter import model_settings_of, step_function
+from agentraft_ray.agents.transcript import by_name
+from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
+from agentraft_ray.pipeline import StepContext, StepFunction
+
+__all__ = ["openai_agents"]
+
+_HOSTED_TOOLS = (
+    agents.CodeInterpreterTool,
+    agents.FileSearchTool,
+    agents.ImageGenerationTool,
+    agents.ProgrammaticToolCallingTool,
+    agents.ToolSearchTool,
+    agents.WebSearchTool,
+)
+_mcp_results: ContextVar[list[Any]] = ContextVar("agentraft_mcp_results")
+
+
+def openai_agents(
+    agent: Agent[Any],
+    prompt: Prompt = prompt_parts,
+    *,
+    context: Any = None,
+    stateful: Collection[str] | None = None,
+    effects: Collection[str] = (),
+    repeatable: Collection[str] = (),
+    guard: Guard | None = None,
+    read_only: Collection[str] = (),
+    on_outage: OnOutage = "wait",
+    returns: Any = None,
+    max_turns: int | None = DEFAULT_MAX_TURNS,
+    hooks: RunHooks[Any] | None = None,
+    run_config: RunConfig | None = None,
+    error_handlers: RunErrorHandlers[Any] | None = None,
+    previous_response_id: str | Callable[[StepContext], str | None] | None = None,
+    auto_previous_response_id: bool = False,
+    on_stream: Callable[[StreamEvent], object] | None = None,
+    session: None = None,
+    conversation_id: None = None,
+) -> StepFunction:
+    """Return a step function that runs an OpenAI Agents SDK agent and returns its final output.
+
+    Model calls, function tools and MCP tools are replayed after an interruption, also those of
+    handoff targets and sub-agents. A tool call that needs approval waits for a human. A tripped
+    input guardrail and an exceeded `max_turns` fail the step without a retry.
+
+    Args:
+        agent: The starting agent. It is not modified.
+        prompt: Builds the input from the step's context: a string, a list of strings and `File`
+            objects, or a list of input items.
+        context: The SDK's context object, or a function that creates it from the step context or no
+            argument. If tools or hooks change it, it must be a function.
+        stateful: The names of the tools that change `context`. They run again in each replay, so
+            they cannot be effects or need approval. It is required with `context`, and may be
+            empty.
+        effects: The names of the tools that must not run twice. A tool whose function has
+            `Guard.effect`, and a tool call that a human approved, are always effects.
+        repeatable: The names of the effects that may run again when the model repeats a call with
+            equal arguments.
+        guard: A guard that lists remote tools by name. Functions with `Guard.effect` are guarded
+            without it.
+        read_only: The names of the provider's hosted tools that change nothing, such as the label
+            of a hosted MCP server. Any other hosted tool that may write fails the step.
+        on_outage: Whether a model call waits for an unavailable provider, or raises so that the
+            agent's own fallback can run.
+        returns: The type of the output. The default is the union of the output types of the agent
+            and its handoff targets.
+        max_turns: The maximum number of model calls of the top-level run, or None for no limit.
+        hooks: The SDK's run hooks. They run again in a replay.
+        run_config: The SDK's run configuration. Without one, tracing is disabled.
+        error_handlers: The SDK's error handlers.
+        previous_response_id: The response to continue from, or a function that takes the step's
+            context and returns it.
+        auto_previous_response_id: Whether each request refers to the previous response instead of
+            repeating the conversation.
+        on_stream: If set, the agent runs in streaming mode, and this sync or async function
+            receives each event, also in a replay.
+        session: Not supported.
+        conversation_id: Not supported.
+
+    Raises:
+        InvalidConfig: A tool name is unknown, `context` is given without `stateful`, or the agent
+            uses a session, a sandbox, a tool with a local executor, or a hosted MCP tool that
+            needs approval.
+    """
+    if not isinstance(agent, Agent):
+        raise InvalidConfig(f"agent must be an agents.Agent, got {type(agent).__name__}.")
+    config = RunConfig(**run_config) if isinstance(run_config, dict) else run_config
+    config = config or RunConfig(tracing_disabled=True)
+    if session is not None or conversation_id is not None or config.sandbox is not None:
+        raise InvalidConfig(
+            "session, conversation_id and RunConfig.sandbox must be None, because they would store "
+            "replayed and rejected turns. Load the history in an earlier step, return it from "
+            "prompt= together with the new message, and save the answer in a later step."
+        )
+    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage)
+    reachable = _reachable(agent, through_tools=True)
+    tools = _function_tools([tool for member in reachable for tool in member.tools])
+    options.check_tools(
+        tools,
+        is_complete=not any(member.mcp_servers for member in reachable),
+        advice="In an agent that a tool starts with Runner, use @guard.effect.",
+    )
+    make_context = options.state_factory(context, "context")
+    _wrap_tool_listing()
+
+    async def run_agent(run: _Run) -> Any:
+        ctx = run.ctx
+        run.note_tools(tools)
+        # A fixed group id keeps the prompt cache key the same in a replay.
+        own_config = replace(
+            config,
+            group_id=config.group_id or ctx.run_id,
+            input_guardrails=run.separated(config.input_guardrails or ()),
+            model=_voter(config.model or agent.model, ctx.voter) if ctx.voter else config.model,
+        )
+        start = agent
+        if agent.input_guardrails:
+            start = agent.clone(input_guardrails=run.separated(agent.input_guardrails))
+        run_once = functools.partial(
+            _run_once,
+            on_stream,
+            start,
+            run_config=own_config,
+            max_turns=max_turns,
+            hooks=hooks,
+            error_handlers=error_handlers,
+            auto_previous_response_id=auto_previous_response_id,
+            previous_response_id=previous_response_id(ctx)
+            if callable(previous_response_id)
+            else previous_response_id,
+        )
+        with _final_errors(run):
+            items = _input(await run.hinted(await awaited(prompt(ctx))))
+            result = await run_once(items, context=make_context(ctx))
+            while calls := result.interruptions:
+                state = result.to_state()
+                asked = (run.approve(call.qualified_name, call.arguments) for call in calls)
+                for call, is_approved in zip(calls, await asyncio.gather(*asked), strict=True):
+                    (state.approve if is_approved else state.reject)(call)
+                    if is_approved:
+                        run.approved.add((call.qualified_name, call.call_id))
+                result = await run_once(state)
+        return result.final_output
+
+    def settings() -> dict[str, object]:
+        return {
+            "agents": [(one.instructions, one.prompt, *_model_of(one)) for one in reachable],
+            "run": (prompt, max_turns, *_model_of(config)),
+            "tools": sorted(
+                tool.name for one in reachable for tool in (*one.tools, *one.mcp_servers)
+            ),
+        }
+
+    return step_function(
+        running_agent(run_agent, options, kind=_Run),
+        f"the agent {agent.name!r}",
+        _output_type(agent) if returns is None else returns,
+        options.other_tools(tools),
+        settings,
+    )
+
+
+class _Run(AgentRun):
+    """An execution of an agent. `approved` has the tool name and id of each approved call."""
+
+    def __init__(self, ctx: StepContext, options: AgentOptions) -> None:
+        super().__init__(ctx, options)
+        self.approved: set[tuple[str, str]] = set()
+
+    def separated(self, guardrails: Collection[Any]) -> list[Any]:
+        """Return copies of input guardrails whose model calls are not the agent's own."""
+
+        def copy_of(guardrail: Any) -> Any:
+            async def check(*arguments: Any) -> Any:
+                scope = self.auxiliary_scope(b"guardrail", guardrail.get_name().encode())
+                with assigned(current_scope, scope):
+                    return await awaited(guardrail.guardrail_function(*arguments))
+
+            return replace(guardrail, guardrail_function=check, name=guardrail.get_name())
+
+        return list(map(copy_of, guardrails))
+
+    def recorded_tool(self, tool: FunctionTool) -> FunctionTool:
+        """Return a copy of a tool whose calls are recorded."""
+        raising = set_function_tool_failure_error_function(copy.copy(tool), None)
+        name, is_agent = tool.qualified_name, _agent_of(tool) is not None
+
+        async def work(context: ToolContext[Any], arguments: str) -> Any:
+            mcp_results: list[Any] = []
+            try:
+                with assigned(_mcp_results, mcp_results):
+                    result = await raising.on_invoke_tool(context, arguments)
+            except Exception as error:
+                text = await maybe_invoke_function_tool_failure_error_function(
+                    function_tool=tool, context=context, error=error
+                )
+                if text is None:
+                    raise
+                if isinstance(error, agents.ModelBehaviorError) and not is_agent:
+                    raise ToolFailed(text) from EffectNotPerformed()  # The arguments are invalid.
+                raise ToolFailed(text) from error
+            if is_agent and result is None:  # The sub-agent waits for an approval.
+                raise ToolPaused
+            if self.journal.scope.is_effect and any(found.is_error for found in mcp_results):
+                raise ToolFailed(str(result.get("text") if isinstance(result, dict) else result))
+            return result
+
+        async def invoke(context: ToolContext[Any], arguments: str) -> Any:
+            call = ToolCall(
+                name,
+                dict(by_name(arguments)),
+                tool.params_json_schema,
+                tool,
+                _view,
+                is_approved=(name, context.tool_call_id) in self.approved,
+                is_agent=is_agent,
+            )
+            try:
+                return await self.run_tool(call, lambda: work(context, arguments))
+            except ToolPaused:
+                return None
+            except ToolFailed as error:
+                return str(error)
+
+        recorded = copy.copy(tool)
+        recorded.on_invoke_tool = invoke
+        return recorded
+
+
+class _WatchedServer:
+    """A proxy for an MCP server. The SDK returns the server's errors as ordinary results."""
+
+    def __init__(self, server: Any) -> None:
+        self._server = server
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        return type(self._server)  # The SDK calls `isinstance` on servers.
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._server, name)
+
+    async def call_tool(self, *args: Any, **kwargs: Any) -> Any:
+        """Call a tool, and add its result to `_mcp_results`."""
+        result = await self._server.call_tool(*args, **kwargs)
+        _mcp_results.get([]).append(result)
+        return result
+
+
+@functools.cache
+def _wrap_tool_listing() -> None:
+    get_all_tools = Agent.get_all_tools
+
+    @functools.wraps(get_all_tools)
+    async def get_recorded_tools(agent: Agent[Any], *args: Any, **kwargs: Any) -> Any:
+        run = agent_of_step()
+        if not isinstance(run, _Run):
+            return await get_all_tools(agent, *args, **kwargs)
+        if agent.mcp_servers and run.options.named_effects:
+            agent = copy.copy(agent)
+            agent.mcp_servers = list(map(_WatchedServer, agent.mcp_servers))
+        tools = await get_all_tools(agent, *args, **kwargs)
+        with run.checking():
+            run.note_tools(_function_tools(tools))
+        return [
+            run.recorded_tool(item) if isinstance(item, FunctionTool) else item for item in tools
+        ]
+
+    Agent.get_all_tools = get_recorded_tools
+
+
+async def _run_once(on_stream: Callable[..., object] | None, *args: Any, **options: Any) -> Any:
+    if on_stream is None:
+        return await Runner.run(*args, **options)
+    result = Runner.run_streamed(*args, **options)
+    try:
+        async for event in result.stream_events():
+            await awaited(on_stream(event))
+    except BaseException:
+        result.cancel()
+        raise
+    return result
+
+
+@contextlib.contextmanager
+def _final_errors(run: AgentRun) -> Iterator[None]:
+    """Keep a retry from replaying the agent into the same error."""
+    try:
+        yield
+    except agents.OutputGuardrailTripwireTriggered:
+        run.discard_answer()
+        raise
+    except agents.MaxTurnsExceeded as error:
+        raise NonRetryableError(
+            f"The agent did not finish: {error}. Raise max_turns= if it needs more turns."
+        ) from error
+    except agents.InputGuardrailTripwireTriggered as error:
+        name = error.guardrail_result.guardrail.get_name()
+        raise NonRetryableError(f"The guardrail {name!r} rejected the agent's input.") from error
+    except agents.ToolInputGuardrailTripwireTriggered as error:
+        name = error.guardrail.get_name()
+        raise NonRetryableError(f"The guardrail {name!r} rejected the input of a tool.") from error
+
+
+def _function_tools(tools: Collection[Any]) -> dict[str, object]:
+    """Return the function tools by name. Raise InvalidConfig for other tools that run locally."""
+    for tool in tools:
+        if isinstance(tool, agents.HostedMCPTool):
+            if tool.tool_config.get("require_approval") != "never":
+                raise InvalidConfig(
+                    "a HostedMCPTool must be read-only and have require_approval='never', because "
+                    "an approved call would run inside a model request, which may be repeated. "
+                    "Use mcp_servers= for tools that write."
+                )
+        elif not isinstance(tool, (FunctionTool, *_HOSTED_TOOLS)) and (
+            not isinstance(tool, agents.ShellTool) or tool.executor is not None
+        ):
+            raise InvalidConfig(
+                f"the tools of an agent must be function tools or hosted tools, got "
+                f"{type(tool).__name__}, whose calls would run again in a replay. Wrap its "
+                "executor in a function tool."
+            )
+    return {tool.qualified_name: tool for tool in tools if isinstance(tool, FunctionTool)}
+
+
+def _view(result: Any) -> Any:
+    """Return a result as data. The SDK shows the model the `str` of an object that has none."""
+    return plain_or(result, lambda value: to_jsonable_python(value, fallback=str))
+
+
+def _agent_of(item: Any) -> Agent[Any] | None:
+    """Return the agent behind a handoff or the result of `as_tool`. No public attribute has it."""
+    if isinstance(item, Agent):
+        return item
+    target = getattr(item, "_agent_ref", None)
+    return getattr(item, "_agent_instance", None) if target is None else target()
+
+
+def _reachable(agent: Agent[Any], *, through_tools: bool) -> list[Agent[Any]]:
+    """Return an agent and all agents reachable through handoffs and, optionally, `as_tool`."""
+    found = [agent]
+    for current in found:
+        for other in map(_agent_of, (*current.handoffs, *(current.tools if through_tools else ()))):
+            if other is not None and not any(other is known for known in found):
+                found.append(other)
+    return found
+
+
+def _output_type(agent: Agent[Any]) -> Any:
+    declared = [member.output_type or str for member in _reachable(agent, through_tools=False)]
+    kinds = [kind.output_type if isinstance(kind, AgentOutputSchema) else kind for kind in declared]
+    is_custom = any(isinstance(kind, AgentOutputSchemaBase) for kind in kinds)
+    return Any if is_custom else functools.reduce(operator.or_, (kind or str for kind in kinds))
+
+
+def _model_of(owner: Agent[Any] | RunConfig) -> tuple[object, object]:
+    """Return the name and the settings of a model."""
+    name = getattr(owner.model, "model", owner.model)
+    return name if isinstance(name, str) else None, model_settings_of(owner.model_settings)
+
+
+def _voter(own: Any, voter: str) -> Any:
+    """Return the voter on the client of the agent's model, or its name for the model provider."""
+    if own is None or isinstance(own, str):
+        return voter.removeprefix("openai:")
+    model = copy.copy(own)
+    model.model = new_name(own, "", voter, "Name the model, and set RunConfig.model_provider.")
+    return model
+
+
+def _input(prompt: Any) -> Any:
+    """Convert a list of strings and files to one user message, and pass other prompts through."""
+    is_parts = isinstance(prompt, list) and all(isinstance(part, str | File) for part in prompt)
+    if not prompt or not is_parts:
+        return prompt
+    if len(prompt) == 1 and isinstance(prompt[0], str):
+        return prompt[0]
+    return [{"role": "user", "content": [_content(part) for part in prompt]}]
+
+
+def _content(part: str | File) -> dict[str, Any]:
+    if isinstance(part, str):
+        return {"type": "input_text", "text": part}
+    data = base64.b64encode(part.data).decode()
+    url = f"data:{part.media_type};base64,{data}"
+    if part.media_type.startswith("image/"):
+        return {"type": "input_image", "image_url": url, "detail": "auto"}
+    if part.media_type.startswith("application/"):
+        return {"type": "input_file", "file_data": url, "filename": f"{part.name}.{part.extension}"}
+    if part.extension in ("mp3", "wav"):
+        return {"type": "input_audio", "input_audio": {"data": data, "format": part.extension}}
+    raise NonRetryableError(
+        f"{part.name!r} must be an image, a document, or MP3 or WAV audio, got {part.media_type}. "
+        "Pass prompt= to omit it."
+    )

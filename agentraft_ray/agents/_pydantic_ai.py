@@ -1,0 +1,429 @@
+"""The adapter that runs a PydanticAI agent as a step."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import functools
+import json
+import types
+import typing
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any, NoReturn, TypeVar
+
+from pydantic import ValidationError
+from pydantic_ai import RunContext, exceptions
+from pydantic_ai.agent import AbstractAgent, EventStreamHandler
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, ModelFallback
+from pydantic_ai.messages import BinaryContent, ModelMessage, ModelMessagesTypeAdapter, ToolReturn
+from pydantic_ai.models import Model
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.output import (
+    NativeOutput,
+    OutputSpec,
+    PendingModelResponse,
+    PromptedOutput,
+    TextOutput,
+    ToolOutput,
+)
+from pydantic_ai.settings import ModelSettings
+from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, ToolsetTool, WrapperToolset
+from pydantic_ai.usage import UsageLimits
+from pydantic_core import to_jsonable_python
+
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._values.annotations import is_routine, return_type
+from agentraft_ray._worker.journal.questions import as_json
+from agentraft_ray.agents._agent_run import (
+    AgentRun,
+    ToolCall,
+    ToolFailed,
+    ToolPaused,
+    running_agent,
+)
+from agentraft_ray.agents._options import AgentOptions
+from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._results import plain_or
+from agentraft_ray.agents._voters import can_call, split_voter
+from agentraft_ray.agents.adapter import model_settings_of, step_function
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
+from agentraft_ray.pipeline import StepContext, StepFunction
+
+__all__ = ["pydantic_ai"]
+
+DepsT = TypeVar("DepsT")
+_Messages = Sequence[ModelMessage]
+_History = _Messages | Callable[[StepContext], _Messages | Awaitable[_Messages]]
+
+_PAUSES = (exceptions.ApprovalRequired, exceptions.CallDeferred)
+_CHANGES_OF_THE_RUN = ("enqueue", "load_capability", "submit_output")  # Methods of `RunContext`.
+
+
+def pydantic_ai(
+    agent: AbstractAgent[DepsT, Any],
+    prompt: Prompt = prompt_parts,
+    *,
+    deps: DepsT | Callable[[StepContext], DepsT] | Callable[[], DepsT] | None = None,
+    stateful: Collection[str] | None = None,
+    effects: Collection[str] = (),
+    repeatable: Collection[str] = (),
+    guard: Guard | None = None,
+    read_only: Collection[str] = (),
+    sub_agents: Sequence[AbstractAgent[Any, Any]] = (),
+    returns: Any = None,
+    message_history: _History | None = None,
+    output_type: OutputSpec[Any] | None = None,
+    instructions: str
+    | Callable[..., str | Awaitable[str]]
+    | Sequence[str | Callable[..., str | Awaitable[str]]]
+    | None = None,
+    model: Model | str | None = None,
+    model_settings: ModelSettings | Callable[..., ModelSettings] | None = None,
+    usage_limits: UsageLimits | None = None,
+    retries: int | None = None,
+    metadata: dict[str, Any] | None = None,
+    toolsets: Sequence[AbstractToolset[DepsT]] = (),
+    capabilities: Sequence[AbstractCapability[DepsT]] = (),
+    event_stream_handler: EventStreamHandler[DepsT] | None = None,
+) -> StepFunction:
+    """Return a step function that runs a PydanticAI agent.
+
+    Model calls and tool calls are replayed after an interruption. A human is asked for approvals
+    and for the results of external tools. An exceeded usage limit fails the step without a retry.
+
+    Args:
+        agent: The agent. It is not modified.
+        prompt: A function that builds the user prompt. The default has the task's goal, inputs and
+            earlier outputs, with bytes as files.
+        deps: The dependencies, or a function that creates them from the step context or no
+            argument. If tools change them, it must be a function.
+        stateful: The names of the tools that change `deps` or the agent's run. They run again in
+            each replay, so they cannot be effects or need approval. It is required with `deps`,
+            and may be empty.
+        effects: The names of the tools that must not run twice. A tool whose function has
+            `Guard.effect`, and a tool call that a human approved, are always effects.
+        repeatable: The names of the effects that may run again when the model repeats a call with
+            equal arguments.
+        guard: A guard that lists remote tools by name. Functions with `Guard.effect` are guarded
+            without it.
+        read_only: The names of the provider's hosted tools that change nothing, such as the label
+            of a hosted MCP server. Any other hosted tool that may write fails the step.
+        sub_agents: The agents that tools run. Their tool calls are then recorded, and a human is
+            asked for their approvals.
+        returns: The type of the step's output. The default is derived from the agent's output type.
+        message_history: The earlier conversation, or a sync or async function that loads it. Its
+            result is recorded.
+        output_type: Passed to ``agent.run``, like all the following arguments.
+        instructions: Additional instructions.
+        model: The model, if not the agent's own.
+        model_settings: Additional model settings.
+        usage_limits: The limits for one attempt, including its replayed model calls.
+        retries: How often the model may correct a tool call or an output.
+        metadata: The metadata of the run.
+        toolsets: Additional toolsets.
+        capabilities: Additional capabilities.
+        event_stream_handler: A handler for events. It receives a response's events when that
+            response is recorded, and again in a replay.
+
+    Raises:
+        InvalidConfig: `agent` is not an agent, a tool name is unknown, `deps` is given without
+            `stateful`, or the output may be a `PendingModelResponse`.
+    """
+    if not isinstance(agent, AbstractAgent):
+        raise InvalidConfig(f"agent must be a PydanticAI Agent, got {type(agent).__name__}.")
+    outputs = list(_possible_outputs(agent.output_type if output_type is None else output_type))
+    if PendingModelResponse in outputs:
+        raise InvalidConfig(
+            "output_type must not include PendingModelResponse, because a step commits only "
+            "finished outputs. Remove it."
+        )
+    agents = [agent, *sub_agents]
+    all_toolsets = [*toolsets, *(toolset for member in agents for toolset in member.toolsets)]
+    leaves: list[AbstractCapability[Any]] = []
+    for capability in (*capabilities, *(member.root_capability for member in agents)):
+        capability.apply(leaves.append)
+    has_fallback = isinstance(model or agent.model, FallbackModel) or any(
+        isinstance(leaf, ModelFallback) for leaf in leaves
+    )
+    options = AgentOptions(
+        effects, repeatable, stateful, guard, read_only, "raise" if has_fallback else "wait"
+    )
+    tools = _function_tools(all_toolsets)
+    options.check_tools(
+        tools,
+        is_complete=all(isinstance(toolset, FunctionToolset) for toolset in all_toolsets)
+        and not any(map(_may_add_tools, leaves)),
+        advice="For a tool of an agent that another tool runs, list that agent in sub_agents=.",
+    )
+    make_deps = options.state_factory(deps, "deps")
+
+    async def run_agent(run: AgentRun) -> Any:
+        ctx, history = run.ctx, await _load_history(message_history, run.ctx)
+        with _final_errors(run), contextlib.ExitStack() as overrides:
+            for other in sub_agents:
+                # The tool that runs such an agent handles its deferred calls.
+                asks = DeferredToolRequests not in _possible_outputs(other.output_type)
+                hooks = [other.root_capability, _Hooks(run, asks_human=asks)]
+                overrides.enter_context(other.override(capabilities=hooks))
+            result = await agent.run(
+                _user_prompt(await run.hinted(await awaited(prompt(ctx)))),
+                deps=make_deps(ctx),
+                message_history=history,
+                conversation_id=None if history else ctx.attempt_key,
+                output_type=output_type,
+                instructions=instructions,
+                model=_voter(model or agent.model, ctx.voter) if ctx.voter else model,
+                model_settings=model_settings,
+                usage_limits=usage_limits,
+                retries=retries,
+                metadata=copy.copy(metadata),
+                toolsets=toolsets or None,
+                capabilities=[*capabilities, *([] if agent in sub_agents else [_Hooks(run)])],
+                event_stream_handler=event_stream_handler,
+                infer_name=False,
+            )
+        return result.output
+
+    def settings() -> dict[str, object]:
+        return {
+            "agents": [
+                (_instructions_of(one), *_model_of(one.model, getattr(one, "model_settings", None)))
+                for one in agents
+            ],
+            "run": (prompt, instructions, *_model_of(model, model_settings)),
+            "tools": sorted([*tools, *(toolset.label for toolset in agent.toolsets)]),
+        }
+
+    finished = tuple(kind for kind in outputs if kind is not DeferredToolRequests)
+    declared = Any if not finished or Any in finished else typing.Union[finished]  # noqa: UP007 - the members are known only at run time
+    return step_function(
+        running_agent(run_agent, options, pauses=_PAUSES),
+        f"the PydanticAI agent {agent.name or ''!r}",
+        declared if returns is None else returns,
+        options.other_tools(tools),
+        settings,
+    )
+
+
+class _Retry(ToolFailed):
+    """A tool has raised `ModelRetry`."""
+
+
+class _Deferred(ToolPaused):
+    """A tool has raised `CallDeferred`. It may have started a job."""
+
+
+@dataclass
+class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
+    """The capability that passes an agent's tool calls and approvals to `run`."""
+
+    run: AgentRun
+    asks_human: bool = True
+
+    def get_ordering(self) -> CapabilityOrdering:
+        """Run last, so that the agent's own handlers decide on deferred calls first."""
+        return CapabilityOrdering(position="innermost")
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        """Wrap the agent's tools."""
+        return _RecordedTools(toolset, self.run)
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        """Ask a human for the approvals, and for the results of external tools."""
+        if not self.asks_human:
+            return None
+        approvals = [
+            self.run.approve(call.tool_name, call.args_as_dict()) for call in requests.approvals
+        ]
+        questions = [
+            self.run.ctx.ask(
+                f"What does {call.tool_name} return for {as_json(call.args_as_dict())}?"
+            )
+            for call in requests.calls
+        ]
+        answers = iter(await asyncio.gather(*approvals, *questions))
+        return requests.build_results(
+            approvals={call.tool_call_id: next(answers) for call in requests.approvals},
+            calls={call.tool_call_id: str(next(answers)) for call in requests.calls},
+        )
+
+
+@dataclass
+class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
+    """The tools of an agent, inside all hooks that may change their arguments."""
+
+    run: AgentRun
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        """Return the tools of the next model request."""
+        tools: dict[str, ToolsetTool[Any]] = await super().get_tools(ctx)
+        self.run.note_tools(tools)
+        return tools
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        """Return the recorded result of a tool call, or run the tool."""
+        leaves: list[AbstractToolset[Any]] = []
+        self.wrapped.apply(leaves.append)
+        call = ToolCall(
+            name,
+            _as_json_data(tool_args),
+            tool.tool_def.parameters_json_schema,
+            _function_tools(leaves).get(name),
+            _view,
+            tool_args,
+            ctx.tool_call_approved,
+        )
+        if name not in (self.run.options.stateful or ()):
+            ctx = copy.copy(ctx)
+            for method in _CHANGES_OF_THE_RUN:
+                setattr(ctx, method, functools.partial(self._reject_change, name, method))
+
+        async def work() -> Any:
+            try:
+                return await self.wrapped.call_tool(name, tool_args, ctx, tool)
+            except (exceptions.ModelRetry, exceptions.ToolFailed, ValidationError) as error:
+                kind = ToolFailed if isinstance(error, exceptions.ToolFailed) else _Retry
+                # The tool has handled the cause, but the outcome of an effect depends on it.
+                is_effect = self.run.journal.scope.is_effect
+                cause = (error.__cause__ or error.__context__) if is_effect else None
+                raise kind(getattr(error, "message", str(error))) from cause
+            except exceptions.ApprovalRequired as error:
+                raise ToolPaused(json.dumps(_as_json_data(error.metadata))) from None
+            except exceptions.CallDeferred as error:
+                raise _Deferred(json.dumps([_as_json_data(error.metadata), error.kind])) from None
+
+        try:
+            return await self.run.run_tool(call, work)
+        except _Retry as error:
+            raise exceptions.ModelRetry(str(error)) from None
+        except ToolFailed as error:
+            raise exceptions.ToolFailed(str(error)) from None
+        except _Deferred as error:
+            metadata, kind = json.loads(str(error))
+            raise exceptions.CallDeferred(metadata, kind=kind) from None
+        except ToolPaused as error:
+            raise exceptions.ApprovalRequired(json.loads(str(error))) from None
+
+    def _reject_change(self, tool: str, method: str, /, *_: object, **__: object) -> NoReturn:
+        self.run.reject(f"stateful must list the tool {tool!r}, because it calls ctx.{method}().")
+
+
+@contextlib.contextmanager
+def _final_errors(run: AgentRun) -> Iterator[None]:
+    """Keep a retry from replaying the agent into the same error."""
+    try:
+        yield
+    except exceptions.UnexpectedModelBehavior as error:
+        if error.message.startswith("Exceeded maximum output retries"):
+            run.discard_answer()
+        raise
+    except exceptions.RunTimedOut:
+        raise
+    except (exceptions.UsageLimitExceeded, exceptions.RunCancelled) as error:
+        raise NonRetryableError(f"{type(error).__name__}: {error}") from error
+
+
+def _as_json_data(value: Any) -> Any:
+    return to_jsonable_python(value, bytes_mode="base64", fallback=str)
+
+
+def _view(result: Any) -> Any:
+    if isinstance(result, ToolReturn):
+        value = result.return_value
+        return _as_json_data(value if result.content is None else [value, result.content])
+    return plain_or(result, _as_json_data)
+
+
+def _user_prompt(prompt: Any) -> Any:
+    if not isinstance(prompt, list | tuple):
+        return prompt
+    parts = [
+        BinaryContent(part.data, media_type=part.media_type) if isinstance(part, File) else part
+        for part in prompt
+    ]
+    return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts
+
+
+async def _load_history(source: _History | None, ctx: StepContext) -> _Messages | None:
+    """Return a copy of the history that this run may change."""
+    if not callable(source):
+        return copy.deepcopy(source)
+
+    async def load() -> Any:
+        return ModelMessagesTypeAdapter.dump_python(list(await awaited(source(ctx))), mode="json")
+
+    history: _Messages = ModelMessagesTypeAdapter.validate_python(
+        await ctx.call(load, name="message history")
+    )
+    return history
+
+
+def _voter(own: Any, voter: str) -> Model | str:
+    """Return the voter on the client of the agent's model, or else its name."""
+    if not can_call(own, voter):
+        return voter
+    model: Model = type(own)(split_voter(voter)[1], provider=own.provider, settings=own.settings)
+    return model
+
+
+def _model_of(model: Model | str | None, settings: object) -> tuple[object, ...]:
+    """Return the name of a model, its own settings and the given ones."""
+    own = getattr(model, "settings", None)
+    return getattr(model, "model_name", model), model_settings_of(own), model_settings_of(settings)
+
+
+def _instructions_of(agent: Any) -> list[object]:
+    """Return an agent's instructions for the step's version. No public attribute has them."""
+    while hasattr(agent, "wrapped"):
+        agent = agent.wrapped
+    given = (*getattr(agent, "_instructions", ()), *getattr(agent, "_system_prompts", ()))
+    return [getattr(item, "instruction", item) for item in given]
+
+
+def _function_tools(toolsets: Sequence[AbstractToolset[Any]]) -> dict[str, object]:
+    return {
+        name: tool
+        for toolset in toolsets
+        if isinstance(toolset, FunctionToolset)
+        for name, tool in toolset.tools.items()
+    }
+
+
+def _may_add_tools(capability: AbstractCapability[Any]) -> bool:
+    kind, hooks = type(capability), ("for_run", "get_toolset", "get_wrapper_toolset")
+    return kind.__name__ != "ToolSearch" and any(  # Every agent has a `ToolSearch`.
+        getattr(kind, hook) is not getattr(AbstractCapability, hook) for hook in hooks
+    )
+
+
+def _possible_outputs(spec: Any) -> Iterator[Any]:
+    """Yield the types in an `output_type`, with the return type of each output function."""
+    if isinstance(spec, list | tuple):
+        for member in spec:
+            yield from _possible_outputs(member)
+    elif typing.get_origin(spec) in (typing.Union, types.UnionType):
+        yield from _possible_outputs(typing.get_args(spec))
+    elif isinstance(spec, NativeOutput | PromptedOutput):
+        yield from _possible_outputs(spec.outputs)
+    elif isinstance(spec, ToolOutput):
+        yield from _possible_outputs(spec.output)
+    elif isinstance(spec, TextOutput):
+        yield from _possible_outputs(spec.output_function)
+    elif isinstance(spec, functools.partial):
+        yield from _possible_outputs(spec.func)
+    elif is_routine(spec):
+        yield from _possible_outputs(return_type(spec)[0])
+    elif spec is not PendingModelResponse and (
+        isinstance(spec, type) and spec.__module__ == "pydantic_ai.output"
+    ):
+        yield Any  # `StructuredDict` and `Choices` describe a schema and have no instances.
+    else:
+        yield spec

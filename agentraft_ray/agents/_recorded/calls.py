@@ -1,0 +1,53 @@
+"""Journaled calls on behalf of a framework, which must not catch the errors that end a step."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any, NoReturn, TypeVar
+
+from agentraft_ray._util.blocking import awaited
+from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.failures import explicit_causes
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray._worker.step_journal import MAX_NAME_CHARS, StepJournal
+from agentraft_ray.errors import CallFailed, NonRetryableError, PayloadTooLarge
+
+T = TypeVar("T")
+
+
+async def invoke(journal: StepJournal, scope: Scope, spec: CallSpec) -> Any:
+    """Run or replay a call, and raise its own exception instead of CallFailed."""
+    try:
+        return await awaited(journal.invoke(scope, spec))
+    except (CallFailed, NonRetryableError) as failure:
+        error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
+    if isinstance(error, PayloadTooLarge):  # A repeat would only pay for the call again.
+        error = NonRetryableError(f"PayloadTooLarge: {error}")
+    if any(isinstance(cause, NonRetryableError) for cause in explicit_causes(error)):
+        await fail(journal, error)
+    # Raise outside the `except` block, so that the error's own cause and context stay intact.
+    raise error
+
+
+async def on_host(journal: StepJournal, work: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine on the host's event loop. This suspends only on an event loop."""
+    result: T = await awaited(journal.execution.host.enter(lambda bridge: bridge.on_host(work)))
+    return result
+
+
+async def fail(journal: StepJournal, error: BaseException) -> NoReturn:
+    """End the attempt with `error`, without raising it in the caller."""
+    await on_host(journal, journal.execution.abort_with(error))
+
+
+def reject(journal: StepJournal, message: str) -> NoReturn:
+    """Raise NonRetryableError and end the attempt. Unlike `fail`, this never waits."""
+    execution, error = journal.execution, NonRetryableError(message)
+    execution.host.loop.call_soon_threadsafe(execution.abort, error)
+    raise error from None
+
+
+def label(text: str) -> str:
+    """Return `text` as a call name: valid UTF-8, truncated to `MAX_NAME_CHARS` characters."""
+    name = text.encode("utf-8", "replace").decode()
+    return name if len(name) <= MAX_NAME_CHARS else name[: MAX_NAME_CHARS - 3] + "..."

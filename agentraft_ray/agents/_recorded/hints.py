@@ -1,0 +1,47 @@
+"""The feedback that `recorded` adds to a step's model requests."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.journal.questions import as_json
+from agentraft_ray._worker.step_journal import StepJournal
+from agentraft_ray.agents._recorded.calls import on_host
+from agentraft_ray.agents._recorded.matching import OPENING
+
+_MAX_RECEIPT_CHARS = 2_000
+
+
+async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
+    """Return the first model call of each conversation behind the step's latest rejection."""
+
+    async def read() -> list[CallRecorded]:
+        return [await journal.execution.read(at) for at in journal.replay.rejected_calls]
+
+    records = await on_host(journal, read())
+    return [record for record in records if record.arguments.startswith(OPENING)]
+
+
+def is_one_conversation(openings: Sequence[CallRecorded]) -> bool:
+    """Return True if these first calls are tries of one request, of which at most one succeeded."""
+    answered = sum(record.error is None for record in openings)
+    return answered <= 1 == len({record.arguments for record in openings})
+
+
+def describe_effects(records: Sequence[CallRecorded]) -> str:
+    """Return the message that lists the effects that remain after a rollback or fork."""
+    lines = [
+        "These actions were already carried out for this task. They stand, so do not repeat them:"
+    ]
+    for record in records:
+        if record.stage != "ended" or record.output is None or record.output.data is None:
+            outcome = "started, outcome unknown"
+        elif record.error is not None:
+            outcome = f"outcome unknown ({record.error.message})"
+        else:
+            outcome = as_json(decode_output(record.output.data))
+        is_long = len(outcome) > _MAX_RECEIPT_CHARS
+        lines.append(f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}" + " [truncated]" * is_long)
+    return "\n".join(lines)

@@ -1,0 +1,401 @@
+"""The adapter that runs a Strands agent as a step."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import json
+import weakref
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from dataclasses import asdict
+from typing import Any
+
+from pydantic import BaseModel
+from strands import Agent
+from strands.agent import AgentResult
+from strands.hooks import (
+    AfterModelCallEvent,
+    BeforeInvocationEvent,
+    BeforeModelCallEvent,
+    BeforeToolCallEvent,
+    HookOrder,
+)
+from strands.interrupt import Interrupt, InterruptException
+from strands.middleware import ExecuteToolContext, ExecuteToolStage, ToolResultEvent
+from strands.types.agent import Limits
+from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
+from strands.vended_interventions.hitl import HumanInTheLoop
+
+from agentraft_ray._util.blocking import awaited, user_threads
+from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._worker.journal.answers import HumanAnswer
+from agentraft_ray._worker.journal.questions import as_json
+from agentraft_ray.agents._agent_run import (
+    AgentRun,
+    ToolCall,
+    ToolFailed,
+    ToolPaused,
+    running_agent,
+)
+from agentraft_ray.agents._options import AgentOptions, OnOutage, with_context
+from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._voters import new_name
+from agentraft_ray.agents.adapter import step_function
+from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
+from agentraft_ray.guard import Guard
+from agentraft_ray.pipeline import StepContext, StepFunction
+
+__all__ = ["strands"]
+
+_DOCUMENT_FORMATS = frozenset({"pdf", "docx", "xlsx"})
+_used_agents: weakref.WeakSet[Agent] = weakref.WeakSet()
+
+
+def strands(
+    make_agent: Callable[[], Agent] | Callable[[StepContext], Agent],
+    prompt: Prompt = prompt_parts,
+    *,
+    invocation_state: dict[str, Any]
+    | Callable[[], dict[str, Any]]
+    | Callable[[StepContext], dict[str, Any]]
+    | None = None,
+    stateful: Collection[str] | None = None,
+    effects: Collection[str] = (),
+    repeatable: Collection[str] = (),
+    guard: Guard | None = None,
+    read_only: Collection[str] = (),
+    on_outage: OnOutage = "wait",
+    returns: Any = None,
+    structured_output_model: type[BaseModel] | None = None,
+    limits: Limits | None = None,
+    answers: Mapping[str, Any] | None = None,
+) -> StepFunction:
+    """Return a step function that runs a Strands agent.
+
+    Model calls and tool calls are replayed after an interruption, also those of `as_tool()`
+    agents. Interrupts become questions to a human. An exhausted limit and a hook that cancels the
+    request fail the step without a retry.
+
+    Args:
+        make_agent: A function that returns a new `Agent`. It takes the step context or no argument,
+            and runs in a thread each time the step starts.
+        prompt: A function that returns the agent's input. The default is the task's goal and inputs
+            and the earlier outputs, with bytes as files.
+        invocation_state: The invocation state, or a function that creates it from the step context
+            or no argument. If tools change it, it must be a function.
+        stateful: The names of the tools that change `invocation_state` or the agent. They run again
+            in each replay, so they cannot be effects or need approval. It is required if there is
+            an `invocation_state` or a tool changes `agent.state`, and may be empty.
+        effects: The names of the tools that must not run twice. A tool whose function has
+            `Guard.effect`, and a tool call that a human approved, are always effects.
+        repeatable: The names of the effects that may run again when the model repeats a call with
+            equal arguments.
+        guard: A guard that lists remote tools by name. Functions with `Guard.effect` are guarded
+            without it.
+        read_only: The names of the provider's hosted tools that change nothing, such as the label
+            of a hosted MCP server. Any other hosted tool that may write fails the step.
+        on_outage: Whether a model call waits for an unavailable provider, or raises so that a
+            `ModelRouter` can fall back.
+        returns: The type of the output, if the factory sets `structured_output_model`.
+        structured_output_model: The model of the output, which is also the step's output type.
+        limits: Strands' limits on turns and tokens.
+        answers: The type of the answer to each interrupt, by the interrupt's name. Other answers
+            are text, which is true only for a clear yes.
+
+    Returns:
+        A step function whose output is the structured output, or else the text of the last message.
+
+    Raises:
+        InvalidConfig: `make_agent` is not a sync function, or `invocation_state` is given without
+            `stateful`.
+    """
+    if isinstance(make_agent, Agent) or not is_routine(getattr(make_agent, "func", make_agent)):
+        raise InvalidConfig(
+            "make_agent must be a function that returns a new Agent, got "
+            f"{type(make_agent).__name__}. A Strands agent holds its conversation, so runs cannot "
+            "share an agent. Write strands(lambda: Agent(...))."
+        )
+    options = AgentOptions(effects, repeatable, stateful, guard, read_only, on_outage)
+    factory = with_context(make_agent, "make_agent")
+    make_state = options.state_factory(invocation_state, "invocation_state")
+
+    async def run_agent(run: AgentRun) -> Any:
+        ctx, hooks = run.ctx, _Hooks(run, answers or {})
+        agent = await user_threads.run(factory, ctx)
+        try:
+            with run.checking():
+                hooks.attach(agent)
+            agent.model = _voter_model(agent.model, ctx.voter)
+            content = _content(await run.hinted(await awaited(prompt(ctx))))
+            state = dict(make_state(ctx) or {})
+            while True:
+                result = await _invoke(agent, content, state, structured_output_model, limits)
+                if result.stop_reason != "interrupt":
+                    return _output(result, is_denied=hooks.is_denied)
+                content = await asyncio.gather(*map(hooks.answer, result.interrupts))
+        finally:
+            await hooks.close()
+
+    return step_function(
+        running_agent(run_agent, options, pauses=[InterruptException]),
+        "a Strands agent",
+        returns or structured_output_model or Any,
+        settings=lambda: {"agent": make_agent, "prompt": prompt, "limits": limits},
+    )
+
+
+class _Hooks:
+    """The hooks that pass the tool calls and interrupts of an execution's agents to `run`.
+
+    Attributes:
+        is_denied: Whether another hook has cancelled a request of the top-level agent.
+    """
+
+    def __init__(self, run: AgentRun, answer_types: Mapping[str, Any]) -> None:
+        self.is_denied = False
+        self._run = run
+        self._answer_types = answer_types
+        self._agents: list[Agent] = []
+        self._requested: dict[str, Any] = {}  # The tool calls that have not finished, by id.
+        self._answers: defaultdict[str, list[str]] = defaultdict(list)
+        self._approved: set[str] = set()
+
+    def attach(self, leader: object) -> None:
+        """Add the hooks to an agent and its `as_tool()` agents. May raise InvalidConfig."""
+        if not isinstance(leader, Agent):
+            raise InvalidConfig(
+                f"make_agent must return an Agent, got {type(leader).__name__}. Make each node of "
+                "a Graph a step, or run the Graph in a tool. Replace a Swarm with agent.as_tool()."
+            )
+        agents, tools = [leader], dict[str, object]()
+        for agent in agents:
+            tools |= agent.tool_registry.registry
+            inner = map(_agent_of, agent.tool_registry.registry.values())
+            agents += {other: None for other in inner if other and other not in agents}
+            _check_agent(agent)
+            self._agents.append(agent)
+            agent.add_middleware(ExecuteToolStage, self._execute_tool)
+            for event, hook in (
+                (BeforeInvocationEvent, self._note_denial),
+                (BeforeModelCallEvent, self._before_model),
+                (AfterModelCallEvent, self._after_model),
+                (BeforeToolCallEvent, self._note_call),
+            ):
+                agent.hooks.add_callback(event, hook, order=HookOrder.SDK_LAST)
+        advice = "In an agent that a tool creates, use @guard.effect."
+        self._run.options.check_tools(tools, is_complete=True, advice=advice)
+        self._run.note_tools(tools)
+
+    async def close(self) -> None:
+        """Release the agents' tool providers, such as MCP clients, unless an effect still runs."""
+        if not self._run.journal.execution.is_closed:  # Otherwise Strands does so in `__del__`.
+            for agent in self._agents:
+                await user_threads.run(agent.cleanup)
+
+    async def answer(self, interrupt: Interrupt) -> dict[str, Any]:
+        """Ask a human about an interrupt, and return the content block that resumes it."""
+        # An interrupt's id has the id of its tool call, after those of the enclosing agents.
+        ids = sorted(
+            (key for key in self._requested if f":{key}:" in interrupt.id), key=interrupt.id.find
+        )
+        call = self._requested[ids[-1]] if ids else None
+        schema = self._answer_types.get(interrupt.name)
+        response: Any
+        if call is not None and interrupt.name == HumanInTheLoop.name and schema is None:
+            is_approved = await self._run.approve(call["name"], call["input"])
+            response = "yes" if is_approved else HumanAnswer("no")
+        else:
+            reason = interrupt.reason
+            shown = reason if isinstance(reason, str) else as_json(reason)
+            text = interrupt.name if reason is None else f"{interrupt.name}: {shown}"
+            if call is not None:
+                text += f"\nTool call: {call['name']} with {as_json(call['input'])}"
+            response = await self._run.ctx.ask(text, schema=schema)
+            for key in ids[-1:]:
+                self._answers[key].append(str(response))
+        self._approved.update(ids[-1:])
+        return {"interruptResponse": {"interruptId": interrupt.id, "response": response}}
+
+    def _note_denial(self, event: BeforeInvocationEvent | BeforeModelCallEvent) -> None:
+        self.is_denied |= event.agent is self._agents[0] and bool(event.cancel)
+
+    def _before_model(self, event: BeforeModelCallEvent) -> None:
+        self._note_denial(event)
+        self._run.note_tools(event.agent.tool_names)
+
+    async def _after_model(self, event: AfterModelCallEvent) -> None:
+        if event.exception is not None:  # `as_tool()` would show it to the calling model.
+            await self._run.check_error(event.exception)
+
+    def _note_call(self, event: BeforeToolCallEvent) -> None:
+        self._requested[event.tool_use["toolUseId"]] = event.tool_use
+
+    async def _execute_tool(
+        self, context: ExecuteToolContext, proceed: Callable[..., AsyncIterator[Any]]
+    ) -> AsyncIterator[Any]:
+        """Record a tool call. The events of a streaming tool follow when the tool has finished."""
+        tool, use, events = context.tool, context.tool_use, list[Any]()
+        if tool is None or tool.tool_type == "structured_output":
+            async for event in proceed(context):
+                yield event
+            return
+        key, arguments, schema = use["toolUseId"], use["input"], tool.tool_spec["inputSchema"]
+        schema = schema.get("json", schema)
+        if self._answers[key] and use["name"] not in self._run.options.named_effects:
+            # The tool's action depends on the answers.
+            arguments, schema = {"input": arguments, "answers": self._answers[key]}, {}
+        is_agent, is_approved = _agent_of(tool) is not None, key in self._approved
+        call = ToolCall(use["name"], arguments, schema, tool, _view, None, is_approved, is_agent)
+        try:
+            result = await self._run.run_tool(call, lambda: self._work(context, proceed, events))
+            if not (isinstance(result, dict) and {"status", "content"} <= result.keys()):
+                text = result if isinstance(result, str) else as_json(result)
+                result = {"status": "success", "content": [{"text": text}]}
+            events.append(ToolResultEvent({**result, "toolUseId": key}))
+        except ToolFailed as error:
+            failure = {"toolUseId": key, "status": "error", "content": [{"text": str(error)}]}
+            events.append(ToolResultEvent(failure, exception=error.__cause__))
+        except ToolPaused as pause:
+            if not events:
+                raise InterruptException(Interrupt(**json.loads(str(pause)))) from None
+        if isinstance(events[-1], ToolResultEvent):
+            self._approved.discard(key)
+            del self._answers[key]
+            self._requested.pop(key, None)
+        for event in events:
+            yield event
+
+    async def _work(
+        self,
+        context: ExecuteToolContext,
+        proceed: Callable[..., AsyncIterator[Any]],
+        events: list[Any],
+    ) -> Any:
+        """Run a tool and return its result. Its other events are added to `events`."""
+        name, state = context.tool_use["name"], context.agent.state.get()
+        try:
+            *events[:], last = [event async for event in proceed(context)]
+        except InterruptException as stop:
+            raise ToolPaused(json.dumps(asdict(stop.interrupt), default=str)) from None
+        if self._run.options.stateful is None and context.agent.state.get() != state:
+            self._run.reject(
+                f"stateful must list the tools that change agent.state, such as {name!r}, got "
+                "None. These tools run again in a replay."
+            )
+        if not isinstance(last, ToolResultEvent):
+            events.append(last)
+            raise ToolPaused(json.dumps(asdict(last.interrupts[0]), default=str))
+        result, error = dict(last.tool_result), last.exception
+        if error is not None or (result.get("isError") and self._run.journal.scope.is_effect):
+            if str(error).startswith("Validation failed for input parameters"):
+                error = EffectNotPerformed()
+            raise ToolFailed(_text_of(result["content"])) from error
+        del result["toolUseId"]
+        match result:
+            case {"status": "success", "content": [{"text": text}]} if len(result) == 2:
+                return str(text)
+        return result
+
+
+def _check_agent(agent: Agent) -> None:
+    if agent in _used_agents:
+        raise InvalidConfig(
+            f"make_agent must create its agents in each call, got the agent {agent.name!r} again. "
+            "A Strands agent holds its conversation, so runs cannot share it."
+        )
+    _used_agents.add(agent)
+    # No public attribute has the session manager or the background tasks.
+    for option in ("_session_manager", "memory_manager", "_background_tasks", "_checkpointing"):
+        if getattr(agent, option, None):
+            raise InvalidConfig(
+                f"an agent in a step must not have {option.lstrip('_')}=, which works outside the "
+                "run's log and again in each replay. Pass the history as messages=, and use "
+                "ordinary tools."
+            )
+
+
+def _agent_of(tool: Any) -> Agent | None:
+    agent = getattr(tool, "agent", None)
+    return agent if tool.tool_type == "agent" and isinstance(agent, Agent) else None
+
+
+async def _invoke(
+    agent: Agent,
+    content: Any,
+    state: dict[str, Any],
+    output_model: type[BaseModel] | None,
+    limits: Limits | None,
+) -> AgentResult:
+    try:
+        return await agent.invoke_async(
+            content, invocation_state=state, structured_output_model=output_model, limits=limits
+        )
+    except (EventLoopException, ContextWindowOverflowException) as raised:
+        error = raised.original_exception if isinstance(raised, EventLoopException) else raised
+    if isinstance(error, ContextWindowOverflowException):
+        raise NonRetryableError(
+            "The conversation does not fit the model's context window and cannot be reduced: "
+            f"{error}"
+        ) from error
+    raise error
+
+
+def _output(result: AgentResult, *, is_denied: bool) -> Any:
+    reason, text = result.stop_reason, _text_of(result.message.get("content", ()))
+    if reason.startswith("limit_"):
+        raise NonRetryableError(
+            f"The agent reached its limit on {reason.removeprefix('limit_')}. Increase it with "
+            "strands(limits=...)."
+        )
+    if is_denied or reason == "cancelled":
+        raise NonRetryableError(f"A hook or tool cancelled the agent's request: {text}")
+    return text if result.structured_output is None else result.structured_output
+
+
+def _text_of(blocks: Collection[Any]) -> str:
+    """Join the text of content blocks. With citations, one sentence has several blocks."""
+    parts = (block.get("citationsContent", {}).get("content", [block]) for block in blocks)
+    return "".join(item.get("text", "") for part in parts for item in part)
+
+
+def _view(result: Any) -> Any:
+    if isinstance(result, str):
+        return result
+    values = [block.get("text", block.get("json", block)) for block in result["content"]]
+    return values[0] if len(values) == 1 else values
+
+
+def _voter_model(model: Any, voter: str | None) -> Any:
+    """Return the model, or a copy that calls the voter."""
+    if voter is None:
+        return model
+    own = model.get_config().get("model_id", "")
+    if name := new_name(model, own, voter, "Build it from ctx.voter in make_agent."):
+        model = copy.copy(model)
+        model.config = {**model.config, "model_id": name}
+    return model
+
+
+def _content(prompt: Any) -> Any:
+    """Convert a list of strings and files to content blocks, and pass other prompts through."""
+    if not isinstance(prompt, list) or not all(isinstance(part, str | File) for part in prompt):
+        return prompt
+    return [
+        {"text": part} if isinstance(part, str) else _file_block(part, index)
+        for index, part in enumerate(prompt)
+    ]
+
+
+def _file_block(file: File, number: int) -> dict[str, Any]:
+    kind = file.media_type.partition("/")[0]
+    block = {"format": file.extension, "source": {"bytes": file.data}}
+    if kind in ("image", "video", "audio"):
+        return {kind: block}
+    if file.extension not in _DOCUMENT_FORMATS:
+        raise NonRetryableError(
+            f"{file.name!r} must be an image, video, audio, PDF, Word or Excel file for Strands, "
+            f"got {file.extension}. Convert it, or pass prompt= to build the prompt yourself."
+        )
+    # Bedrock requires unique names and allows few characters in them.
+    return {"document": {**block, "name": f"file {number}"}}
