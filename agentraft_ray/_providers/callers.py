@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 
 from agentraft_ray._providers.hooks.exchange import current_meter, current_recorder
-from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.running_step import assigned
-
-
-
 
 is_incomplete_allowed: ContextVar[bool] = ContextVar("agentraft_incomplete", default=False)
 
@@ -24,8 +19,6 @@ def allow_incomplete() -> AbstractContextManager[None]:
     around calls whose stop reason your code handles, or that set a small token limit on purpose.
     """
     return assigned(is_incomplete_allowed, True)
-
-
 
 
 @contextmanager

@@ -166,10 +166,7 @@ def _warn_outlived() -> None:
 
 def is_observed() -> bool:
     """Return True if the calling code has a meter or a recorder."""
-    return (
-        inherited(current_meter) is not None
-        or inherited(current_recorder) is not None
-    )
+    return inherited(current_meter) is not None or inherited(current_recorder) is not None
 
 
 def decoded(data: bytes | str) -> Json:

@@ -9,12 +9,10 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 
 from agentraft_ray._protocol.messages import Quote
 from agentraft_ray._providers.callers import (
-    AdapterCall,
-    current_adapter_call,
     is_incomplete_allowed,
 )
 from agentraft_ray._providers.estimates import lost_output_tokens, output_tokens_of, tokens_in
@@ -47,7 +45,6 @@ class StepMeter:
         outcomes: Returns the number of recorded calls that have ended.
 
     Attributes:
-        adapters: The calls of adapters that may have pending charges.
         open: The calls in flight.
         rejection: The error for an incomplete response that could not be raised in the step.
         paused: The errors for the paused turns that the step has not continued.
@@ -63,7 +60,6 @@ class StepMeter:
         self._outcomes = outcomes
         self._reply: tuple[str | None, int] = (None, 0)
         self.ctx, self.loop, self.budgeted = ctx, loop, budgeted
-        self.adapters = list[AdapterCall]()
         self.open: set[_Permit] = set()
         self.rejection: Exception | None = None
         self.paused: list[Exception] = []
@@ -137,8 +133,6 @@ class StepMeter:
         """Charge the calls in flight, and return the error that rejects the output, if any."""
         for permit in list(self.open):
             permit.exchange.give_up()
-        for adapter in list(self.adapters):
-            adapter.close()
         return self.hidden() or self.rejection or next(iter(self.paused), None)
 
 
@@ -165,9 +159,6 @@ class _Permit:
         self._can_wait = not is_blocking and (request.is_async or not has_event_loop())
         # A stream may end in another context.
         self._context = origin.context.copy() if origin else submitter or contextvars.copy_context()
-        self._adapter = self._context.get(current_adapter_call)
-        # A framework polls for a background response, and its adapter then charges the usage.
-        self._is_polled = self._adapter is not None and bool(request.body.get("background"))
         self._is_checked = not (
             is_incomplete_allowed.get() or self._context.get(is_incomplete_allowed)
         )
@@ -190,8 +181,6 @@ class _Permit:
             await self._limited.acquire(prompt=self._body, beside=own, can_wait=self._can_wait)
         if self._meter.budgeted is not None:
             await self._reserve(self._meter.budgeted, may_queue=not own)
-        if self._adapter is not None and not self._is_polled:
-            self._adapter.metered.add(self._request.model)
 
     async def _report_releases(self) -> None:
         """End the step's earlier quotes, because a holder of the rate limit may wait for them."""
@@ -248,8 +237,6 @@ class _Permit:
             self._timer = self._meter.loop.call_later(_MAX_UNREAD_S, release_if_unread)
 
     def charge(self, response: ModelResponse | None) -> None:
-        if self._is_polled:
-            return
         usage = None if response is None else response.usage
         if usage is None or not usage.input_tokens + usage.output_tokens:
             if response is not None and _is_refused(response):
@@ -260,17 +247,9 @@ class _Permit:
         cost = self._cost(usage)
         if cost.usd is None:
             warn_unpriced(usage.model or self._request.model, has_tokens=cost.tokens > 0)
-        if self._adapter is None:
-            self._meter.note_direct(cost, usage)
-        else:
-            self._adapter.tokens += cost.tokens
+        self._meter.note_direct(cost, usage)
         self._limited.tokens += cost.tokens
-        book = partial(self._context.copy().run, self._meter.ctx.add_cost, cost, is_extra=True)
-        if self._adapter is None or self._quote is not None:
-            book()  # The cost must be known when the quote ends.
-        else:
-            self._meter.adapters.append(self._adapter)
-            self._adapter.on_close(book)
+        self._context.copy().run(self._meter.ctx.add_cost, cost, is_extra=True)
 
     def replay(self, response: ModelResponse) -> None:
         if response.usage is not None:
@@ -289,7 +268,7 @@ class _Permit:
             self._meter.budgeted.execution.budget.release(self._quote)
 
     def check(self, response: ModelResponse, *, is_abandoned: bool) -> None:
-        if self._adapter is not None or not self._is_answer(response):
+        if not self._is_answer(response):
             return
         self._meter.note_reply(response)
         if response.is_complete or not self._is_checked:
@@ -332,19 +311,14 @@ class _Permit:
 
     def _cost(self, usage: ModelUsage) -> Cost:
         request = self._request
-        # Bedrock's price depends on the requested id, and prices may use a framework's names.
+        # Bedrock's price depends on the requested id.
         served = "" if request.provider == "bedrock" else usage.model
-        aliases = self._adapter.models if self._adapter else ()
-        names = [alias for alias in aliases if alias[1].endswith(request.model)]
-        for provider, model in dict.fromkeys([*names, (request.provider, request.model)]):
-            named = replace(
-                usage,
-                provider=provider or request.provider,
-                model=served or model,
-                requested_model=model,
-                base_url=request.base_url,
-                service_tier=usage.service_tier or request.service_tier,
-            )
-            if (usd := usd_of(named, self._meter.ctx.prices)) is not None:
-                break
-        return Cost(usage.input_tokens + usage.output_tokens, usd)
+        named = replace(
+            usage,
+            provider=request.provider,
+            model=served or request.model,
+            requested_model=request.model,
+            base_url=request.base_url,
+            service_tier=usage.service_tier or request.service_tier,
+        )
+        return Cost(usage.input_tokens + usage.output_tokens, usd_of(named, self._meter.ctx.prices))

@@ -120,10 +120,7 @@ class StepRecorder:
 
     def is_responsible(self) -> bool:
         """Return False in a child run or a guard's rule."""
-        return (
-            current_meter.get() is self._meter
-            and not self._journal.scope.is_in_guard
-        )
+        return current_meter.get() is self._meter and not self._journal.scope.is_in_guard
 
     async def finish(self) -> None:
         """End the recording of a function that has returned."""
