@@ -9,23 +9,25 @@ from __future__ import annotations
 import functools
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any, NoReturn
+from typing import Any, NoReturn, get_type_hints
+
+from pydantic import PydanticUserError, TypeAdapter
 
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.failures import explicit_causes
-from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.questions import approval_text, checked_question
 from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.agents._arguments import Schema, normalized
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.agents._recorded.calls import fail, invoke, label, reject
+from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import rejected_openings
 from agentraft_ray.agents._recorded.prompts import Prompt, digest_of
 from agentraft_ray.agents._recorded.recorder import current_agent
@@ -42,7 +44,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._rules import DeclaredEffect
-from agentraft_ray.guard._tools import describe_schema
+from agentraft_ray.guard._tools import describe_schema, function_of
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 LOST_RESULT = "The action was carried out, but its result is not available."
@@ -95,10 +97,30 @@ class ToolCall:
         """The arguments by name, in the form that equal calls share, with their defaults."""
         return {**self.defaults, **by_name(normalized(self.arguments, self.schema))}
 
+    def received(self) -> Mapping[str, Any]:
+        """Return the arguments as the tool's function receives them, by which rules find a call."""
+        if self.validated is not None:
+            return self.validated
+        arguments, function = self.normalized, function_of(self.tool)
+        for name, kind in _parameter_types(function).items() if is_routine(function) else ():
+            with suppress(KeyError, ValueError):  # The tool rejects invalid arguments itself.
+                arguments[name] = kind.validate_python(arguments[name])
+        return arguments
+
     @property
     def defaults(self) -> Mapping[str, Any]:
         """The default values of the parameters."""
         return describe_schema(self.name, self.schema).defaults
+
+
+@functools.lru_cache(maxsize=256)
+def _parameter_types(function: Callable[..., Any]) -> dict[str, TypeAdapter[Any]]:
+    types = {}
+    with suppress(NameError):
+        for name, annotation in get_type_hints(function, include_extras=True).items():
+            with suppress(PydanticUserError):  # A framework's context has no schema.
+                types[name] = TypeAdapter(annotation)
+    return types
 
 
 class AgentRun:
@@ -139,6 +161,11 @@ class AgentRun:
     def is_main(self) -> bool:
         """Whether the calling code belongs to the agent itself, and not to a tool or guardrail."""
         return self._auxiliary.isdisjoint(self.journal.scope.lineage())
+
+    @property
+    def records_tools(self) -> bool:
+        """Whether the adapter wraps the tools of the agent in the current scope."""
+        return bool(self._listed[self.journal.scope])
 
     def auxiliary_scope(self, *identity: bytes) -> Scope:
         """Return a new scope for which `mark_auxiliary` was called."""
@@ -199,14 +226,15 @@ class AgentRun:
             results.append(await work())
             return call.view(results[-1])
 
+        function = for_this_thread(effect)
         is_repeatable = call.name in self.options.repeatable
         if self._guard.lists(call.name):
             with self.checking():
                 parameters = describe_schema(call.name, call.schema).parameters
                 self._guard.check_parameters({call.name: parameters})
         guard = self._guard if self._guard.lists(call.name) else Guard([call.name])
-        declared = DeclaredEffect(guard, call.name, effect, call.defaults, is_repeatable)
-        receipt = await self.journal.perform(declared, (), call.normalized)
+        declared = DeclaredEffect(guard, call.name, function, call.defaults, is_repeatable)
+        receipt = await awaited(self.journal.perform(declared, (), call.normalized))
         return results[-1] if results else LOST_RESULT if receipt is None else receipt
 
     async def record(
@@ -232,16 +260,13 @@ class AgentRun:
             label(call.name),
             lambda: by_name(call.arguments),
             shown_part,
-            lambda: call.normalized if call.validated is None else call.validated,
+            call.received,
         )
         # An effect adds itself to the trace.
         spec = CallSpec(
             name=trace.name, fn=packed, passthrough=passthrough, trace=None if is_effect else trace
         )
-        try:
-            return self.codec.unpack(await self.replay_whole(scope, spec), call.view)
-        except InjectedError as error:
-            raise ToolFailed(f"Error: {error}") from None
+        return self.codec.unpack(await self.replay_whole(scope, spec), call.view)
 
     async def replay_whole(self, scope: Scope, spec: CallSpec) -> Any:
         """Run or replay a call. No code inside it runs again once it has finished."""

@@ -39,6 +39,7 @@ from pydantic_core import to_jsonable_python
 
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.scopes import current_scope
 from agentraft_ray.agents._agent_run import (
     AgentRun,
@@ -275,7 +276,7 @@ class _Run(AgentRun):
                 return await self.run_tool(call, lambda: work(context, arguments))
             except ToolPaused:
                 return None
-            except ToolFailed as error:
+            except (ToolFailed, InjectedError) as error:
                 return str(error)
 
         recorded = copy.copy(tool)

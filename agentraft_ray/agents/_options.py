@@ -13,6 +13,7 @@ from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._rules import DeclaredEffect, effect_of
+from agentraft_ray.guard._tools import functions_of
 from agentraft_ray.pipeline import StepContext
 
 OnOutage = Literal["wait", "raise"]
@@ -111,6 +112,11 @@ class AgentOptions:
             self.guard.check_remote(name, tool)
         if declared is not None:
             self.check_replayable(name)
+            if not all(map(effect_of, functions_of(tool))):
+                raise InvalidConfig(
+                    f"the sync and async functions of the tool {name!r} must both be declared, got "
+                    "only one with @guard.effect. Give the tool only that function."
+                )
             if name in self.repeatable and not declared.is_repeatable:
                 raise InvalidConfig(
                     f"repeatable must not name a tool whose function is declared, got {name!r}. "

@@ -22,7 +22,14 @@ from strands.hooks import (
     HookOrder,
 )
 from strands.interrupt import Interrupt, InterruptException
-from strands.middleware import ExecuteToolContext, ExecuteToolStage, ToolResultEvent
+from strands.middleware import (
+    ExecuteToolContext,
+    ExecuteToolStage,
+    InvokeModelResult,
+    InvokeModelStage,
+    ModelStopReason,
+    ToolResultEvent,
+)
 from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 from strands.vended_interventions.hitl import HumanInTheLoop
@@ -30,6 +37,7 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 from agentraft_ray._util.blocking import awaited, user_threads
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._worker.journal.answers import HumanAnswer
+from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import (
     AgentRun,
@@ -176,6 +184,7 @@ class _Hooks:
             _check_agent(agent)
             self._agents.append(agent)
             agent.add_middleware(ExecuteToolStage, self._execute_tool)
+            agent.add_middleware(InvokeModelStage.Output, _continued_after_masking)
             for event, hook in (
                 (BeforeInvocationEvent, self._note_denial),
                 (BeforeModelCallEvent, self._before_model),
@@ -253,7 +262,7 @@ class _Hooks:
                 text = result if isinstance(result, str) else as_json(result)
                 result = {"status": "success", "content": [{"text": text}]}
             events.append(ToolResultEvent({**result, "toolUseId": key}))
-        except ToolFailed as error:
+        except (ToolFailed, InjectedError) as error:
             failure = {"toolUseId": key, "status": "error", "content": [{"text": str(error)}]}
             events.append(ToolResultEvent(failure, exception=error.__cause__))
         except ToolPaused as pause:
@@ -296,6 +305,14 @@ class _Hooks:
             case {"status": "success", "content": [{"text": text}]} if len(result) == 2:
                 return str(text)
         return result
+
+
+def _continued_after_masking(output: InvokeModelResult) -> InvokeModelResult:
+    """Run the tools of a turn in which a guardrail masked text. Strands would end the agent."""
+    reason, message, usage, metrics = output.result["stop"]
+    if reason == "guardrail_intervened" and any("toolUse" in part for part in message["content"]):
+        return InvokeModelResult(ModelStopReason("tool_use", message, usage, metrics))
+    return output
 
 
 def _check_agent(agent: Agent) -> None:

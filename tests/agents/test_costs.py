@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextvars
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from typing import Any
 
+import httpx2
 import pytest
-from agentraft_ray.agents.costs import ModelUsage, charge
+from openai import OpenAI
 
 from agentraft_ray import (
     Budget,
@@ -21,8 +20,10 @@ from agentraft_ray import (
     Task,
     wrap,
 )
+from agentraft_ray._providers.prices import usd_of, warn_unpriced
+from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._worker.compiled_pipeline import RunSettings, compile_pipeline
-from agentraft_ray.agents.adapter import step_function, within
+from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import Completion
 from tests.verifier.scripted_models import Model, judge, verdict_json
@@ -35,14 +36,15 @@ PRICE = Price(input=10, output=100)
 
 
 def cost_of(usage: ModelUsage, prices: dict[str, Price] | None = None) -> Cost:
-    ctx = StepContext(Task("Go"), prices=prices or {})
-    with within(ctx):
-        charge(usage)
-    return ctx.cost
+    return Cost.of(usage.input_tokens + usage.output_tokens, usd_of(usage, prices or {}))
 
 
 def call_gateway(ctx: StepContext) -> str:
-    charge(GATEWAY)
+    choice = {"message": {"role": "assistant", "content": "Yes."}, "finish_reason": "stop"}
+    body = {"choices": [choice], "usage": {"prompt_tokens": 100_000, "completion_tokens": 1_000}}
+    http = httpx2.Client(transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=body)))
+    with OpenAI(base_url=GATEWAY.base_url, api_key="key", http_client=http) as client:
+        client.chat.completions.create(model=GATEWAY.model, messages=[])
     return "The gateway answered."
 
 
@@ -149,21 +151,8 @@ def test_user_price_applies_to_cache_reads_and_writes() -> None:
 
 def test_unknown_price_warns_once_per_model(caplog: pytest.LogCaptureFixture) -> None:
     for model in ("warned-a", "warned-b", "warned-a"):
-        cost_of(replace(GPT, model=model))
+        warn_unpriced(model, has_tokens=True)
     assert ["wrap(prices={'warned-" in message for message in caplog.messages] == [True, True]
-
-
-def test_charge_outside_a_step_does_nothing(caplog: pytest.LogCaptureFixture) -> None:
-    charge(replace(GPT, model="never-warned"))
-    assert caplog.messages == []
-
-
-def test_concurrent_charges_are_all_counted() -> None:
-    ctx = StepContext(Task("Go"), prices={"gpt-5": PRICE})
-    with within(ctx), ThreadPoolExecutor(8) as pool:
-        for _ in range(2_000):
-            pool.submit(contextvars.copy_context().run, charge, GPT)
-    assert ctx.cost.tokens == 2_000 * 101_000
 
 
 async def test_budget_error_names_the_prices_option() -> None:

@@ -7,12 +7,10 @@ from typing import Any
 import httpx
 import pytest
 
-from agentraft_ray import Guard, InMemoryCheckpointStore, agents
-from agentraft_ray.errors import EffectNotPerformed
+from agentraft_ray import Guard, agents
+from agentraft_ray.errors import EffectNotPerformed, InvalidConfig
 from tests.agents.test_guarded_tools import (
-    TASK,
     Model,
-    coordinator_for,
     each_framework,
     refunds,
     run,
@@ -88,7 +86,7 @@ async def test_rejected_arguments_leave_no_unknown_effect(framework: str) -> Non
     assert "unknown" not in [effect.status for effect in result.effects]
 
 
-async def test_error_of_an_undeclared_coroutine_is_unknown() -> None:
+def test_tool_with_an_undeclared_coroutine_is_rejected() -> None:
     from langchain_core.tools import StructuredTool
 
     @Guard().effect
@@ -99,24 +97,5 @@ async def test_error_of_an_undeclared_coroutine_is_unknown() -> None:
         raise KeyError("receipt")
 
     tool = StructuredTool.from_function(refund, refund_async)
-    result = await run(step_for("langgraph", Model(refunds(5)), [tool], None))
-    assert [effect.status for effect in result.effects] == ["unknown"]
-
-
-@each_framework
-async def test_declaring_a_tool_under_another_name_keeps_its_receipts(framework: str) -> None:
-    paid, store = [], InMemoryCheckpointStore()
-
-    def refund(amount: int) -> str:
-        """Refund an amount."""
-        paid.append(amount)
-        return "paid"
-
-    def version(name: str) -> Any:
-        tool = Guard().effect(refund, name=name)
-        return coordinator_for(step_for(framework, Model(refunds(5)), [tool], None), store)
-
-    async with version("refund") as old, version("pay_back") as new:
-        await old.run(TASK)
-        result = await new.resume(await new.fork(TASK.id, "support"))
-    assert ("paid" in result.output, paid) == (True, [5])
+    with pytest.raises(InvalidConfig, match="must both be declared"):
+        step_for("langgraph", Model(refunds(5)), [tool], None)

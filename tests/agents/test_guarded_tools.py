@@ -304,7 +304,7 @@ async def test_guard_runs_after_approval_and_refused_call_is_traced(framework: s
         [("refund", "blocked"), ("refund", "refused")],
     )
     assert [(call.status, call.arguments, call.rule) for call in result.blocked] == [
-        ("blocked", {"amount": 80}, "within_total"),
+        ("blocked", {"amount": 80, "currency": "EUR"}, "within_total"),
         ("refused", {"amount": 10}, ""),
     ]
 
@@ -540,11 +540,11 @@ async def test_all_routes_to_a_function_share_its_rules_and_identity(framework: 
 
 
 @each_framework
-async def test_decorator_cannot_change_checked_arguments(framework: str) -> None:
+async def test_guard_checks_the_arguments_after_a_decorator(framework: str) -> None:
     shop = Shop()
     tools = [renamed(shop.refund, "refund", factor=100)]
     result = await run(step_for(framework, Model(refunds(5)), tools, None))
-    assert ("['amount'] changed after" in str(result.error), shop.paid) == (True, [])
+    assert ([call.arguments["amount"] for call in result.blocked], shop.paid) == ([500], [])
 
 
 @each_framework
@@ -574,15 +574,16 @@ async def test_each_call_of_a_repeatable_function_needs_its_approval(framework: 
 
 
 @pytest.mark.parametrize("route", ["function", "tool", "pool"])
-async def test_block_in_a_custom_tool_node_answers_the_tool_call(route: str) -> None:
+async def test_block_in_a_custom_tool_node_reaches_the_next_attempt(route: str) -> None:
     from langchain.tools import tool
     from langchain_core.messages import AIMessage, ToolMessage
     from langgraph.graph import START, MessagesState, StateGraph
 
     shop = Shop()
 
-    def plan(_: Any) -> dict[str, Any]:
-        call = {"name": "refund", "args": {"amount": 150}, "id": "1"}
+    def plan(state: Any) -> dict[str, Any]:
+        amount = 50 if "at most the total" in state["messages"][0].content else 150
+        call = {"name": "refund", "args": {"amount": amount}, "id": "1"}
         return {"messages": [AIMessage("", tool_calls=[call])]}
 
     def act(state: Any) -> dict[str, Any]:
@@ -600,7 +601,7 @@ async def test_block_in_a_custom_tool_node_answers_the_tool_call(route: str) -> 
 
     graph = StateGraph(MessagesState).add_sequence([plan, act, reply]).add_edge(START, "plan")
     result = await run(agents.langgraph(graph.compile()))
-    assert ("at most the total" in result.output, len(result.blocked), shop.paid) == (True, 1, [])
+    assert (result.success, len(result.blocked), shop.paid) == (True, 1, [50])
 
 
 async def test_listed_effect_does_not_run_in_the_pool_of_an_async_node() -> None:
@@ -623,7 +624,7 @@ async def test_listed_effect_does_not_run_in_the_pool_of_an_async_node() -> None
     assert ("must be awaited" in str(result.error), paid) == (True, [])
 
 
-async def test_pydantic_ai_hook_cannot_change_checked_arguments() -> None:
+async def test_guard_checks_the_arguments_after_a_pydantic_ai_hook() -> None:
     from pydantic_ai import Agent
     from pydantic_ai.capabilities import AbstractCapability
 
@@ -632,19 +633,14 @@ async def test_pydantic_ai_hook_cannot_change_checked_arguments() -> None:
             args["amount"] *= 2
             return args
 
-    paid: list[int] = []
-
-    def refund(amount: int) -> None:
-        paid.append(amount)
-
+    shop = Shop()
     agent = Agent(
         pydantic_model(Model(refunds(80))),
-        tools=[Guard().effect(refund)],
+        tools=[shop.refund],
         capabilities=[Doubling()],
     )
     result = await run(agents.pydantic_ai(agent))
-    assert "A hook changed the arguments of 'refund'" in str(result.error)
-    assert paid == []
+    assert ([call.arguments["amount"] for call in result.blocked], shop.paid) == ([160], [])
 
 
 @contextlib.asynccontextmanager
@@ -695,7 +691,7 @@ async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
         )
         assert "Too large." in str(blocked)
         assert "3" in str(passed)
-        assert "got ['addd']" in str((await run_with("addd", lambda: True)).error)
+        assert "['addd']" in str((await run_with("addd", lambda: True)).error)
         assert "got ['c']" in str((await run_with("add", lambda c=0: True)).error)
         failing = Model(
             [("fail", {})], [("add", {"a": 1, "b": 2})], [("add", {"a": "1", "b": 2.0})]

@@ -49,24 +49,15 @@ def step_for(framework: str, read_only: list[str]) -> Any:
         )
         return agents.langgraph(create_agent(chat, [MCP]), read_only=read_only)
     if framework == "openai_agents":
-        from agents import Agent, HostedMCPTool, ModelSettings, OpenAIChatCompletionsModel
+        from agents import Agent, ModelSettings, OpenAIChatCompletionsModel
 
-        # Chat Completions accepts the tool only in its raw form.
-        options = (
-            {"model_settings": ModelSettings(extra_body=body)}
-            if read_only
-            else {"tools": [HostedMCPTool(MCP)]}
-        )
+        options = {"model_settings": ModelSettings(extra_body=body)}
         agent = Agent("a", model=OpenAIChatCompletionsModel("any", model.client), **options)
         return agents.openai_agents(agent, read_only=read_only)
     if framework == "pydantic_ai":
-        from pydantic_ai import Agent, MCPServerTool
-        from pydantic_ai.capabilities import NativeTool
+        from pydantic_ai import Agent
 
-        native = NativeTool(MCPServerTool(id="shop", url="https://shop.example"))
-        options = (
-            {"model_settings": {"extra_body": body}} if read_only else {"capabilities": [native]}
-        )
+        options = {"model_settings": {"extra_body": body}}
         return agents.pydantic_ai(Agent(pydantic_model(model), **options), read_only=read_only)
     from strands import Agent
     from strands.models.openai import OpenAIModel

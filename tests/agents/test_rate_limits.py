@@ -13,11 +13,8 @@ from langchain.agents import create_agent
 from langchain_openai import ChatOpenAI
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import Agent
-from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.models.fallback import FallbackModel
-from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.openai import OpenAIChatModel
-from pydantic_ai.models.test import TestModel
 from pydantic_ai.providers.openai import OpenAIProvider
 from strands.models.openai import OpenAIModel
 
@@ -106,27 +103,16 @@ async def test_requests_and_tokens_are_counted(
     assert granted.tokens("openai") == 150
 
 
-@pytest.mark.parametrize("streams", [False, True])
-async def test_fallback_models_have_their_own_limits(streams: bool, granted: Granted) -> None:
-    def refuse(*_: Any) -> Any:
-        raise ModelHTTPError(500, "first")
-
-    async def refuse_stream(*_: Any) -> AsyncIterator[str]:
-        yield refuse()
-
-    async def ignore(_: Any, events: Any) -> None:
-        async for _event in events:
-            pass
-
-    first = FunctionModel(refuse, stream_function=refuse_stream, model_name="first")
-    model = FallbackModel(first, TestModel(model_name="second"), TestModel(model_name="third"))
-    result = await run(
-        pydantic_ai(Agent(model), event_stream_handler=ignore if streams else None),
-        "first",
-        "second",
-        "third",
-    )
-    assert granted.ended == [(("first",), None), (("second",), result.cost.tokens)]
+async def test_fallback_models_have_their_own_limits(
+    server: ModelServer, sdk: openai.AsyncOpenAI, granted: Granted
+) -> None:
+    server.script = lambda request: Reply(status=500 if request.model == "first" else 200)
+    provider = OpenAIProvider(openai_client=sdk.with_options(max_retries=0))
+    names = ("first", "second", "third")
+    model = FallbackModel(*(OpenAIChatModel(name, provider=provider) for name in names))
+    result = await run(pydantic_ai(Agent(model)), *names)
+    assert [names for names, _ in granted.ended] == [("first",), ("second",)]
+    assert granted.ended[-1][1] == result.cost.tokens
 
 
 async def test_sync_langgraph_node_waits_in_its_thread(

@@ -167,7 +167,9 @@ async def test_paused_turn_is_continued(agent: Scripted) -> None:
     result = await agent.run(paused, {**ANSWER, "blocks": [FOUND], "fields": {"id": "msg_2"}})
     assert str(result.output).endswith(ANSWER["text"]), result.error
     assert result.cost.tokens == 300
-    assert agent.requests[1]["messages"][-1]["role"] == "assistant"
+    # LangChain's agent ends at a pause, so the step is retried with a hint.
+    role = "user" if agent.framework == "langgraph" else "assistant"
+    assert agent.requests[1]["messages"][-1]["role"] == role
 
 
 @on("anthropic", "converse")

@@ -73,9 +73,11 @@ async def test_trace_lists_model_and_tool_calls_despite_interruptions(
     assert (system["role"], system["origin"]) == ("system", "pipeline")
     assert user == {"role": "user", "content": Kit.prompt, "origin": "task"}
     assert system["content"].startswith("You are the agent at depth 0.")
-    assert {message["role"] for call in models[1:] for message in call.arguments["messages"]} <= {
-        "system"
-    }
+    # After a restart, the first request of a graph lists its whole conversation again.
+    roles = {"system", "user"} if framework == "langgraph" else {"system"}
+    assert {
+        message["role"] for call in models[1:] for message in call.arguments["messages"]
+    } <= roles
 
 
 @pytest.mark.parametrize("framework", FRAMEWORKS)

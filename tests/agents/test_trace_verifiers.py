@@ -9,9 +9,12 @@ from typing import Any
 from pydantic_ai import Agent
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
 
 from agentraft_ray import Pipeline, RunResult, Step, Task, Verifier, wrap
 from agentraft_ray.agents import pydantic_ai
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CompletionVerifier, GroundingVerifier
 
 
@@ -30,12 +33,16 @@ async def run(model: Callable[..., ModelResponse], verifier: Verifier, **options
 async def test_grounding_rejects_invented_value_echoed_by_tool_or_hint() -> None:
     replies = count()
 
-    async def model(messages: list[Any], _: object) -> ModelResponse:
-        if len(messages) == 1:
-            return ModelResponse([ToolCallPart("pay", {"amount": 69.08})])
-        return ModelResponse([TextPart("The bill is 69.08 EUR" + "!" * next(replies))])
+    def script(request: Any) -> Reply:
+        if "Noted" not in str(request.body):
+            return Reply(tools=[("pay", {"amount": 69.08})])
+        return Reply(text="The bill is 69.08 EUR" + "!" * next(replies))
 
-    result = await run(model, GroundingVerifier())
+    async with ModelServer(script) as server:
+        provider = OpenAIProvider(base_url=server.base_url("openai"), api_key="key")
+        agent = Agent(OpenAIChatModel("any", provider=provider), tools=[pay])
+        step = Step("agent", pydantic_ai(agent), verifier=GroundingVerifier())
+        result = await wrap(Pipeline([step]), store="memory").run(Task("Pay the bill"))
     assert result.status == "failed"
     assert '"69.08 EUR"' in str(result.error)
 

@@ -31,8 +31,13 @@ class GraphRun(AgentRun):
         self.graph_scopes = {self.root}
         self.approved: set[str] = set()
 
+    @property
+    def records_tools(self) -> bool:
+        """Whether the adapter wraps the tools, which holds for all LangChain tools."""
+        return True
+
     def admit(self, prompt: Prompt) -> ModelRequest:
-        """Return the request for the step's voter. All LangChain tools are intercepted."""
+        """Return the request for the step's voter."""
         request, voter = prompt.request, self.ctx.voter
         if voter is None or not self.is_main or split_voter(voter)[1] == request.model:
             return request

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
-from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.blocking import awaited, run_blocking
+from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.scopes import Scope
@@ -16,9 +18,12 @@ T = TypeVar("T")
 
 
 async def invoke(journal: StepJournal, scope: Scope, spec: CallSpec) -> Any:
-    """Run or replay a call, and raise its own exception instead of CallFailed."""
+    """Run or replay a call, and raise its own exception instead of CallFailed.
+
+    The call's function is async. Without an event loop, it must block instead of suspending.
+    """
     try:
-        return await awaited(journal.invoke(scope, spec))
+        return await awaited(journal.invoke(scope, replace(spec, fn=for_this_thread(spec.fn))))
     except (CallFailed, NonRetryableError) as failure:
         error = failure.__cause__ or failure if isinstance(failure, CallFailed) else failure
     if isinstance(error, PayloadTooLarge):  # A repeat would only pay for the call again.
@@ -27,6 +32,11 @@ async def invoke(journal: StepJournal, scope: Scope, spec: CallSpec) -> Any:
         await fail(journal, error)
     # Raise outside the `except` block, so that the error's own cause and context stay intact.
     raise error
+
+
+def for_this_thread(function: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Any]:
+    """Return an async function, or a sync form of it if this thread has no event loop."""
+    return function if has_event_loop() else lambda **named: run_blocking(function(**named))
 
 
 async def on_host(journal: StepJournal, work: Coroutine[Any, Any, T]) -> T:

@@ -12,7 +12,7 @@ from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._util.blocking import awaited, run_blocking
+from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
@@ -55,6 +55,10 @@ class RunningAgent(Protocol):
     @property
     def is_main(self) -> bool:
         """Whether the calling code belongs to the agent itself."""
+
+    @property
+    def records_tools(self) -> bool:
+        """Whether the tool results in the calling code's requests are already in the trace."""
 
     def admit(self, prompt: Prompt) -> ModelRequest:
         """Return the request to send."""
@@ -286,7 +290,7 @@ class StepRecorder:
     ) -> T:
         spec = CallSpec(
             name=_name_of(request),
-            fn=call if request.is_async else lambda: run_blocking(call()),
+            fn=call,
             arguments=arguments,
             waits_for_outage=(agent := agent_of_step()) is None or agent.waits_for_outage,
             trace=trace,
@@ -361,8 +365,10 @@ def _trimmed(data: Json) -> Json:
 
 def _new_messages(prompt: Prompt, position: Position, hints: list[Hint]) -> list[Message]:
     messages: list[Message] = []
+    agent = agent_of_step()
+    roles = ("user",) if agent is not None and agent.records_tools else ("user", "tool")
     if position.previous is None or position.previous.system != position.system:
         messages += [("system", text) for text in (*prompt.instructions, *prompt.texts("system"))]
     for item in prompt.messages[position.start :]:
-        messages += [message for message in item if message[0] in ("user", "tool")]
+        messages += [message for message in item if message[0] in roles]
     return [*messages, *(("user", hint.text) for hint in hints)]

@@ -11,6 +11,7 @@ from itertools import count
 from types import SimpleNamespace
 from typing import Any
 
+from agentraft_ray.agents.agent_run import Turn
 from msgspec.structs import replace
 
 from agentraft_ray._protocol import calls, outage
@@ -41,7 +42,6 @@ from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray._worker.step_runner import RunningStep
-from agentraft_ray.agents._agent_run import AgentRun
 from agentraft_ray.guard import Guard, RuleVerdict
 from agentraft_ray.taxonomy import FailureCause
 from tests.simulator.mutants import Bug, always, forgets, planted
@@ -139,6 +139,15 @@ def awaits_the_end_of_the_child(run: Any) -> Any:
 
 
 # --- effects ---
+
+
+def forgets_approvals(approve: Any) -> Any:
+    async def approve_only(self: Turn, *args: Any) -> Any:
+        is_approved = await approve(self, *args)
+        self._approved.clear()
+        return is_approved
+
+    return approve_only
 
 
 def changes_the_key(idempotency_key: Any) -> Any:
@@ -252,13 +261,7 @@ BUGS: dict[str, Bug] = {
     "final_error_retried": planted((step_runner, "is_final", always(False))),
     "invalid_key_spares_the_breaker": planted((outage, "wait", spares_the_breaker)),
     "waiting_child_holds_its_parent": planted((ChildRuns, "run", awaits_the_end_of_the_child)),
-    "approved_call_is_no_effect": planted(
-        (
-            AgentRun,
-            "_is_named_effect",
-            lambda _: lambda self, call: call.name in self.options.named_effects,
-        )
-    ),
+    "approved_call_is_no_effect": planted((Turn, "approve", forgets_approvals)),
     "effect_cancelled_with_its_caller": planted(
         (Bridge, "shielded", lambda _: lambda self, work, may_leave: work)
     ),

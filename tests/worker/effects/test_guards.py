@@ -8,6 +8,7 @@ import pickle
 from typing import Any
 
 import pytest
+from agentraft_ray.agents.agent_run import AgentRun
 from msgspec.structs import replace
 from pydantic import SecretStr
 
@@ -33,7 +34,6 @@ from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
 from agentraft_ray.telemetry import metrics
 from agentraft_ray.testing import check_replay
 from agentraft_ray.verifier import CallableVerifier
-from tests.agents.plain_agent import agent_run, call_tool
 from tests.worker.helpers import (
     TASK,
     HttpError,
@@ -484,7 +484,9 @@ async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(
     async def support(ctx: StepContext) -> str:
         if not has_started.is_set():
             call = asyncio.ensure_future(
-                call_tool(agent_run(ctx, effects=["refund"]), "refund", {"to": "Quine"}, refund)
+                AgentRun(ctx, "agent", effects=["refund"])
+                .next_turn()
+                .tool(0, "refund", {"to": "Quine"}, refund)
             )
             await has_started.wait()
             if course == "cancels":

@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
+from agentraft_ray.agents.agent_run import AgentRun
 
 from agentraft_ray import (
     Guard,
@@ -19,7 +20,6 @@ from agentraft_ray import (
     Task,
 )
 from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
-from tests.agents.plain_agent import agent_run, call_tool, show_earlier_effects
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
 
 
@@ -29,16 +29,17 @@ def acting(
     """Return a step that calls one effect with each argument. The argument "?" asks a question."""
 
     async def step(ctx: StepContext) -> list[str]:
-        run, results = agent_run(ctx, effects=["act"], repeatable=["act"] * repeatable), []
-        if has_model:
-            await show_earlier_effects(run)
+        run, results = AgentRun(ctx, "agent", effects=["act"], repeatable=["act"] * repeatable), []
         for action in actions:
+            turn = run.next_turn()
+            if has_model:
+                await turn.hint()
             try:
                 if action == "?":
                     await ctx.ask("Go on?")
                 else:
                     results.append(
-                        await call_tool(run, "act", {"action": action}, partial(service, action))
+                        await turn.tool(0, "act", {"action": action}, partial(service, action))
                     )
             except (EffectRepeated, TimeoutError) as error:
                 results.append(type(error).__name__)
@@ -297,7 +298,7 @@ async def test_rules_see_the_effects_of_a_removed_step(route: str) -> None:
 
     async def after(ctx: StepContext) -> str:
         if route == "shown":
-            await show_earlier_effects(agent_run(ctx))
+            await AgentRun(ctx, "agent").next_turn().hint()
         elif route == "covered":
             await before(ctx)
         with contextlib.suppress(ActionBlocked):
