@@ -17,7 +17,13 @@ from agentraft_ray._engine.budgets.accounts import VERDICT_ENDED
 from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._engine.manager import OUTAGES, AtCapacity, RunManager
 from agentraft_ray._engine.manager.tasks import BackgroundTasks
-from agentraft_ray._protocol.messages import Announce, Call, CallAcknowledged, StepCalled
+from agentraft_ray._protocol.messages import (
+    Announce,
+    Call,
+    CallAcknowledged,
+    FindEffect,
+    StepCalled,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.process_permits import warn_unused
 from agentraft_ray._util.retries import retry
@@ -350,6 +356,13 @@ class CoordinatorActor(ControlledActor):
         await self._ready()
         live = self.scheduler.runs.get(run_id)
         return encode(None if live is None else await live.outputs.fetch_call(position))
+
+    async def find_effect(self, run_id: str, message: bytes) -> bytes:
+        """Return an encoded `EffectStatus`, or an encoded None if the step's attempt is over."""
+        await self._ready()
+        live = self.scheduler.runs.get(run_id)
+        request: tuple[Call, FindEffect] = decode(message, tuple[Call, FindEffect])
+        return encode(None if live is None else live.find_effect(*request))
 
     async def lease_entities(self, run_id: str, message: bytes) -> bytes:
         """Perform a step's operation on entity leases, and return the encoded `LeaseReply`."""

@@ -18,7 +18,9 @@ from typing import Any
 from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
-    InnerCall,
+    EffectStatus,
+    FindEffect,
+    JournalRequest,
     LedgerView,
     StepCalled,
     StepRaised,
@@ -122,7 +124,7 @@ class CoordinatorRecorder:
         self._call = call
 
     async def record(
-        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int, usage: Usage
+        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: Usage
     ) -> CallAcknowledged | None:
         """Record calls in the run's log, and return the coordinator's acknowledgement.
 
@@ -130,7 +132,7 @@ class CoordinatorRecorder:
         """
         answer: CallAcknowledged | None = decode(
             await self._request(
-                "record", encode(StepCalled(self._call, 0, events, cost, sequence, usage))
+                "record", encode(StepCalled(self._call, 0, requests, cost, sequence, usage))
             ),
             CallAcknowledged | None,
         )
@@ -153,6 +155,12 @@ class CoordinatorRecorder:
     ) -> RunResult:
         """Run a pipeline as a child run and return its result."""
         return await self._children().run(pipeline, task, run_id, budget, self._run_id, mode)
+
+    async def find_effect(self, request: FindEffect) -> EffectStatus | None:
+        """Return the status of an effect, or None if the attempt is over."""
+        reply = await self._request("find_effect", encode((self._call, request)))
+        status: EffectStatus | None = decode(reply, EffectStatus | None)
+        return status
 
     async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""

@@ -19,7 +19,15 @@ from agentraft_ray.errors import AgentRaftError
 __all__ = ["BATCHED_METHODS", "CallClient", "CallServer"]
 
 BATCHED_METHODS = frozenset(
-    {"lease_entities", "ledger", "permit_verdict", "record", "recorded", "report_overload"}
+    {
+        "find_effect",
+        "lease_entities",
+        "ledger",
+        "permit_verdict",
+        "record",
+        "recorded",
+        "report_overload",
+    }
 )
 """The coordinator's methods that steps and verifiers call. They accept and return plain values."""
 

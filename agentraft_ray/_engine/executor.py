@@ -17,7 +17,9 @@ from agentraft_ray._protocol.messages import (
     AnyEvent,
     Call,
     CallAcknowledged,
-    InnerCall,
+    EffectStatus,
+    FindEffect,
+    JournalRequest,
     LedgerView,
     RunStep,
     StepCalled,
@@ -113,11 +115,11 @@ class LocalRecorder:
         self._manager = manager
 
     async def record(
-        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int, usage: Usage
+        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: Usage
     ) -> CallAcknowledged | None:
         """Durably append journal events. Return None if the attempt was abandoned."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()
-        run, event = self._run, StepCalled(self._call, 0, events, cost, sequence, usage)
+        run, event = self._run, StepCalled(self._call, 0, requests, cost, sequence, usage)
         self._manager.appends.after(self._manager.scheduler.record, run, event, done)
         return await self._manager.accounts.update(run, event, await done)
 
@@ -137,6 +139,10 @@ class LocalRecorder:
         return await self._run.hosted.children.run(
             pipeline, task, run_id, budget, self._run.run_id, mode
         )
+
+    async def find_effect(self, request: FindEffect) -> EffectStatus | None:
+        """Return the status of an effect, or None if the attempt is over."""
+        return self._run.find_effect(self._call, request)
 
     async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""

@@ -570,9 +570,7 @@ def _later_effects(
     These records keep the fork from repeating the effects. They carry no cost.
     """
     calls = [
-        record
-        for record in shared
-        if isinstance(record, CallRecorded) and record.stage not in ("reused", "waived")
+        record for record in shared if isinstance(record, CallRecorded) and record.stage != "reused"
     ]
     known = {record.id: record for record in calls if record.kind in ("effect", "run")}
     last = [

@@ -27,13 +27,17 @@ from agentraft_ray._protocol.messages import (
     AnyEvent,
     Call,
     CallAcknowledged,
+    CallEvent,
     CancelAttempt,
+    EffectStatus,
+    FindEffect,
     OpenBreaker,
     PermitDenied,
     PermitGranted,
     Ready,
     ReleasePermit,
     RunStep,
+    StartEffect,
     StepCalled,
     StepRaised,
     StepReturned,
@@ -130,7 +134,6 @@ class ActiveRun:
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
         self.is_metered = bool(self.batch or limits_spending(self.machine))
-        self.machine.code_of = hosted.code_of
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
         self.commits: Commits | None = None  # set by hosts that build the run's result
@@ -190,6 +193,12 @@ class ActiveRun:
         if self.trace is not None:
             self.trace.appended(ready.decided)
         return ready.commands, commits
+
+    def find_effect(self, call: Call, request: FindEffect) -> EffectStatus | None:
+        """Return an effect's status according to the log, or None if the attempt is over."""
+        if self.is_gone:
+            return None
+        return self.machine.find_effect(call, request, self.acknowledged.index)
 
     def call_acknowledged(self, answer: CallAcknowledged) -> None:
         """Resume the step that is waiting for its journal events to be stored."""
@@ -766,10 +775,16 @@ def _shows_overload(event: AnyEvent) -> bool:
 
 
 def _shows_effect(event: StepCalled) -> bool:
+    """Return True if a step starts an effect, or a child run of it has ended with actions."""
     return any(
-        (inner.kind, inner.stage) == ("effect", "began")
-        or (inner.kind == "run" and inner.details is not None and inner.details.actions is not None)
-        for inner in event.events
+        type(request) is StartEffect
+        or (
+            isinstance(request, CallEvent)
+            and request.kind == "run"
+            and request.details is not None
+            and request.details.actions is not None
+        )
+        for request in event.requests
     )
 
 

@@ -6,23 +6,34 @@ child runs.
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
 from msgspec.structs import replace
 
 from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase, RunningEffect
-from agentraft_ray._protocol.journal import WHOLE_STEP
+from agentraft_ray._protocol.journal import WHOLE_STEP, Journal
 from agentraft_ray._protocol.messages import (
+    AskQuestion,
     CallAcknowledged,
-    Claim,
-    InnerCall,
-    KnownChild,
+    CallEvent,
+    ChildStatus,
+    ConfirmEffect,
+    EffectStatus,
+    FindEffect,
+    JournalReply,
+    JournalRequest,
     KnownEffect,
+    KnownEffects,
+    QuestionStatus,
+    ReadEffects,
+    ReadTrace,
     Replay,
     RequestBudget,
+    ReuseEffect,
+    StartChild,
+    StartEffect,
     StepCalled,
     StopForBudget,
+    TraceChanges,
 )
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
@@ -31,16 +42,17 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     CallsForgotten,
     CostReported,
-    Payload,
     Wait,
 )
 from agentraft_ray._protocol.run import Run
+from agentraft_ray._protocol.state import Effect, RunState
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
 __all__ = [
     "await_answers",
     "called",
     "called_late",
+    "effect_status",
     "forget_after_failure",
     "forget_causes",
     "replay_for",
@@ -49,175 +61,167 @@ __all__ = [
 _INTERRUPTIONS = frozenset({FailureCause.TIMED_OUT, FailureCause.WORKER_LOST})
 
 
+_MAX_NAME_CHARS = 200
+
+
 def replay_for(run: Run, attempt: Attempt) -> Replay:
     """Return the recorded calls, side effects and feedback for a step's next execution."""
-    state = run.state
-    journal = state.journals.get(attempt.step)
+    state, step = run.state, attempt.step
+    journal, history = state.journals.get(step), state.history(step)
+    return Replay(
+        () if journal is None else journal.to_replay(),
+        known_effects(state, step) if state.effects or state.started_children else (),
+        history.feedback,
+        bool(attempt.outage_since),
+        (*state.questions.get(step, ()), *(() if journal is None else journal.answers)),
+        state.blocks.get(step, ()),
+        () if journal is None else tuple(journal.clarifications().items()),
+        history.last_rejection if run.policies.keep_rejected else None,
+        (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
+        attempt.spec.may_act(history.rejections),
+        history.rejected_calls,
+    )
+
+
+def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
+    """Return the effects and child runs that are not held by other steps, or are in the journal."""
+    journal = state.journals.get(step, Journal())
     paths: dict[bytes, list[bytes]] = {}
-    for path, use in () if journal is None else journal.effects.items():
+    for path, use in journal.effects.items():
         paths.setdefault(use.id, []).append(path)
-    effects = tuple(
+    return tuple(
         KnownEffect(
             name,
             effect.position,
             path,
             effect.is_over,
             effect.has_failed,
-            effect.former_step,
+            effect.is_child,
+            effect.key,
             effect.outer,
-            journal is not None and journal.has_result(path),
-            journal is not None and name in journal.acknowledged,
+            effect.step in (step, None) or name in paths,
+            state.holders.get(name) == step,
+            journal.has_result(path),
+            name in journal.acknowledged or name in state.shown or _is_covered(state, effect, step),
+            effect.position < state.skippable_before
+            and (effect.is_child or (effect.is_over and not effect.has_failed)),
         )
-        for name, effect in state.effects.items()
-        if not effect.is_child and (effect.step in (attempt.step, None) or name in paths)
-        for path in paths.get(name, (b"",))
-    )
-    entries = () if journal is None else journal.to_replay()
-    questions = (
-        *state.questions.get(attempt.step, ()),
-        *(() if journal is None else journal.answers),
-    )
-    feedback = state.history(attempt.step).feedback
-    children = tuple(
-        KnownChild(name, child.position, child.path, child.former_step)
-        for name, child in state.started_children.items()
-        if child.step in (attempt.step, None)
-    )
-    run.replayed |= {(attempt.step, effect.id) for effect in effects if effect.path}
-    moved = _possibly_moved(run, attempt.step)
-    candidates = {name: move.step for name, move in moved.items()} | state.unclaimed
-    unclaimed = tuple(
-        KnownEffect(
-            name,
-            effect.position,
-            b"",
-            effect.is_over,
-            effect.has_failed,
-            effect.former_step or run.plan.name(step),
-            is_acknowledged=True,
-            claim=_claim(run, name, step, moved.get(name)),
-        )
-        for name, step in candidates.items()
-        if step != attempt.step and (effect := state.effects.get(name)) and not effect.is_child
-    )
-    unclaimed_children = tuple(
-        KnownChild(
-            name,
-            child.position,
-            b"",
-            child.former_step or run.plan.name(step),
-            _claim(run, name, step, moved.get(name)),
-        )
-        for name, step in candidates.items()
-        if step != attempt.step and (child := state.started_children.get(name))
-    )
-    return Replay(
-        entries,
-        effects,
-        feedback,
-        bool(attempt.outage_since),
-        questions,
-        state.blocks.get(attempt.step, ()),
-        children,
-        () if journal is None else tuple(journal.clarifications().items()),
-        state.history(attempt.step).last_rejection if run.policies.keep_rejected else None,
-        (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
-        attempt.spec.may_act(state.history(attempt.step).rejections),
-        unclaimed,
-        unclaimed_children,
-        state.history(attempt.step).rejected_calls,
+        for name, effect in (state.started_children | state.effects).items()
+        if state.holders.get(name, step) == step or name in paths
+        # A failed child run has left the journal, but its error may be replayed.
+        for path in paths.get(name, [effect.path * (effect.is_child and effect.step == step)])
     )
 
 
-class _Move(NamedTuple):
-    """The step of an effect, and whether an edit of its function may have removed the call."""
-
-    step: int
-    is_removed: bool
-
-
-def _possibly_moved(run: Run, target: int) -> dict[bytes, _Move]:
-    """Return each effect or child run that an edit or a setting may have moved to `target`."""
-    state, moved = run.state, {}
-    for name, (step, code, is_earlier) in state.callers.items():
-        known = state.effects.get(name) or state.started_children.get(name)
-        source = run.plan.step(step).name
-        if known is None or known.step is None or source == run.plan.step(target).name:
-            continue
-        # A step commits only after it has requested the effects of its journal, or with a waiver.
-        if (step, name) in run.replayed and state.is_committed(step) and name not in state.excused:
-            continue
-        now = code if run.code_of is None else run.code_of(source)
-        if now != code or is_earlier:
-            moved[name] = _Move(known.step, now.definition != code.definition)
-    return moved
+def _is_covered(state: RunState, effect: Effect, step: int) -> bool:
+    """Return True if an effect around `effect` has succeeded, or another step holds it."""
+    seen = set()
+    while (outer := state.effects.get(effect.outer)) is not None and effect.outer not in seen:
+        if (outer.is_over and not outer.has_failed) or state.holders.get(
+            effect.outer, step
+        ) != step:
+            return True
+        seen.add(effect.outer)
+        effect = outer
+    return False
 
 
-def _claim(run: Run, effect_id: bytes, step: int, move: _Move | None) -> Claim:
-    state = run.state
-    if effect_id in state.excused:
-        return "open" if move else state.excused[effect_id]
-    if move and not move.is_removed and effect_id not in state.unclaimed:
-        return "open"
-    if state.is_committed(step):
-        return "dropped"
-    return "running" if step in state.ready else "open"
-
-
-def called(run: Run, attempt: Attempt, event: StepCalled) -> None:
-    """Record the calls of a running step, and acknowledge them after the append.
-
-    Only the last event of a message may start a call, except that a message may end with the starts
-    of several child runs.
-    """
-    sequence, earlier = attempt.acknowledged.get(event.call.number, (-1, None))
-    if earlier is not None and event.sequence <= sequence:  # the message was delivered twice
-        run.command(replace(earlier, number=event.number))
+def called(run: Run, attempt: Attempt, message: StepCalled) -> None:
+    """Handle the requests of a running step, and reply once their records are appended."""
+    call, cost = message.call.number, message.cost
+    sequence, earlier = attempt.acknowledged.get(call, (-1, None))
+    if earlier is not None and message.sequence <= sequence:  # the message was delivered twice
+        run.command(replace(earlier, number=message.number))
         return
-    budget.note_usage(run, attempt, event.call.number, event.usage)
-    reply, cost = CallAcknowledged(event.number), event.cost
-    exceeded_limit = _exhausted(run, attempt, event)
-    children: list[CallAcknowledged] = []
-    for inner in event.events:
-        if inner.stage == "began":
-            # The start of a plain call is not recorded. The step reports it only to read the trace.
-            if exceeded_limit is not None or inner.kind == "call":
-                break
-            known = _reply_if_already_started(run, attempt, inner, reply) or _held_by_guard(
-                run, attempt, event.call.number, inner, reply
-            )
-            if inner.kind == "run":
-                children.append(
-                    replace(known or reply, was_started=inner.name in run.state.children)
-                )
-            if known is not None:
-                reply = reply if children else known
-                continue
-        _record_live(run, attempt, event.call.number, inner, cost)
-        cost = FREE
-    sample = attempt.calls[event.call.number]
-    attempt.cost = attempt.cost + event.cost
-    _report_cost(run, attempt, sample, cost)
-    if exceeded_limit is not None:
-        budget.fail(run, attempt.step, *exceeded_limit)
-        reply = replace(reply, is_abandoned=True)
-    elif children:
-        share = budget.share(run, attempt)
-        reply = replace(
-            children.pop(),
-            budget=share,
-            earlier=tuple([replace(child, budget=share) for child in children]),
-        )
-    elif event.events and inner.inherited is not None:
-        reply = replace(reply, replay=_replay_with(run, attempt, inner.inherited))
-    elif event.events and inner.trace_since is not None:
-        start = run.state.trace_changed_from(attempt.step, inner.trace_since)
-        trace = run.state.trace_of(attempt.step, sample, start)
-        reply = replace(reply, trace=trace.positions, trace_span=(start, run.state.index))
-    if exceeded_limit is None and budget.used_up(run, attempt) is not None:
-        reply = replace(reply, is_budget_spent=True)
-    attempt.acknowledged[event.call.number] = (event.sequence, reply)
-    run.command(reply)
+    budget.note_usage(run, attempt, call, message.usage)
+    is_limited = run.policies.budget is not None
+    exhausted = _exhausted(run, attempt, message) if is_limited or message.usage.request else None
+    attempt.cost = attempt.cost + cost
+    replies = []
+    for request in message.requests:
+        if exhausted is not None and isinstance(request, StartEffect | StartChild | AskQuestion):
+            continue
+        event, reply = _decide(run, attempt, call, request)
+        replies.append(reply)
+        if event is not None:
+            _record_live(run, attempt, call, event, cost)
+            cost = FREE
+    if cost is not FREE:
+        _report_cost(run, attempt, attempt.calls[call], cost)
+    if exhausted is not None:
+        budget.fail(run, attempt.step, *exhausted)
+    is_spent = is_limited and exhausted is None and budget.used_up(run, attempt) is not None
+    acknowledged = CallAcknowledged(message.number, tuple(replies), exhausted is not None, is_spent)
+    attempt.acknowledged[call] = (message.sequence, acknowledged)
+    run.command(acknowledged)
+
+
+def _decide(
+    run: Run, attempt: Attempt, call: int, request: JournalRequest
+) -> tuple[CallEvent | None, JournalReply]:
+    """Return the event to log for a request, if any, and the reply."""
+    state, step = run.state, attempt.step
+    match request:
+        case CallEvent():
+            return request, False
+        case StartEffect(event, position):
+            guarded_path = None if event.check is None else event.path
+            status = effect_status(run, step, call, FindEffect(event.id, guarded_path))
+            may_start = status.position == position and not status.is_running
+            return event if may_start else None, may_start
+        case ConfirmEffect(event, position):
+            # The answer is outdated if another call has ended or restarted the effect since.
+            effect = state.effects.get(event.id)
+            is_current = effect is not None and effect.position == position
+            return event if is_current else replace(event, stage="reused"), False
+        case ReuseEffect(event):
+            is_repeat = event.is_repeat or state.holders.get(event.id, step) != step
+            return replace(event, is_repeat=is_repeat), is_repeat
+        case StartChild(event):
+            child = _child_status(run, attempt, event)
+            return None if child.is_over or child.is_taken else event, child
+        case AskQuestion(question_id, question):
+            journal = state.journals.get(step)
+            answer = None if journal is None else journal.answers.get(question_id)
+            is_new = answer is None and question_id not in state.questions.get(step, ())
+            name = question.text[:_MAX_NAME_CHARS]
+            asked = CallEvent(question_id, "question", "began", name, question=question)
+            return asked if is_new else None, QuestionStatus(answer)
+        case ReadTrace(since):
+            start = state.trace_changed_from(step, since)
+            trace = state.trace_of(step, attempt.calls[call], start)
+            return None, TraceChanges(start, state.index, trace.positions)
+        case ReadEffects(inherited):
+            for record in inherited:
+                _inherit(run, attempt, record)
+            return None, KnownEffects(known_effects(state, step))
+
+
+def effect_status(run: Run, step: int, call: int, request: FindEffect) -> EffectStatus:
+    """Return an effect's status for the execution `call` of a step.
+
+    A guarded call waits for the step's other guarded effects, except for those around it.
+    """
+    is_running, path = request.id in run.running_effects, request.guarded_path
+    for other in run.running_effects.values():
+        if path is not None and other.guarded_path is not None and other.step == step:
+            is_running |= not (other.call == call and path.startswith(other.guarded_path))
+    if (effect := run.state.effects.get(request.id)) is None:
+        return EffectStatus(is_running=is_running)
+    has_receipt = effect.is_over and not effect.has_failed
+    return EffectStatus(effect.position, effect.is_over, is_running and not has_receipt)
+
+
+def _child_status(run: Run, attempt: Attempt, event: CallEvent) -> ChildStatus:
+    state = run.state
+    child, holder = state.effects.get(event.id), state.holders.get(event.id, attempt.step)
+    return ChildStatus(
+        -1 if child is None else child.position,
+        child is not None and child.is_over,
+        holder != attempt.step and holder in run.attempts,
+        event.name in state.children,
+        budget.share(run, attempt),
+    )
 
 
 def _report_cost(run: Run, attempt: Attempt, sample: int, cost: Cost) -> None:
@@ -242,14 +246,8 @@ def _exhausted(run: Run, attempt: Attempt, event: StepCalled) -> tuple[str, floa
         case RequestBudget():
             return budget.used_up(run, attempt)
     # A step that reports only costs or the ends of child runs may have more of them to report.
-    is_report = all(inner.kind == "run" and inner.stage != "began" for inner in event.events)
+    is_report = all(isinstance(it, CallEvent) and it.kind == "run" for it in event.requests)
     return None if is_report else budget.used_up(run, attempt)
-
-
-def _replay_with(run: Run, attempt: Attempt, inherited: tuple[CallRecorded, ...]) -> Replay:
-    for record in inherited:
-        _inherit(run, attempt, record)
-    return replay_for(run, attempt)
 
 
 def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
@@ -266,7 +264,7 @@ def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
         replace(
             record,
             step=attempt.step if record.lineage == ORPHANED else record.step,
-            output=output and run.stored(state.payload_of(output.data or b"")),
+            output=output and run.stored(output),
             details=record.details and _stored_details(run, record.details),
             check=record.check and replace(record.check, is_copy=True),
             is_inherited=True,
@@ -274,74 +272,17 @@ def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
     )
 
 
-def _record_live(run: Run, attempt: Attempt, call: int, inner: InnerCall, cost: Cost) -> None:
+def _record_live(run: Run, attempt: Attempt, call: int, logged: CallEvent, cost: Cost) -> None:
     """Log a call event of a running attempt, with the cost since its sample's last record."""
     cost = attempt.book(attempt.calls[call], cost)
-    _record(run, attempt.step, attempt.lineage, attempt.number, _confirmed_once(run, inner), cost)
-    if inner.kind == "effect" and inner.stage == "began":
-        path = None if inner.check is None else inner.path
-        run.running_effects[inner.id] = RunningEffect(
+    _record(run, attempt.step, attempt.lineage, attempt.number, logged, cost)
+    if logged.kind == "effect" and logged.stage == "began":
+        path = None if logged.check is None else logged.path
+        run.running_effects[logged.id] = RunningEffect(
             call, attempt.step, attempt.lineage, attempt.number, None, path
         )
-    elif attempt.outage_since and inner.stage == "ended" and inner.error is None:
+    elif attempt.outage_since and logged.stage == "ended" and logged.error is None:
         outage.ended(run, attempt)
-
-
-def _reply_if_already_started(
-    run: Run, attempt: Attempt, inner: InnerCall, reply: CallAcknowledged
-) -> CallAcknowledged | None:
-    """Return the reply for a question or effect that must not start again, otherwise None."""
-    state = run.state
-    if inner.kind == "question":
-        journal = state.journals.get(attempt.step)
-        answer = None if journal is None else journal.answers.get(inner.id)
-        return (
-            replace(reply, answer=answer)
-            if answer is not None or inner.id in state.questions.get(attempt.step, ())
-            else None
-        )
-    effect = state.effects.get(inner.id)
-    is_running = inner.id in run.running_effects
-    if effect is None or (effect.position == inner.restarts and not is_running):
-        return reply if inner.is_lookup else None
-    return replace(reply, position=effect.position, is_over=effect.is_over, is_running=is_running)
-
-
-def _held_by_guard(
-    run: Run, attempt: Attempt, call: int, inner: InnerCall, reply: CallAcknowledged
-) -> CallAcknowledged | None:
-    """Return the reply that delays a guarded side effect, or None if the effect may start.
-
-    A guard is a set of rules that must all pass a call before the call starts. The call also waits
-    for the step's other guarded effects to finish, except for those that it is nested in.
-    """
-    if inner.check is None:
-        return None
-    for other in run.running_effects.values():
-        path = other.guarded_path
-        if (
-            other.step == attempt.step
-            and path is not None
-            and not (other.call == call and inner.path.startswith(path))
-        ):
-            return replace(reply, is_running=True)
-    return None if inner.check.allows(inner.arguments) else replace(reply, needs_verdicts=True)
-
-
-def _confirmed_once(run: Run, inner: InnerCall) -> InnerCall:
-    """Return the call event, marked as "reused" if it is an outdated human confirmation.
-
-    When the outcome of a side effect is unknown, a human is asked whether it happened. The
-    confirmation is outdated if another call has ended or restarted the effect since then.
-    """
-    if inner.stage != "ended" or inner.restarts < 0:
-        return inner
-    effect = run.state.effects.get(inner.id)
-    return (
-        inner
-        if effect is not None and effect.position == inner.restarts
-        else replace(inner, stage="reused")
-    )
 
 
 def called_late(run: Run, event: StepCalled) -> None:
@@ -349,77 +290,69 @@ def called_late(run: Run, event: StepCalled) -> None:
 
     All other calls in the event are ignored.
     """
-    for inner in event.events:
-        effect = run.running_effects.get(inner.id)
+    for logged in event.requests:
+        if not isinstance(logged, CallEvent):
+            continue
+        effect = run.running_effects.get(logged.id)
         if (
             effect is not None
             and effect.call == event.call.number
-            and inner.stage in EFFECT_END_STAGES
+            and logged.stage in EFFECT_END_STAGES
         ):
             _record(
                 run,
                 effect.step,
                 effect.lineage,
                 effect.attempt,
-                replace(inner, is_delivered=False),
+                replace(logged, is_delivered=False),
                 FREE,
             )
             run.record_late_costs()
 
 
-def _record(run: Run, step: int, lineage: int, number: int, inner: InnerCall, cost: Cost) -> None:
-    if inner.stage in EFFECT_END_STAGES:
-        run.running_effects.pop(inner.id, None)
-    output = None if inner.data is None else run.stored(run.state.payload_of(inner.data))
-    details = inner.details and _stored_details(run, inner.details)
-    if details is not None and inner.kind in ("effect", "run") and run.code_of is not None:
-        details = replace(details, code=run.code_of(run.plan.step(step).name))
+def _record(run: Run, step: int, lineage: int, number: int, logged: CallEvent, cost: Cost) -> None:
+    if logged.stage in EFFECT_END_STAGES:
+        run.running_effects.pop(logged.id, None)
+    output = None if logged.data is None else run.stored(run.state.payload_of(logged.data))
+    details = logged.details and _stored_details(run, logged.details)
     run.persist(
         CallRecorded(
             step,
             lineage,
             number,
-            inner.id,
-            inner.kind,
-            inner.stage,
-            inner.name,
-            inner.arguments,
+            logged.id,
+            logged.kind,
+            logged.stage,
+            logged.name,
+            logged.arguments,
             output,
-            inner.error,
-            inner.verifier,
-            inner.seconds,
+            logged.error,
+            logged.verifier,
+            logged.seconds,
             cost,
             run.now,
-            inner.question,
-            inner.path,
-            inner.is_delivered,
-            inner.is_pinned,
-            inner.state,
+            logged.question,
+            logged.path,
+            logged.is_delivered,
+            logged.is_pinned,
             details,
-            inner.is_generated,
-            inner.check,
-            inner.disproves,
-            inner.is_repeat,
-            inner.former_step,
-            inner.outer,
-            elapsed_s=inner.elapsed_s,
+            logged.is_generated,
+            logged.check,
+            logged.disproves,
+            logged.is_repeat,
+            logged.key,
+            logged.outer,
+            elapsed_s=logged.elapsed_s,
         )
     )
 
 
 def _stored_details(run: Run, details: CallDetails) -> CallDetails:
-    def stored(payload: Payload | None) -> Payload | None:
-        return (
-            None
-            if payload is None or payload.data is None
-            else run.stored(run.state.payload_of(payload.data))
-        )
-
     return replace(
         details,
-        arguments=stored(details.arguments),
-        view=stored(details.view),
-        actions=stored(details.actions),
+        arguments=details.arguments and run.stored(details.arguments),
+        view=details.view and run.stored(details.view),
+        actions=details.actions and run.stored(details.actions),
     )
 
 

@@ -10,12 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
-from itertools import takewhile
 from typing import NamedTuple
 
 from agentraft_ray._protocol.messages import ReplayEntry
 from agentraft_ray._protocol.records import CallRecorded
-from agentraft_ray._protocol.trace import TraceEntry
+from agentraft_ray._protocol.trace import TraceEntry, entries_from
 
 __all__ = ["CLARIFICATION", "SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
 
@@ -87,6 +86,7 @@ class Journal:
                 self.outcomes.pop(path, None)
         elif record.kind in ("effect", "run") and (record.stage == "began" or record.is_delivered):
             self.effects[record.path] = _EffectUse(record.id, position)
+            self.acknowledged.discard(record.id)
         if record.is_delivered:
             self.outcomes.pop(record.path, None)
             self.outcomes[record.path] = _Outcome(
@@ -108,7 +108,7 @@ class Journal:
     def rewind(self, position: int) -> None:
         """Discard the call outcomes after the last side effect, so that a retry repeats them.
 
-        Calls that ran in parallel with an effect, or in the same agent turn, are kept. If the step
+        Calls that ran in parallel with an effect are kept. If the step
         has no effects, all outcomes are discarded.
         """
         enclosing = {outer for path in self.effects for outer in enclosing_paths(path)}
@@ -129,8 +129,8 @@ class Journal:
 
     def trace_entries(self, start: int = 0) -> list[TraceEntry]:
         """Return the traced call outcomes from the log position `start` on, in log order."""
-        tail = takewhile(lambda item: item.position >= start, reversed(self.outcomes.values()))
-        return [outcome.entry for outcome in tail if outcome.entry is not None][::-1]
+        tail = entries_from(self.outcomes.values(), start)
+        return [outcome.entry for outcome in tail if outcome.entry is not None]
 
     def to_replay(self) -> tuple[ReplayEntry, ...]:
         """Return the call outcomes that the step's next execution can replay, in log order."""

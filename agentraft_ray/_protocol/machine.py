@@ -23,6 +23,8 @@ from agentraft_ray._protocol.messages import (
     AnyEvent,
     Call,
     CommandReceived,
+    EffectStatus,
+    FindEffect,
     Ready,
     ReleasePermit,
     StepCalled,
@@ -277,6 +279,17 @@ class RunMachine(Run):
     def waits_for(self, call: Call) -> bool:
         """Return True if the reply to `call` is still needed. If not, the call can be skipped."""
         return call.token == self.token and call.number in self._calls
+
+    def find_effect(self, call: Call, request: FindEffect, stored: int) -> EffectStatus | None:
+        """Return an effect's status, or None if the step's execution `call` is over.
+
+        `stored` is the number of durable records. A step must not act on any later record.
+        """
+        attempt = self._calls.get(call.number) if call.token == self.token else None
+        if attempt is None:
+            return None
+        status = calls.effect_status(self, attempt.step, call.number, request)
+        return status if status.position < stored else EffectStatus(is_running=True)
 
     def permits(self) -> list[object]:
         """Return the breaker permits that the host must release if it discards the machine."""

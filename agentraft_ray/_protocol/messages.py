@@ -38,36 +38,49 @@ __all__ = [
     "Announce",
     "AnyCommand",
     "AnyEvent",
+    "AskQuestion",
     "BudgetRequest",
     "Call",
     "CallAcknowledged",
+    "CallEvent",
     "CallSummary",
     "CancelAttempt",
+    "ChildStatus",
     "ChildTotal",
-    "Claim",
     "CommandReceived",
+    "ConfirmEffect",
     "Decision",
-    "InnerCall",
-    "KnownChild",
+    "EffectStatus",
+    "FindEffect",
+    "JournalReply",
+    "JournalRequest",
     "KnownEffect",
+    "KnownEffects",
     "LedgerView",
     "OpenBreaker",
     "PermitDenied",
     "PermitGranted",
+    "QuestionStatus",
     "Quote",
+    "ReadEffects",
+    "ReadTrace",
     "Ready",
     "ReleasePermit",
     "Replay",
     "ReplayEntry",
     "ReportCost",
     "RequestBudget",
+    "ReuseEffect",
     "RunStep",
+    "StartChild",
+    "StartEffect",
     "StepAsked",
     "StepCalled",
     "StepRaised",
     "StepReturned",
     "StopForBudget",
     "Tick",
+    "TraceChanges",
     "Usage",
     "VerdictReturned",
     "Verify",
@@ -175,7 +188,7 @@ class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The part of a step's message that concerns budgets, apart from the step's own cost.
 
     Attributes:
-        request: The request of a message that has no events.
+        request: The request of a message that has no other requests.
         in_flight: The estimated cost of the execution's model calls in flight.
         released: The numbers of the quotes that have ended since the last message.
         children: The totals of child runs that have changed since the last message.
@@ -187,22 +200,17 @@ class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     children: tuple[ChildTotal, ...] = ()
 
 
-class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An event that a running step reports about one of its calls, such as its start or end.
+class CallEvent(_Event, frozen=True):
+    """A request to log an event of a step's call, such as its result.
 
-    The fields match those of `CallRecorded`, with the encoded output in `data`. An effect that has
-    started before may restart, or be confirmed by a human, only if `restarts` is the log position
-    of its latest record. With `is_lookup`, the effect does not start, and the reply has its status.
-
-    An event with `inherited` adds those effects of other runs to the log, and requests a `Replay`.
-    An event with `trace_since` requests the changes to the trace since the log had that length.
+    The fields match those of `CallRecorded`, with the encoded output in `data`.
     """
 
     id: bytes
     kind: CallKind
     stage: CallStage
     name: str
-    arguments: bytes
+    arguments: bytes = b""
     data: bytes | None = None
     error: ErrorInfo | None = None
     verifier: str = ""
@@ -211,32 +219,101 @@ class InnerCall(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: bytes = b""
     is_delivered: bool = False
     is_pinned: bool = False
-    state: bytes | None = None
-    restarts: int = -1
     details: CallDetails | None = None
     is_generated: bool = False
     check: GuardCheck | None = None
     disproves: bool = False
     is_repeat: bool = False
-    former_step: str = ""
+    key: bytes = b""
     outer: bytes = b""
-    inherited: tuple[CallRecorded, ...] | None = None
-    is_lookup: bool = False
-    trace_since: int | None = None
     elapsed_s: float | None = None
 
 
-class StepCalled(_Event, frozen=True):
-    """A batch of events about the calls that a running step makes.
+class FindEffect(_Event, frozen=True):
+    """A request for the `EffectStatus` of an effect. A guarded call passes its path.
 
-    A `CallAcknowledged` with the same `number` follows once they are stored. An execution has one
-    such message in flight at a time and numbers them with `sequence`, so a duplicate counts once.
-    Only the last event of a message may have the stage "began".
+    It logs nothing, so it is not part of a `StepCalled` message.
+    """
+
+    id: bytes
+    guarded_path: bytes | None = None
+
+
+class StartEffect(_Event, frozen=True):
+    """A request to log the start of an effect, if its latest record is still at `position`.
+
+    The reply is True if the effect may run. `position` is -1 for an effect that has no record.
+    """
+
+    event: CallEvent
+    position: int = -1
+
+
+class ConfirmEffect(_Event, frozen=True):
+    """A request to log a human's answer that the effect whose record is at `position` happened."""
+
+    event: CallEvent
+    position: int
+
+
+class ReuseEffect(_Event, frozen=True):
+    """A request to log that a call of a declared effect receives an earlier receipt.
+
+    The reply is True if the call is a repeat instead, for example because another step has the
+    receipt.
+    """
+
+    event: CallEvent
+
+
+class StartChild(_Event, frozen=True):
+    """A request to log the start of a child run unless it is over. The reply is a `ChildStatus`."""
+
+    event: CallEvent
+
+
+class AskQuestion(_Event, frozen=True):
+    """A request to log a question unless it was asked before. The reply is a `QuestionStatus`."""
+
+    id: bytes
+    question: Question
+
+
+class ReadTrace(_Event, frozen=True):
+    """A request for the `TraceChanges` since the log had the length `since`."""
+
+    since: int
+
+
+class ReadEffects(_Event, frozen=True):
+    """A request for the step's `KnownEffects`, after logging the `inherited` ones of other runs."""
+
+    inherited: tuple[CallRecorded, ...] = ()
+
+
+JournalRequest = (
+    CallEvent
+    | StartEffect
+    | ConfirmEffect
+    | ReuseEffect
+    | StartChild
+    | AskQuestion
+    | ReadTrace
+    | ReadEffects
+)
+
+
+class StepCalled(_Event, frozen=True):
+    """A batch of requests of a running step.
+
+    A `CallAcknowledged` with the same `number` follows once their records are stored. An execution
+    has one such message in flight at a time and numbers them with `sequence`, so a duplicate counts
+    once.
     """
 
     call: Call
     number: int
-    events: tuple[InnerCall, ...]
+    requests: tuple[JournalRequest, ...]
     cost: Cost = FREE
     sequence: int = 0
     usage: Usage = Usage()
@@ -369,22 +446,20 @@ class ReplayEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_cancelled: bool = False
 
 
-Claim = Literal["open", "running", "dropped", "settled"]
-"""The standing of an earlier effect that its step has not requested again.
-
-- ``open``: the step may still request it, a model or human has seen it, or the step was not rerun.
-- ``running``: the same, and the step is running now.
-- ``dropped``: the step has committed without it, or its function was edited after its commit.
-- ``settled``: another step has received its result.
-"""
-
-
 class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A side effect of a step, with the log position of its latest record.
+    """An effect or child run that a step holds or has in its journal, or that no step holds.
 
-    `path` identifies the call within the step. It is empty if a rollback or fork removed the effect
-    from the calls that the step replays. `is_received` means that the call has an outcome to
-    replay. See `Journal.acknowledged` and `CallRecorded` for the other attributes.
+    See `RunState.holders`, and `CallRecorded` for `key` and `outer`.
+
+    Attributes:
+        position: The log position of its latest record.
+        path: The call that has requested it in the step's journal, or b"".
+        is_own: Whether it belongs to this step, or to a step that a fork has removed.
+        is_held: Whether this step holds it.
+        is_received: Whether the call at `path` has an outcome to replay.
+        is_accounted_for: Whether a new effect needs no answer about it. A model was told about it,
+            a human has let this step skip it, or the outcome of an effect around it stands for it.
+        may_be_skipped: Whether the user has given that permission in advance.
     """
 
     id: bytes
@@ -392,25 +467,14 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: bytes
     is_over: bool
     has_failed: bool
-    former_step: str = ""
-    outer: bytes = b""
-    is_received: bool = False
-    is_acknowledged: bool = False
-    claim: Claim = "settled"
-
-
-class KnownChild(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A child run that a step has started.
-
-    `position` is the log position of its latest record. `path` identifies the call that started it
-    within the step, if known. See `CallRecorded` for `former_step`.
-    """
-
-    id: bytes
-    position: int
-    path: bytes
-    former_step: str = ""
-    claim: Claim = "settled"
+    is_child: bool
+    key: bytes
+    outer: bytes
+    is_own: bool
+    is_held: bool
+    is_received: bool
+    is_accounted_for: bool
+    may_be_skipped: bool
 
 
 class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -450,24 +514,19 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     Attributes:
         entries: The outcomes to replay, in log order.
-        effects: The effects that the step has requested in this run, once for each path that
-            requested them, and the effects of steps that a fork has removed.
+        effects: The step's `KnownEffect`s, once for each path that has requested them.
         feedback: The attempt number and hint of the step's latest rejection. Errors and timeouts do
             not change it.
         is_probing: Whether this execution checks if an outage is over.
         questions: The ids of the step's questions that are open or answered.
         blocks: One entry for each call that counts toward the step's limit of blocked calls: the
             question id if a human refused the call, otherwise b"".
-        children: The child runs of the step, and those of steps that a fork has removed.
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
         batch_budget: The same for the run's batch. The run's owner sets it.
         is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
-        unclaimed: The effects of other steps that are in `RunState.unclaimed`, or that an edit
-            or a setting may have moved. `former_step` is always set.
-        unclaimed_children: The same for child runs.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
     """
 
@@ -477,13 +536,10 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_probing: bool = False
     questions: tuple[bytes, ...] = ()
     blocks: tuple[bytes, ...] = ()
-    children: tuple[KnownChild, ...] = ()
     clarifications: tuple[tuple[bytes, str], ...] = ()
     rejection: LastRejection | None = None
     budget: tuple[BudgetSpec, Cost] | None = None
     may_act: bool = True
-    unclaimed: tuple[KnownEffect, ...] = ()
-    unclaimed_children: tuple[KnownChild, ...] = ()
     rejected_calls: tuple[int, ...] = ()
     batch_budget: tuple[BudgetSpec, Cost] | None = None
     is_batch: bool = False
@@ -542,45 +598,77 @@ class Verify(_Event, frozen=True):
     is_batch: bool = False
 
 
-class CallAcknowledged(_Event, frozen=True):
-    """The acknowledgement of the calls that a step reported in a `StepCalled` message.
-
-    The attributes refer to the last event of that message. An effect is a call with side effects.
+class EffectStatus(_Event, frozen=True):
+    """The reply to `FindEffect`.
 
     Attributes:
-        position: The log position of the latest record of an effect that had already begun, or -1
-            if the effect may run now.
-        is_over: Whether that effect has a result.
-        is_running: Whether another step or an earlier attempt is still running that effect, or
-            another guarded effect of this step.
-        answer: The answer to a question, if there is one.
-        budget: The budget for a child run, or None for no limit.
-        was_started: Whether this run has started that child before.
-        is_abandoned: Whether the step must stop.
+        position: The log position of the effect's latest record, or -1 if it has none.
+        is_over: Whether it has a result or an error.
+        is_running: Whether the call must wait, for this effect or for another guarded effect of
+            its own step.
+    """
+
+    position: int = -1
+    is_over: bool = False
+    is_running: bool = False
+
+
+class ChildStatus(_Event, frozen=True):
+    """The reply to `StartChild`.
+
+    Attributes:
+        position: The log position of the child's latest record before the request, or -1.
+        is_over: Whether the child has a result.
+        is_taken: Whether it has not started, because another step is waiting for it.
+        was_started: Whether this run has started the child before.
+        budget: The budget for the child, or None for no limit.
+    """
+
+    position: int
+    is_over: bool
+    is_taken: bool
+    was_started: bool
+    budget: BudgetSpec | None
+
+
+class QuestionStatus(_Event, frozen=True):
+    """The reply to `AskQuestion`, with the answer if there is one."""
+
+    answer: str | None
+
+
+class TraceChanges(_Event, frozen=True):
+    """The reply to `ReadTrace`: the positions of the step's trace from `start` until `end`."""
+
+    start: int
+    end: int
+    positions: tuple[int, ...]
+
+
+class KnownEffects(_Event, frozen=True):
+    """The reply to `ReadEffects`. See `Replay.effects`."""
+
+    effects: tuple[KnownEffect, ...]
+
+
+JournalReply = bool | ChildStatus | QuestionStatus | TraceChanges | KnownEffects
+
+
+class CallAcknowledged(_Event, frozen=True):
+    """The acknowledgement of a `StepCalled` message.
+
+    Attributes:
+        replies: The reply to each request. It is False for a request that only logs an event.
+        is_abandoned: Whether the step must stop. The replies are then incomplete.
         is_budget_spent: Whether the step must report the start of its next call, because the run's
             budget may not allow it.
-        trace: The log positions of the step's trace within `trace_span`.
-        trace_span: The range of log positions in which the trace may have changed.
-        needs_verdicts: Whether the effect has not begun because its guard must pass it first.
-        earlier: The replies to the child runs that the message starts before its last event.
-        replay: The history of the step, in reply to inherited effects.
         decision: The decision of the run's budget accounts on the step's next call.
     """
 
     number: int
-    position: int = -1
-    is_over: bool = False
-    is_running: bool = False
-    answer: str | None = None
-    budget: BudgetSpec | None = None
-    was_started: bool = False
+    replies: tuple[JournalReply, ...] = ()
     is_abandoned: bool = False
     is_budget_spent: bool = False
-    trace: tuple[int, ...] = ()
-    needs_verdicts: bool = False
-    earlier: tuple[CallAcknowledged, ...] = ()
-    replay: Replay | None = None
-    trace_span: tuple[int, int] | None = None
     decision: Decision = "start"
 
 

@@ -207,6 +207,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
         keys_of: The run whose idempotency keys a fork uses, or "" for its own.
         forked_at: The first step that a fork does not share with the original run.
         forked_by: The name of the human who requested a fork, or "".
+        may_skip_effects: Whether that human lets the fork's steps skip the effects that it copies.
     """
 
     run: str
@@ -220,6 +221,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     keys_of: str = ""
     forked_at: str = ""
     forked_by: str = ""
+    may_skip_effects: bool = False
 
 
 class OwnerCode(_Value, frozen=True):
@@ -368,7 +370,17 @@ A child run is an effect whose `name` is the child's run id.
 """
 
 CallStage = Literal[
-    "began", "ended", "cancelled", "interrupted", "void", "reused", "waived", "shown", "discarded"
+    "began",
+    "ended",
+    "cancelled",
+    "interrupted",
+    "void",
+    "reused",
+    "claimed",
+    "dropped",
+    "waived",
+    "shown",
+    "discarded",
 ]
 """The event that a `CallRecorded` describes.
 
@@ -379,8 +391,10 @@ CallStage = Literal[
 - ``interrupted``: an effect is no longer running, and it is unknown whether it happened.
 - ``void``: an effect did not happen, or a child run failed. It may begin again.
 - ``reused``: the step received the result of an effect that had already happened.
-- ``waived``: a human allowed the step to continue without requesting this effect again.
-- ``shown``: the step's model was told about the earlier effect `id`. The kind is "call".
+- ``claimed``: the step has replayed the earlier effect `id`, which no step held.
+- ``dropped``: the step has returned without requesting that effect again.
+- ``waived``: a human allowed the step to start new effects without requesting that effect again.
+- ``shown``: the step's model was told about that effect. These four stages have the kind "call".
 - ``discarded``: the step no longer makes the call at `path`, so its outcome leaves the journal.
 """
 
@@ -413,18 +427,6 @@ class Question(_Value, frozen=True):
     cause: WaitCause = "question"
 
 
-class StepCode(_Value, frozen=True):
-    """The digests of the code with which a step requested an effect or child run.
-
-    Attributes:
-        definition: Changes with the step's own function, which may then have dropped the call.
-        pipeline: Changes with the code or version of any step, which may have moved the call.
-    """
-
-    definition: str = ""
-    pipeline: str = ""
-
-
 class CallDetails(_Value, frozen=True):
     """The name, arguments and result of a step's call, as the step's verifier receives them.
 
@@ -445,8 +447,6 @@ class CallDetails(_Value, frozen=True):
             secrets, or None if they are not known.
         digest_key: The key of those digests.
         entities: The lease keys of an effect inside another effect, whose confirmation frees them.
-        function: The name of the undeclared function that was passed to `ctx.once`, or "".
-        code: The code that requested this effect or child run.
         accepted: The `Impact.accepted` of a child run that has succeeded, or "".
     """
 
@@ -461,8 +461,6 @@ class CallDetails(_Value, frozen=True):
     digests: dict[str, bytes] | None = None
     digest_key: bytes = b""
     entities: tuple[bytes, ...] = ()
-    function: str = ""
-    code: StepCode | None = None
     accepted: str = ""
 
 
@@ -502,13 +500,13 @@ class GuardCheck(_Value, frozen=True):
 
     def allows(self, arguments: bytes) -> bool:
         """Return True if an effect may start with the arguments that have this digest."""
-        valid = [
-            verdict
-            for verdict in self.verdicts
-            if verdict.arguments == arguments
-            and (self.is_shadow or verdict.outcome in ("pass", "approved"))
-        ]
-        return len(valid) == len(self.verdicts) and {item.rule for item in valid} == set(self.rules)
+        rules = set()
+        for verdict in self.verdicts:
+            passes = self.is_shadow or verdict.outcome in ("pass", "approved")
+            if not passes or verdict.arguments != arguments:
+                return False
+            rules.add(verdict.rule)
+        return rules == set(self.rules)
 
     @property
     def objections(self) -> list[GuardVerdict]:
@@ -551,14 +549,13 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         path: The identity of the entry in the step's journal; see
             `agentraft_ray._protocol.journal`.
         is_delivered: Whether step code receives this outcome. Only delivered outcomes are replayed.
-        is_pinned: Whether the call ran in parallel with an effect, or in the same turn of an agent.
-        state: A snapshot of an agent's per-run state, if the call changed it.
+        is_pinned: Whether the call ran in parallel with an effect.
         details: How the call appears in the trace, or None if it is internal to an adapter.
         is_generated: Whether the call is a model call, contains one, or spent tokens.
         check: The verdicts with which a guarded effect started, or which blocked this call.
         disproves: Whether a human has answered that the effect's previous execution did not happen.
         is_repeat: Whether the caller receives `EffectRepeated` instead of this reused result.
-        former_step: The name of the removed step that first requested the effect, or "".
+        key: For a repeatable effect or a child run, the digest that equal calls share in any step.
         outer: The id of the effect whose function requested this effect, or b"".
         is_inherited: Whether a running step has copied this record from another run of the lineage.
         elapsed_s: For a cancellation, how long this execution of the step had been running.
@@ -582,13 +579,12 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     path: bytes = b""
     is_delivered: bool = False
     is_pinned: bool = False
-    state: bytes | None = None
     details: CallDetails | None = None
     is_generated: bool = False
     check: GuardCheck | None = None
     disproves: bool = False
     is_repeat: bool = False
-    former_step: str = ""
+    key: bytes = b""
     outer: bytes = b""
     is_inherited: bool = False
     elapsed_s: float | None = None
@@ -616,7 +612,7 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
             if details is None
             else (self.output, details.arguments, details.view, details.actions)
         )
-        return [payload for payload in payloads if payload is not None]
+        return list(filter(None, payloads))
 
 
 class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
@@ -960,6 +956,7 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
         budget: The new budget, or None to keep the current one. Earlier spending still counts.
         by: Who requested the retry.
         is_fresh: Whether unfinished steps start without replaying any calls.
+        may_skip_effects: Whether the steps may skip the effects that the run has performed so far.
     """
 
     epoch: int
@@ -969,6 +966,7 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
     budget: BudgetSpec | None = None
     by: str = ""
     is_fresh: bool = False
+    may_skip_effects: bool = False
 
 
 Record = (

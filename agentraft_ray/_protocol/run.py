@@ -28,7 +28,6 @@ from agentraft_ray._protocol.records import (
     Payload,
     Record,
     RunFinished,
-    StepCode,
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState
@@ -53,10 +52,8 @@ class Run:
         in_flight: The estimated cost of the model calls in flight, by execution.
         lost: The unrecorded estimate for the model calls of a lost worker or owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
-        code_of: Returns the digests of a step's present code. The host may set it.
         unreported: Returns the cost of the work in progress that is about to be abandoned. The
             host may set it, because replies after the end of a run cannot be logged.
-        replayed: The steps and ids of the effects that this owner has sent for replay.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
             meantime.
@@ -75,7 +72,6 @@ class Run:
         "_taken",
         "attempts",
         "batch_limits",
-        "code_of",
         "deferred",
         "in_flight",
         "late",
@@ -84,7 +80,6 @@ class Run:
         "now",
         "plan",
         "policies",
-        "replayed",
         "running_effects",
         "state",
         "token",
@@ -105,9 +100,7 @@ class Run:
         self.in_flight: dict[int, Cost] = {}
         self.lost = state.in_flight
         self.batch_limits: BudgetSpec | None = None
-        self.code_of: Callable[[str], StepCode] | None = None
         self.unreported: Callable[[], Cost] | None = None
-        self.replayed: frozenset[tuple[int, bytes]] = frozenset()
         self.running_effects: dict[bytes, RunningEffect] = {}
         self.deferred: tuple[Callable[[], None], ...] = ()
         self._calls: dict[int, Attempt] = {}

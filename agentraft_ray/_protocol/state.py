@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Callable, Iterable, Set
+from collections.abc import Callable, Container, Iterable, Set
 from itertools import takewhile
 from typing import Any, NamedTuple, TypeVar
 
@@ -22,7 +22,6 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import Journal
-from agentraft_ray._protocol.messages import Claim
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
@@ -54,14 +53,20 @@ from agentraft_ray._protocol.records import (
     RunResumed,
     SampleRecorded,
     StageTally,
-    StepCode,
     StepCommitted,
     SuspectCleared,
     TaskRecord,
     Wait,
     decode_record,
 )
-from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace, TraceEntry, entry_of, select
+from agentraft_ray._protocol.trace import (
+    EMPTY_TRACE,
+    Trace,
+    TraceEntry,
+    entries_from,
+    entry_of,
+    select,
+)
 from agentraft_ray._protocol.votes import Poll
 from agentraft_ray._util.identity import (
     GENESIS,
@@ -131,7 +136,8 @@ def digest_of_task(task: TaskRecord) -> bytes:
 class Effect(NamedTuple):
     """The status of an effect or child run, as of its latest record at `position`.
 
-    `step` is None if a fork has removed the step, and no other step has taken over the effect.
+    `step` is the step that has last held it, or None if a fork has removed that step. See
+    `CallRecorded` for the last three attributes.
     """
 
     position: int
@@ -139,32 +145,9 @@ class Effect(NamedTuple):
     has_failed: bool
     step: int | None
     is_child: bool
-    former_step: str = ""
-    outer: bytes = b""
-
-
-class Caller(NamedTuple):
-    """The step that last requested an effect or child run, and if a retry or fork has followed."""
-
-    step: int
-    code: StepCode
-    is_earlier: bool
-
-
-class StartedChild(NamedTuple):
-    """A child run that a step has started.
-
-    Attributes:
-        position: The log position of the child's latest record in the parent's log.
-        path: The journal path of the call that started the child.
-        step: The step that started the child, or None if a fork removed that step.
-        former_step: The removed step that the child's id is derived from, or "".
-    """
-
-    position: int
+    key: bytes
+    outer: bytes
     path: bytes
-    step: int | None
-    former_step: str = ""
 
 
 class OutputEdit(NamedTuple):
@@ -192,7 +175,6 @@ class RunState:
         "blocked",
         "blocks",
         "booked",
-        "callers",
         "charged",
         "child_totals",
         "children",
@@ -205,7 +187,6 @@ class RunState:
         "edits",
         "effects",
         "estimated",
-        "excused",
         "finished",
         "forked_from",
         "former_verifiers",
@@ -213,6 +194,7 @@ class RunState:
         "has_generated",
         "head",
         "histories",
+        "holders",
         "impact",
         "in_flight",
         "index",
@@ -239,6 +221,8 @@ class RunState:
         "resumed_at",
         "rollbacks",
         "run_id",
+        "shown",
+        "skippable_before",
         "started_children",
         "step_effects",
         "task",
@@ -247,7 +231,6 @@ class RunState:
         "trace",
         "trace_edits",
         "traced_epochs",
-        "unclaimed",
         "version",
         "versions",
         "waits_since",
@@ -346,15 +329,17 @@ class RunState:
     def _init_effects(self) -> None:
         # Effects by id. They outlive rejections and rollbacks.
         self.effects: dict[bytes, Effect] = {}
-        # The step of each effect or child from another run or a fresh retry, until it is requested.
-        self.unclaimed: dict[bytes, int] = {}
-        self.callers: dict[bytes, Caller] = {}
-        # The effects of other steps or runs that are accounted for; see `Claim`.
-        self.excused: dict[bytes, Claim] = {}
+        # The current step that has performed or received each effect or child run. A step gives up
+        # its effects when it is rolled back or run again, or returns without requesting them.
+        self.holders: dict[bytes, int] = {}
+        # The effects without a holder whose own step has shown them to its model.
+        self.shown: dict[bytes, int] = {}
+        # The user lets steps skip the completed effects whose records precede this position.
+        self.skippable_before = 0
         # The positions of the executions of effects that ended without being performed.
         self.not_performed: tuple[int, ...] = ()
         # Child runs by id, including failed ones.
-        self.started_children: dict[bytes, StartedChild] = {}
+        self.started_children: dict[bytes, Effect] = {}
         # For each step, the latest trace entry of each effect that it has started.
         self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
 
@@ -441,9 +426,7 @@ class RunState:
             return EMPTY_TRACE
         return select(
             () if journal is None else journal.trace_entries(start),
-            ()
-            if effects is None
-            else takewhile(lambda entry: entry.position >= start, reversed(effects.values())),
+            () if effects is None else entries_from(effects.values(), start),
             sample,
         )
 
@@ -594,6 +577,8 @@ class RunState:
         self.forked_from = record.forked_from
         self.former_verifiers = record.former_verifiers
         self.keys_of = record.keys_of
+        if record.may_skip_effects and record.forked_from is not None:
+            self.skippable_before = record.forked_from[1]
         self.trace = record.trace
         size = self.plan.size
         self._status = bytearray(size)
@@ -611,6 +596,7 @@ class RunState:
             self.version = code.version
         if self.forked_from is not None and self.index == self.forked_from[1]:
             self.claims = 0  # This claim is by the process that created the fork, not by an owner.
+            self._release_restarted_steps()
             self.in_flight = FREE
         else:
             self.claims = 1 if self.parked is not None else self.claims + 1
@@ -807,10 +793,11 @@ class RunState:
         self._progress(record.at)
 
     def _called(self, record: CallRecorded) -> None:
-        is_effect = record.kind in ("effect", "run")
-        is_late_result = is_effect and record.stage in EFFECT_END_STAGES and not record.is_delivered
-        if not self._is_copied() and not record.is_inherited and not is_late_result:
-            self._check_attempt(record.step, record.lineage, record.attempt)
+        step, stage, is_effect = record.step, record.stage, record.kind in ("effect", "run")
+        is_copied = record.is_inherited or self._is_copied()
+        is_late_result = is_effect and stage in EFFECT_END_STAGES and not record.is_delivered
+        if not is_copied and not is_late_result:
+            self._check_attempt(step, record.lineage, record.attempt)
         for payload in record.payloads:
             self._check_payload(payload, payload.digest)
         if record.check is not None:
@@ -818,49 +805,72 @@ class RunState:
         entry = entry_of(record, self.index)
         self._note_replaced_entries(record)
         self.has_generated |= record.is_generated
-        self._note_claim(record)
-        if is_effect and record.stage not in ("reused", "waived"):
-            self._effect_called(record, entry)
-        elif is_effect and record.stage == "reused":
-            self._adopt(record.id, record.step)
-        elif record.stage in ("waived", "shown"):
-            self._add_to_trace(record.id, record.step)
+        if record.id and record.kind != "question":
+            self._note_holder(record)
+        if is_effect and stage != "reused":
+            self._effect_called(record, entry, is_copied=is_copied)
         elif record.question is not None:
-            self.questions.setdefault(record.step, {})[record.id] = record.question
-            self.opened.setdefault(record.step, {})[record.id] = self.index
+            self.questions.setdefault(step, {})[record.id] = record.question
+            self.opened.setdefault(step, {})[record.id] = self.index
         elif record.kind == "question":  # a cancelled question needs no answer
-            self.questions.get(record.step, {}).pop(record.id, None)
-        if record.step in self.ready and (record.path or record.stage in ("waived", "shown")):
-            self._journal(record.step).add(record, self.index, entry)
+            self.questions.get(step, {}).pop(record.id, None)
+        if step in self.ready and (record.path or stage in ("waived", "shown")):
+            self._journal(step).add(record, self.index, entry)
         sample = 0 if record.details is None else record.details.sample
-        self._charge_part(record.step, record.attempt, record.cost, sample)
+        self._charge_part(step, record.attempt, record.cost, sample)
         if not record.is_inherited:
             self._progress(record.at)
 
-    def _note_claim(self, record: CallRecorded) -> None:
-        effect = self.effects.get(record.id)
-        is_own = effect is not None and effect.step in (record.step, None)
-        if record.kind in ("effect", "run") and record.details and record.lineage != ORPHANED:
-            is_earlier = self._is_copied() or record.is_inherited
-            self.callers[record.id] = Caller(
-                record.step, record.details.code or StepCode(), is_earlier
-            )
-        if record.stage == "reused" and not is_own:
-            self.excused[record.id] = "settled"
-        elif record.stage == "waived" and effect is not None and effect.step == record.step:
-            # Permission to skip an effect is not permission to repeat it in another step.
-            self.unclaimed[record.id] = record.step
-        elif record.stage in ("waived", "shown"):
-            self.excused.setdefault(record.id, "open")
-        if record.kind not in ("effect", "run") or record.stage == "waived":
+    def _note_holder(self, record: CallRecorded) -> None:
+        """Update `holders` and `shown` for a record about an effect or child run."""
+        effect_id, step, holder = record.id, record.step, self.holders.get(record.id)
+        match record.stage:
+            case "began" | "ended" if holder != step:
+                # A copy from another run has no path, and a late result is not delivered.
+                if record.is_delivered or (record.stage == "began" and record.path):
+                    self._hold(effect_id, step)
+            case "reused" | "claimed" if holder is None and not record.is_repeat:
+                self._hold(effect_id, step)
+            case "dropped" | "waived" if holder == step:
+                del self.holders[effect_id]
+            case "void" if record.kind == "effect":
+                self.holders.pop(effect_id, None)
+            case "waived" | "shown" if effect := self.effects.get(effect_id):
+                if effect.step is None:
+                    self._add_to_trace(effect_id, effect, step)
+                elif effect.step == step and record.stage == "shown":
+                    self.shown[effect_id] = step
+
+    def _hold(self, effect_id: bytes, step: int) -> None:
+        """Make `step` hold an effect. From another step, it also takes the effects inside it."""
+        self.holders[effect_id] = step
+        self.shown.pop(effect_id, None)
+        effect = self.effects.get(effect_id) or self.started_children.get(effect_id)
+        if effect is None or effect.step == step:
             return
-        if record.stage == "began" and record.path and record.step in self.journals:
-            for replaced in self.journals[record.step].acknowledged:
-                self.excused.setdefault(replaced, "open")
-        if not record.path and record.lineage != ORPHANED:
-            self.unclaimed[record.id] = record.step
-        elif self.unclaimed.get(record.id) == record.step:
-            del self.unclaimed[record.id]
+        self._add_to_trace(effect_id, effect, step)
+        for known in (self.effects, self.started_children):
+            if effect_id in known:
+                known[effect_id] = effect._replace(step=step)
+        for inner_id, inner in (self.started_children | self.effects).items():
+            if inner.outer == effect_id:
+                self._hold(inner_id, step)
+
+    def _release(self, steps: Container[int]) -> None:
+        """Release the effects of steps that will run again."""
+        self.holders = {key: step for key, step in self.holders.items() if step not in steps}
+        # A step that keeps its journal replays the request that showed them.
+        self.shown = {
+            key: step
+            for key, step in self.shown.items()
+            if step not in steps or step in self.journals
+        }
+
+    def _release_restarted_steps(self) -> None:
+        """Release the effects of the steps that a retry or fork executes again."""
+        self._release(
+            {step for step in self.ready - self.proposed.keys() if not self.questions.get(step)}
+        )
 
     def _note_replaced_entries(self, record: CallRecorded) -> None:
         journal = self.journals.get(record.step)
@@ -877,22 +887,8 @@ class RunState:
         if step in self.ready:
             self.trace_edits.setdefault(step, []).append((self.index, position))
 
-    def _adopt(self, effect_id: bytes, step: int) -> None:
-        """Assign the effect of a removed step, and the effects inside it, to `step`."""
-        effect = self.effects.get(effect_id)
-        if effect is not None and effect.step is None:
-            self.effects[effect_id] = effect._replace(step=step)
-            if (child := self.started_children.get(effect_id)) is not None:
-                self.started_children[effect_id] = child._replace(step=step)
-            for inner in [name for name, other in self.effects.items() if other.outer == effect_id]:
-                self._add_to_trace(inner, step)
-                self._adopt(inner, step)
-
-    def _add_to_trace(self, effect_id: bytes, step: int) -> None:
-        """Add the effect of a removed step to the trace of `step`, so that its rules see it."""
-        effect = self.effects.get(effect_id)
-        if effect is None or effect.step is not None:
-            return
+    def _add_to_trace(self, effect_id: bytes, effect: Effect, step: int) -> None:
+        """Add the effect of another step to the trace of `step`, so that its rules see it."""
         for entries in list(self.step_effects.values()):
             if (entry := entries.get(effect_id)) is not None and entry.position == effect.position:
                 own = {**self.step_effects.get(step, {}), effect_id: entry}
@@ -914,8 +910,10 @@ class RunState:
                     check.objections[0].question,
                 )
 
-    def _effect_called(self, record: CallRecorded, entry: TraceEntry | None) -> None:
-        known, is_copied = self.effects.get(record.id), self._is_copied() or record.is_inherited
+    def _effect_called(
+        self, record: CallRecorded, entry: TraceEntry | None, *, is_copied: bool
+    ) -> None:
+        known = self.effects.get(record.id)
         if known is not None and known.is_over and not known.has_failed:
             self._reject_record(f"the effect {record.name!r} has already completed")
         if known is None and record.stage != "began" and not is_copied:
@@ -924,13 +922,19 @@ class RunState:
             self.not_performed += (known.position,)
         elif record.kind == "effect" and record.stage == "void" and record.output is not None:
             self.not_performed += (self.index,)
-        if record.kind == "run":
-            self.started_children[record.id] = StartedChild(
-                self.index,
-                record.path,
-                None if record.lineage == ORPHANED else record.step,
-                record.former_step,
-            )
+        is_over, is_child = record.stage == "ended", record.kind == "run"
+        effect = Effect(
+            self.index,
+            is_over,
+            is_over and record.error is not None,
+            None if record.lineage == ORPHANED else record.step,
+            is_child,
+            record.key,
+            record.outer,
+            record.path,
+        )
+        if is_child:
+            self.started_children[record.id] = effect
         # A fork did not start the child runs in its copied records.
         if record.kind == "run" and not is_copied:
             if record.stage == "ended":
@@ -943,16 +947,7 @@ class RunState:
         if record.stage == "void":
             self.effects.pop(record.id, None)
         else:
-            is_over = record.stage == "ended"
-            self.effects[record.id] = Effect(
-                self.index,
-                is_over,
-                is_over and record.error is not None,
-                None if record.lineage == ORPHANED else record.step,
-                record.kind == "run",
-                record.former_step,
-                record.outer,
-            )
+            self.effects[record.id] = effect
 
     def _forgotten(self, record: CallsForgotten) -> None:
         self._note_trace_edit(record.step, 0)
@@ -1019,6 +1014,7 @@ class RunState:
                 forgotten.pop(step, None)
         self._binding_cache.clear()
         gone = set(cone)
+        self._release(gone)
         for reserved in [
             reservation for reservation in self.reservations if reservation[0] in gone
         ]:
@@ -1113,10 +1109,9 @@ class RunState:
             # A failed effect may still have happened, so a human must decide before it repeats.
             if effect.has_failed:
                 self.effects[name] = effect._replace(is_over=False)
-        self.callers = {name: it._replace(is_earlier=True) for name, it in self.callers.items()}
+        if record.may_skip_effects and not self._is_copied():
+            self.skippable_before = self.index
         if record.is_fresh:
-            for step, journal in self.journals.items():
-                self.unclaimed |= {use.id: step for use in journal.effects.values()}
             self.journals.clear()
             self.polls = {step: poll for step, poll in self.polls.items() if step in self.proposed}
             self.questions.clear()
@@ -1134,6 +1129,7 @@ class RunState:
             # The attempt that proposed the output is over.
             if self.proposed.pop(step, None) is not None:
                 history.attempt += 1
+        self._release_restarted_steps()
 
     def _reported(self, record: CostReported) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)
@@ -1173,7 +1169,8 @@ class RunState:
         self.claims = 0
         self.resumed_at = 0.0
         self._hashed = None
-        self._unpark(at)
+        if self.parked is not None:
+            self._unpark(at)
 
     def _unpark(self, at: float) -> None:
         if self.parked is not None:
@@ -1221,11 +1218,11 @@ class RunState:
         if cost == FREE:
             return
         self.booked[step] = self.booked.get(step, FREE) + cost
-        keys = (key for key in self.reservations if key[:2] == (step, attempt))
-        key = min(keys, key=lambda key: key[2] != sample, default=None)
-        if key is None:
+        keys = self.reservations and [it for it in self.reservations if it[:2] == (step, attempt)]
+        if not keys:
             self._charge(cost)
             return
+        key = min(keys, key=lambda key: key[2] != sample)
         reserved = self.reservations[key]
         priced = self.priced(cost, reserved)
         used = Cost(

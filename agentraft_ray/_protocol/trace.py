@@ -7,16 +7,24 @@ does not contain: effects from before a rollback, and effects whose result the s
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import NamedTuple
+from collections.abc import Iterable, Reversible
+from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from agentraft_ray._protocol.records import CallRecorded, Payload
+from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._util.identity import digest
 from agentraft_ray.trace import CallStatus
 
-__all__ = ["EMPTY_TRACE", "Trace", "TraceEntry", "entry_of", "select", "status_of"]
+__all__ = ["EMPTY_TRACE", "Trace", "TraceEntry", "entries_from", "entry_of", "select", "status_of"]
+
+
+class _HasPosition(Protocol):
+    @property
+    def position(self) -> int: ...
+
+
+_Positioned = TypeVar("_Positioned", bound=_HasPosition)
 
 
 class TraceEntry(NamedTuple):
@@ -52,7 +60,7 @@ EMPTY_TRACE = Trace()
 
 def status_of(record: CallRecorded) -> CallStatus:
     """Return the status of a call whose latest record is `record`."""
-    if record.check is not None and record.check.is_blocked:
+    if record.kind != "effect" and record.check is not None and record.check.is_blocked:
         return "refused" if record.check.objections[0].outcome == "refused" else "blocked"
     if record.stage == "cancelled" or (record.stage == "void" and record.error is None):
         return "cancelled"
@@ -70,10 +78,12 @@ def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
     details = record.details
     if details is None:
         return None
-    digests = [
-        _digest_of(payload)
-        for payload in (details.arguments, record.output, details.view, details.actions)
-    ]
+    digests = (
+        details.arguments and details.arguments.digest,
+        record.output and record.output.digest,
+        details.view and details.view.digest,
+        details.actions and details.actions.digest,
+    )
     error = record.error and record.error.message
     content = (
         details.kind,
@@ -93,6 +103,16 @@ def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
         details.sample,
         record.is_generated,
     )
+
+
+def entries_from(entries: Reversible[_Positioned], start: int) -> list[_Positioned]:
+    """Return the entries from the log position `start` on, given all entries in log order."""
+    tail = []
+    for entry in reversed(entries):
+        if entry.position < start:
+            break
+        tail.append(entry)
+    return tail[::-1]
 
 
 def select(
@@ -119,7 +139,3 @@ def select(
         digest(b"".join(entry.digest for entry in entries)),
         evidence and digest(evidence),
     )
-
-
-def _digest_of(payload: Payload | None) -> bytes:
-    return b"" if payload is None else payload.digest

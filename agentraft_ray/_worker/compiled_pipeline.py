@@ -19,7 +19,7 @@ from agentraft_ray._protocol.plan import (
     fingerprint_of,
     plan_of,
 )
-from agentraft_ray._protocol.records import OwnerCode, StepCode
+from agentraft_ray._protocol.records import OwnerCode
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._util.blocking import is_async
@@ -556,14 +556,6 @@ class HostedPipeline:
         if not is_batch_run(run_id) or CHILD_RUN_ID.fullmatch(run_id):
             return None
         return OwnerCode(self.compiled.version, self.is_remote)
-
-    def code_of(self, step: str) -> StepCode:
-        """Return the digests that show whether an edit may have moved an effect of a step."""
-        return StepCode(self.compiled.versions[step].definition, self._pipeline_code)
-
-    @cached_property
-    def _pipeline_code(self) -> str:
-        return short_digest(self.compiled.version, *self.compiled.versions.values())
 
     def checked(self, result: object) -> VerificationResult:
         """Validate and normalize a verifier's result. An invalid result becomes a fault."""

@@ -1,4 +1,4 @@
-"""The exceptions of a step that reject a model's reply, so that the retry receives feedback."""
+"""The exceptions of a step that reject a reply or action, so that the retry receives feedback."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from agentraft_ray._util.tracebacks import brief, without_secrets
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray.checkpoint._log.sanitize import checked_verdict, described
-from agentraft_ray.errors import AgentRaftError, OutputNotEncodable, OutputRejected
+from agentraft_ray.errors import ActionBlocked, AgentRaftError, OutputNotEncodable, OutputRejected
 from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 
 # The errors of json, pydantic, msgspec, jsonschema, PyYAML, xml and LangChain's parsers.
@@ -46,6 +46,8 @@ def rejection_in(
             return _encoded(getattr(cause, "output", None)), _verdict(
                 ErrorType(cause.error_type), getattr(cause, "hint", str(cause)), str(cause)
             )
+    if blocked := next((cause for cause in causes if isinstance(cause, ActionBlocked)), None):
+        return _NO_OUTPUT, _verdict(ErrorType.SCOPE_CREEP, str(blocked), described(error))
     found = _parse_error(causes, follows_reply=reply is not None) if has_generated else None
     if found is None:
         return None

@@ -8,12 +8,12 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import CLARIFICATION
-from agentraft_ray._protocol.messages import InnerCall, Replay
+from agentraft_ray._protocol.messages import AskQuestion, CallEvent, Replay
 from agentraft_ray._protocol.records import (
     CallDetails,
     CallRecorded,
@@ -23,7 +23,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._providers.process_permits import check_limit_name
 from agentraft_ray._util.blocking import run_blocking
-from agentraft_ray._util.declarations import checked_declaration, declaration_on
+from agentraft_ray._util.declarations import checked_declaration
 from agentraft_ray._util.identity import digest, digest_of_parts, idempotency_key
 from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
@@ -34,26 +34,21 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.result_type import ReceiptType, ResultType
 from agentraft_ray._worker.child_runs import (
     ChildDefinitions,
-    child_record_id,
+    child_id,
     fingerprint_of_child,
 )
 from agentraft_ray._worker.effects.arguments import (
-    action_arguments,
+    EffectFunction,
     call_as_checked,
     identifying,
-    replaced,
+    without_contexts,
 )
-from agentraft_ray._worker.effects.effects import (
-    ChildCall,
-    EffectCall,
-    EffectHistory,
-    EffectSpec,
-    GuardedAction,
-    request_answer,
-)
+from agentraft_ray._worker.effects.child_call import ChildCall
+from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.gate import Gate
-from agentraft_ray._worker.effects.guarded_effects import REFUSAL_HINT, GuardedEffectCall
-from agentraft_ray._worker.effects.identity import EffectKey
+from agentraft_ray._worker.effects.history import EffectHistory
+from agentraft_ray._worker.effects.identity import EffectSpec
+from agentraft_ray._worker.effects.rule_check import REFUSAL_HINT
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._worker.journal.call import CallOutcome, CallSpec, StepCall
@@ -78,12 +73,13 @@ from agentraft_ray.errors import (
     ActionBlocked,
     AgentRaftError,
     CallFailed,
+    InvalidConfig,
     InvalidPipeline,
     NonRetryableError,
     OutputNotEncodable,
 )
 from agentraft_ray.guard._rules import DeclaredEffect
-from agentraft_ray.guard._tools import bind_arguments, snapshot
+from agentraft_ray.guard._tools import bind_arguments, bind_to, snapshot
 from agentraft_ray.pipeline import CallOptions, Pipeline, StepContext, Task
 from agentraft_ray.pipeline._operations import ChildPipeline
 from agentraft_ray.trace import TraceKind
@@ -111,6 +107,8 @@ class StepJournal:
     Attributes:
         feedback: The attempt number and hint of the step's latest rejection, or None.
         history: The effects that the step has requested before.
+        pauses: The exceptions with which the step's framework interrupts a tool that it will call
+            again. A declared effect that raises one before any write is not performed.
     """
 
     def __init__(
@@ -128,12 +126,13 @@ class StepJournal:
         self._children = children
         self._restriction = restriction
         self._ctx = execution.host.ctx
-        self.history = EffectHistory(execution, replay)
+        self.history = EffectHistory(execution, replay.effects)
         self._gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
-        self._effect_keys: dict[Scope, EffectKey | None] = {}
-        self._count = 0
         self.pauses: tuple[type[BaseException], ...] = ()
+        self._effects: dict[Scope, EffectSpec] = {}
+        self._functions: dict[DeclaredEffect, tuple[EffectFunction, OutputType]] = {}
+        self._count = 0
         self._clarifications = dict(replay.clarifications)
 
     # --- the operations of `StepContext` ---
@@ -163,8 +162,7 @@ class StepJournal:
             raise TypeError(f"kind must be 'tool' or 'model', got {kind!r}")
         if rate_limit is not None:
             check_limit_name(rate_limit)
-        declared = checked_declaration(fn)
-        if isinstance(declared, DeclaredEffect):
+        if (declared := self._declaration(fn)) is not None:
             with contextlib.suppress(TypeError):
                 name = name or _name_of(fn)
             name = name or declared.name
@@ -213,70 +211,83 @@ class StepJournal:
             if keyed
             else {}
         )
-        arguments, action = digest_of_arguments((args, dict(kwargs)), name), None
-        if isinstance(declared := checked_declaration(fn), DeclaredEffect):
+        try:
+            arguments = digest_of_arguments((args, dict(kwargs)), name)
+        except OutputNotEncodable as error:
+            self._reject(name, str(error).rstrip("."))
+        declared, checked = self._declaration(fn), {}
+        if declared is not None:
             # Copy the arguments, so that the caller cannot change them after the rules run.
             args, kwargs = copy.deepcopy((args, dict(kwargs)))
-            received = action_arguments(fn, args, {**kwargs, **key})
-            action = GuardedAction(declared.guard, declared.name, received, declared=declared)
+            checked = without_contexts(bind_arguments(fn, args, {**kwargs, **key}))
         spec = CallSpec(
             name=name,
             fn=functools.partial(fn, *args, **kwargs, **key),
             arguments=arguments,
             output_type=_type_of(fn, ReceiptType),
-            trace=_trace_of("effect", name if action is None else action.tool, fn, args, kwargs),
+            trace=_trace_of("effect", declared.name if declared else name, fn, args, kwargs),
         )
-        effect = EffectSpec(
-            id=digest_of_parts(b"effect", name.encode())[:16], is_idempotent=keyed, action=action
+        effect_id = digest_of_parts(b"effect", name.encode())[:16]
+        effect = EffectSpec(effect_id, "named", declared, checked, is_keyed=keyed)
+        return self._start_effect(
+            self.scope.child(b"effect", name.encode(), arguments), spec, effect
         )
-        return self.invoke(self.scope.child(b"effect", name.encode(), arguments), spec, effect)
 
     def perform(self, declared: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Perform a call of a declared effect. The result is awaitable if its function is async.
 
-        `once` and the adapters start the effect before they call its wrapper, to give it their own
-        name or result format. Any other call starts the effect here.
+        The result is None if a human confirms an effect whose result was lost. `once` starts the
+        effect before it calls the wrapper, to give it its own name.
         """
         assert isinstance(declared, DeclaredEffect)
-        action = self._gate.actions.get(self.scope)
-        if action is not None and action.declared is declared:
-            if self._gate.started.pop(self.scope, None) is action:
-                return call_as_checked(declared, action, args, kwargs)
+        scope = self.scope
+        around = self._effects.get(scope)
+        if around is not None and around.kind == "named" and around.declared is declared:
+            if scope.is_effect and not any(scope.child(b"wrapper").equal_paths()):
+                return call_as_checked(declared, around.arguments, args, kwargs)
             raise NonRetryableError(
                 f"the effect {declared.name!r} was requested inside itself. Remove the retry or "
                 "recursion around it."
             )
         if inspect.iscoroutinefunction(declared.function):
-            return self._perform_new(declared, args, kwargs)
+            return self._perform(scope, declared, args, kwargs)
         if has_event_loop():
-            raise NonRetryableError(
-                f"the effect {declared.name!r} did not run, because its call would block the "
-                "event loop. Make it an `async def` function, or call it with "
-                "`await asyncio.to_thread(...)`."
+            self._reject(
+                declared.name,
+                "its call would block the event loop. Make it an `async def` function, or call it "
+                "with `await asyncio.to_thread(...)`",
             )
-        return run_blocking(self._perform_new(declared, args, kwargs))
+        return run_blocking(self._perform(scope, declared, args, kwargs))
 
-    async def _perform_new(
-        self, declared: DeclaredEffect, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    async def _perform(
+        self,
+        parent: Scope,
+        declared: DeclaredEffect,
+        args: tuple[Any, ...],
+        kwargs: Mapping[str, Any],
     ) -> Any:
-        name, function = _checked_name(declared.name), declared.function
+        name = declared.name
+        function, output_type = self._functions.get(declared) or self._describe(declared)
+        given = without_contexts(bind_to(function.signature, args, kwargs))
         # Copy the arguments, so that the caller cannot change them after the rules run.
-        arguments = snapshot(action_arguments(function, args, kwargs), declared.defaults)
-        args, kwargs = replaced(function, args, kwargs, arguments)
-        key = self._key_of(declared, arguments)
-        scope = self.scope.child(b"declared effect", name.encode(), key.arguments)
+        arguments = snapshot(given, declared.defaults)
+        args, kwargs = function.replaced(args, kwargs, arguments)
+        identity = self._identity(parent, declared, function, arguments)
+        checked = {**declared.defaults, **arguments}
         spec = CallSpec(
             name=plain_text(f"{name} {as_json(arguments)}", MAX_NAME_CHARS),
-            fn=functools.partial(function, *args, **kwargs),
-            arguments=key.arguments,
-            output_type=_type_of(function, ReceiptType),
+            fn=functools.partial(declared.function, *args, **kwargs),
+            arguments=identity,
+            output_type=output_type,
             passthrough=self.pauses,
-            trace=TraceSpec("effect", name, lambda: arguments, received=lambda: arguments),
+            trace=TraceSpec("effect", name, arguments.copy, received=checked.copy),
         )
-        action = GuardedAction(declared.guard, declared.name, arguments)
-        effect = dataclasses.replace(self.identify(scope, key), action=action)
+        key = digest_of_parts(b"declared", name.encode(), identity)[:16]
+        effect = EffectSpec(
+            key, "repeatable" if declared.is_repeatable else "single", declared, checked
+        )
         try:
-            result = self.invoke(scope, spec, effect)
+            result = self._start_effect(parent.child(key), spec, effect)
             return await result if has_event_loop() else result
         except ActionBlocked:
             raise
@@ -285,41 +296,75 @@ class StepJournal:
         # Raise outside the `except` block, so that the error's own cause and context stay intact.
         raise error
 
-    def _key_of(self, declared: DeclaredEffect, arguments: Mapping[str, Any]) -> EffectKey:
-        """Return the key of a direct call, which equals the key of a model's call of the tool."""
-        name, keys = declared.name, self._effect_keys
-        if declared.is_method:
-            raise NonRetryableError(
-                f"the effect {name!r} did not run, because equal calls on different instances "
-                f"cannot be told apart. Name the call with ctx.once(NAME, instance.{name}, ...), "
-                "or declare the bound method."
-            )
+    def _declaration(self, fn: Callable[..., Any]) -> DeclaredEffect | None:
+        """Return the declaration of a function, or end the step for an undecorated original."""
         try:
-            identity = digest_of_arguments(
-                identifying(arguments, declared.defaults, declared.function), name
+            declared = checked_declaration(fn)
+        except InvalidConfig as error:
+            self.execution.reject(NonRetryableError(str(error)))
+        return declared if isinstance(declared, DeclaredEffect) else None
+
+    def _describe(self, declared: DeclaredEffect) -> tuple[EffectFunction, OutputType]:
+        """Check a declaration, and return the parameters and the result type of its function."""
+        name, function = declared.name, EffectFunction(declared.function)
+        try:
+            _checked_name(name)
+        except TypeError as error:
+            self._reject(name, str(error).rstrip("."))
+        if function.is_method:
+            self._reject(
+                name,
+                "equal calls on different instances cannot be told apart. Name the call with "
+                f"ctx.once(NAME, instance.{name}, ...), or declare the bound method",
             )
+        described = function, _type_of(declared.function, ReceiptType)
+        return self._functions.setdefault(declared, described)
+
+    def _identity(
+        self,
+        parent: Scope,
+        declared: DeclaredEffect,
+        function: EffectFunction,
+        arguments: Mapping[str, Any],
+    ) -> bytes:
+        """Return the digest of a call's arguments, and of the effect around it if that matters."""
+        try:
+            identifiers = identifying(arguments, declared.defaults, function.annotations)
+            identity = digest(_ARGUMENTS.encode(identifiers))
         except OutputNotEncodable as error:
-            raise NonRetryableError(
-                f"the effect {name!r} did not run, because its arguments must be values that can "
-                f"be stored ({error.field}). Keep clients and other resources in a closure."
-            ) from None
-        key = EffectKey(name, identity, declared.is_repeatable)
-        outer = next((scope for scope in self.scope.lineage() if scope in keys), None)
+            self._reject(
+                declared.name,
+                f"its arguments must be values that can be stored ({error.field}). Keep clients "
+                "and other resources in a closure, and declare an inner function without them",
+            )
+        outer = next(filter(self._effects.__contains__, (parent, *parent.ancestors)), None)
         if outer is None:
-            return key
+            return identity
         # A `ctx.once` name or a repeatable effect makes the calls inside it separate actions. An
         # approved tool can have the name and arguments of the function that it calls. Ordinals
         # count within the enclosing effect, because its receipt skips the calls inside it.
-        enclosing = keys[outer]
-        if (
-            key.is_repeatable
-            or enclosing is None
-            or enclosing.is_repeatable
-            or enclosing.name == name
-        ):
-            ids = (item for item, scope in list(self.history.started.items()) if scope is outer)
-            return dataclasses.replace(key, arguments=digest_of_parts(identity, *ids))
-        return key
+        around = self._effects[outer]
+        is_namesake = around.declared is not None and around.declared.name == declared.name
+        if declared.is_repeatable or around.kind != "single" or is_namesake:
+            return digest_of_parts(identity, outer.effect_id)
+        return identity
+
+    def _reject(self, name: str, reason: str) -> NoReturn:
+        """End the step for an effect that cannot be gated, because a framework may hide errors."""
+        self.execution.reject(
+            NonRetryableError(f"the effect {name!r} did not run, because {reason}.")
+        )
+
+    def _start_effect(self, scope: Scope, spec: CallSpec, effect: EffectSpec) -> Any:
+        action, interceptor = f"perform the effect {spec.public_name!r}", self.execution.interceptor
+        self._check_unrestricted(scope, action)
+        if interceptor is None:
+            reject_in_evaluation(action)
+        elif (changed := interceptor.arguments(self._ctx, scope, effect.arguments)) is not None:
+            spec, effect = _with_arguments(spec, effect, changed)
+        self._effects[scope] = effect
+        kind = functools.partial(EffectCall, effect=effect, history=self.history, gate=self._gate)
+        return self._start(kind, scope, spec)
 
     def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any:
         """Run a pipeline as a child run. This implements `StepContext.run`."""
@@ -328,10 +373,11 @@ class StepJournal:
                 f"ctx.run expects a Pipeline and a Task, got {type(pipeline).__name__} and "
                 f"{type(task).__name__}"
             )
-        self._check_unrestricted(f"run pipeline {pipeline.name!r}")
+        self._check_unrestricted(self.scope, f"run pipeline {pipeline.name!r}")
         arguments = digest_of_arguments((task.goal, task.inputs), pipeline.name)
         scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
-        run_id = self.history.children.run_id_at(scope.path)
+        ctx = self._ctx
+        run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
         self._children.check(run_id, pipeline)
         trace = TraceSpec(
             "child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
@@ -343,20 +389,17 @@ class StepJournal:
             output_type=output_types(pipeline)[-1],
             trace=trace,
         )
-        effect = EffectSpec(id=child_record_id(run_id))
         expected = None if returns is Any else OutputType.of_annotation(returns)
         if expected is not None and expected.unkept:
             raise TypeError(
                 f"returns must be a type that a step can return, got {returns!r:.100}: "
                 f"{expected.unkept}"
             )
-        self.history.children.note_request(effect.id)
         kind = functools.partial(
             ChildCall,
             pipeline=pipeline,
             task=task,
             expected=expected,
-            effect=effect,
             history=self.history,
         )
         return self._start(kind, scope, spec)
@@ -385,30 +428,11 @@ class StepJournal:
         scope = current_scope.get()
         # A child run inherits its parent's context variables, so the scope may belong to another
         # run.
-        return scope if scope is not None and self._root in scope.lineage() else self._root
+        return scope if scope is not None and self._root in scope.ancestors else self._root
 
-    def invoke(self, scope: Scope, spec: CallSpec, effect: EffectSpec | None = None) -> Any:
+    def invoke(self, scope: Scope, spec: CallSpec) -> Any:
         """Run or replay the call that `scope` identifies. Raise CallFailed if it fails."""
-        if effect is None:
-            return self._start(StepCall, scope, spec)
-        self._check_unrestricted(f"perform the effect {spec.public_name!r}")
-        interceptor, checked = (
-            self.execution.interceptor,
-            {} if effect.action is None else effect.action.arguments,
-        )
-        if interceptor is None:
-            reject_in_evaluation(f"perform the effect {spec.public_name!r}")
-        elif (changed := interceptor.arguments(self._ctx, scope, checked)) is not None:
-            spec, effect = _with_arguments(spec, effect, changed)
-        self._effect_keys[scope] = effect.key
-        kind = (
-            EffectCall
-            if effect.action is None
-            else functools.partial(GuardedEffectCall, action=effect.action, gate=self._gate)
-        )
-        return self._start(
-            functools.partial(kind, effect=effect, history=self.history), scope, spec
-        )
+        return self._start(StepCall, scope, spec)
 
     def question(
         self,
@@ -417,16 +441,14 @@ class StepJournal:
         form: AnswerForm | None,
         key: bytes,
         *,
-        known: str | None = None,
         approves: TraceSpec | None = None,
     ) -> Any:
         """Return the answer to a question, parsed with `form`.
 
-        If `known` is given, it is recorded as the answer and no human is asked. `approves`
-        describes the call that the question is about. The answer "no" is then recorded as the
-        refusal of that call.
+        `approves` describes the call that the question is about. The answer "no" is then recorded
+        as the refusal of that call.
         """
-        self._check_unrestricted("ask a question")
+        self._check_unrestricted(self.scope, "ask a question")
         scope = parent.child(
             b"question", question.text.encode(), key, *map(str.encode, question.options)
         )
@@ -434,7 +456,7 @@ class StepJournal:
         if approves is not None:
             text = approval_text(approves.name, approves.arguments())
             question = replace(question, cause="approval")
-        trace = TraceSpec("question", "ask", lambda: {"question": text}) if known is None else None
+        trace = TraceSpec("question", "ask", lambda: {"question": text})
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
         kind = (
@@ -442,19 +464,16 @@ class StepJournal:
             if approves is None
             else functools.partial(_ApprovalCall, approves, self._gate)
         )
-        return self._start(functools.partial(kind, question_id, question, form, known), scope, spec)
+        return self._start(functools.partial(kind, question_id, question, form), scope, spec)
 
     def clarify(self, key: str, text: str) -> bool:
         """Return True if the unclear answer `key` means yes, or suspend the step to ask `text`."""
-        self._check_unrestricted("test an unclear answer for truth")
+        self._check_unrestricted(self.scope, "test an unclear answer for truth")
         identity = digest_of_parts(self._ctx.step_name.encode(), plain_text(key).encode())
         question_id = (CLARIFICATION + identity)[:16]
         if question_id not in self._clarifications:
             question = Question(plain_text(text), ("yes", "no"))
-            name = question.text[:MAX_NAME_CHARS]
-            self.execution.interrupt(
-                InnerCall(question_id, "question", "began", name, b"", question=question)
-            )
+            self.execution.interrupt(AskQuestion(question_id, question))
         return self._clarifications[question_id] == "yes"
 
     def skip_to(self, path: bytes, within: Scope) -> Any:
@@ -468,17 +487,6 @@ class StepJournal:
             lambda bridge: bridge.on_host(self.execution.skip_to(path, within.path))
         )
 
-    def identify(self, scope: Scope, key: EffectKey) -> EffectSpec:
-        """Return the identity of the call of a declared effect at `scope`, for `invoke`.
-
-        Equal calls have the same `id`. The call replaces it when it runs; see `EffectIds`.
-        """
-        return EffectSpec(id=key.id_in(self._ctx.step_name), key=key)
-
-    def has_succeeded(self, key: EffectKey) -> bool:
-        """Return True if a call will not run, because an equal call has been performed."""
-        return not key.is_repeatable and self.history.ids.find(key, b"") in self.history.succeeded
-
     @property
     def has_earlier_effects(self) -> bool:
         """Whether the step has performed effects that are no longer in its journal.
@@ -490,7 +498,7 @@ class StepJournal:
     async def earlier_effects(self, bridge: Bridge) -> list[CallRecorded]:
         """Return the latest record of each effect that was removed from the step's journal."""
         if self._ctx.keys_of:  # A fork has copied only its origin's effects so far.
-            await bridge.on_host(self.history.fence.enter(self.history.inherit))
+            await bridge.on_host(self.history.ledger())
         return [
             await bridge.on_host(self.execution.read(effect.position))
             for effect in self.history.earlier
@@ -499,14 +507,6 @@ class StepJournal:
     def note_shown(self, effects: Sequence[CallRecorded]) -> None:
         """Record that the step's model is told about these results of `earlier_effects`."""
         self.execution.host.loop.call_soon_threadsafe(self.history.note_shown, effects)
-
-    async def check_output(self) -> None:
-        """Require a human's decision if the step returns without requesting an earlier effect.
-
-        This must run on the host's event loop. See `EffectHistory.check`.
-        """
-        with self.execution.opened(Bridge(self.execution.host), self._root):
-            await self.history.check(self._root, may_wait=False)
 
     def _start(self, kind: Callable[..., StepCall], scope: Scope, spec: CallSpec) -> Any:
         execution = self.execution
@@ -536,13 +536,14 @@ class StepJournal:
 
         return execution.host.enter(result)
 
-    def _check_unrestricted(self, action: str) -> None:
+    def _check_unrestricted(self, scope: Scope, action: str) -> None:
         if self._restriction:
-            raise InvalidPipeline(
+            message = (
                 f"step {self._ctx.step_name!r} {self._restriction}, so it cannot {action}. Do "
                 "that in another step."
             )
-        if self.scope.is_in_guard:
+            self.execution.reject(InvalidPipeline(message))
+        if scope.is_in_guard:
             raise InvalidPipeline(
                 f"a guard's rule must be read-only, so it cannot {action}. To ask a human, make "
                 "the rule abstain."
@@ -552,58 +553,54 @@ class StepJournal:
 class _QuestionCall(StepCall):
     """A question to a human. The answer becomes an outcome only when step code receives it."""
 
+    kind = "question"
+
     def __init__(
-        self,
-        question_id: bytes,
-        question: Question,
-        form: AnswerForm | None,
-        known: str | None,
-        *arguments: Any,
+        self, question_id: bytes, question: Question, form: AnswerForm | None, *arguments: Any
     ) -> None:
         super().__init__(*arguments)
-        self._id = question_id
+        self.id = question_id
         self._question = question
         self._form = form
-        self._known = known
 
     async def result(self) -> Any:
         answer = await super().result()
         if self._form is not None:
             return self._form.read(answer)
-        return HumanAnswer.to(self._question.text, self._id.hex(), answer)
+        return HumanAnswer.to(self._question.text, self.id.hex(), answer)
 
     async def produce(self) -> CallOutcome:
-        answer, trace = self._known or await self._valid_answer(), self.spec.trace
-        if trace is not None and self.details is not None and self._is_from_user(answer):
+        return await self.bridge.on_host(self._ask())
+
+    def cancellation(self) -> CallEvent:
+        return self.event("cancelled")
+
+    async def _ask(self) -> CallOutcome:
+        answer = await self._valid_answer()
+        outcome = CallOutcome(encode_output(answer))
+        await self.execution.deliver(self.scope, await self._answered(answer, outcome))
+        return outcome
+
+    async def _answered(self, answer: str, outcome: CallOutcome) -> CallEvent:
+        trace = self.spec.trace
+        if trace is not None and self.details is not None and answer != self._question.default:
             arguments = encode_arguments(
                 {**trace.arguments(), "origin": "human"}, self.execution.limits
             )
             self.details = replace(self.details, arguments=arguments)
-        outcome = CallOutcome(encode_output(answer))
-        await self.deliver(
-            InnerCall(self._id, "question", "ended", self.spec.name, b"", outcome.data)
-        )
-        return outcome
-
-    def cancellation(self) -> InnerCall:
-        return replace(super().cancellation(), id=self._id, kind="question", name=self.spec.name)
-
-    def _is_from_user(self, answer: str) -> bool:
-        return answer != self._question.default
+        return self.event("ended", outcome)
 
     async def _valid_answer(self) -> str:
         """Return the first valid answer, repeating the question after each invalid one."""
         question = self._question
         while True:
-            answer = await self.bridge.on_host(
-                request_answer(self.execution, self.scope, self._id, question)
-            )
+            answer = await self.execution.answer(self.scope, self.id, question)
             try:
                 if self._form is not None:
                     self._form.read(answer)
                 return answer
             except ValueError as error:
-                self._id = digest_of_parts(self._id, answer.encode())[:16]
+                self.id = digest_of_parts(self.id, answer.encode())[:16]
                 question = replace(
                     question,
                     text=self._question.text
@@ -612,31 +609,26 @@ class _QuestionCall(StepCall):
 
 
 class _ApprovalCall(_QuestionCall):
-    """A request to approve a tool call. A refusal is traced and counted like a blocked call."""
+    """A request to approve a tool call. A refusal is traced and counted like a blocked call.
+
+    The answer does not count as the user's text, so it is no consent to another call.
+    """
 
     def __init__(self, call: TraceSpec, gate: Gate, *arguments: Any) -> None:
         super().__init__(*arguments)
         self._call = call
         self._gate = gate
 
-    def _is_from_user(self, answer: str) -> bool:
-        return False  # The approval of one call must not count as consent to another.
-
-    async def deliver(self, event: InnerCall) -> None:
-        if event.data == encode_output("no"):
-            call = self._call
-            self.details = CallDetails(
-                call.kind,
-                call.name,
-                encode_arguments(call.arguments(), self.execution.limits),
-                error=REFUSAL_HINT,
-            )
-            event = replace(
-                event,
-                check=GuardCheck(call.name, (), (GuardVerdict("", "refused", b"", REFUSAL_HINT),)),
-            )
-            await self._gate.count_block(self, event)
-        await super().deliver(event)
+    async def _answered(self, answer: str, outcome: CallOutcome) -> CallEvent:
+        if answer != "no":
+            return self.event("ended", outcome)
+        call = self._call
+        arguments = encode_arguments(call.arguments(), self.execution.limits)
+        self.details = CallDetails(call.kind, call.name, arguments, error=REFUSAL_HINT)
+        check = GuardCheck(call.name, (), (GuardVerdict("", "refused", b"", REFUSAL_HINT),))
+        event = self.event("ended", outcome, check=check)
+        await self._gate.count_block(event)
+        return event
 
 
 def journal_of(ctx: StepContext) -> StepJournal:
@@ -670,27 +662,20 @@ def _with_arguments(
     The copy has no function, so only an interceptor can provide its result.
     """
     assert spec.trace is not None
-    arguments, action = {**spec.trace.arguments(), **changed.given}, effect.action
+    arguments = {**spec.trace.arguments(), **changed.given}
     received = {**(spec.trace.received or dict)(), **changed.given, **changed.received}
     trace, identity = (
         dataclasses.replace(spec.trace, arguments=lambda: arguments, received=lambda: received),
         digest_of_arguments(dict(changed.given), spec.name),
     )
-    action = action and dataclasses.replace(
-        action, arguments={**action.arguments, **changed.received}
-    )
     spec = dataclasses.replace(
         spec, name=trace.name, fn=_no_function, arguments=identity, trace=trace
     )
-    return spec, dataclasses.replace(
-        effect,
-        id=digest_of_parts(effect.id, identity)[:16],
-        action=action,
-        key=effect.key
-        and dataclasses.replace(
-            effect.key, arguments=digest_of_parts(effect.key.arguments, identity)
-        ),
+    key, checked = (
+        digest_of_parts(effect.key, identity)[:16],
+        {**effect.arguments, **changed.received},
     )
+    return spec, dataclasses.replace(effect, key=key, arguments=checked)
 
 
 def _trace_of(
@@ -702,12 +687,7 @@ def _trace_of(
 ) -> TraceSpec:
     given = functools.partial(bound_arguments, fn, args, kwargs)
     received = None if kind == "model" else functools.partial(bind_arguments, fn, args, kwargs)
-    function = ""
-    if kind == "effect" and declaration_on(fn) is None:
-        while isinstance(fn, functools.partial):
-            fn = fn.func
-        function = plain_text(str(getattr(fn, "__name__", type(fn).__name__)))
-    return TraceSpec(kind, plain_text(name), given, received=received, function=function)
+    return TraceSpec(kind, plain_text(name), given, received=received)
 
 
 def _no_function() -> None:

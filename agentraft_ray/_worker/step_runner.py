@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import contextlib
 import contextvars
 import inspect
 import logging
@@ -229,7 +230,7 @@ class RunningStep:
             if self._meter is not None:
                 await self._settle(self._meter)
             if self._replay.effects:
-                await self.journal.check_output()
+                await self.journal.history.finish()
             event = await self._returned(output)
         except BaseException as error:
             if is_cancellation_or_exit(error):
@@ -304,7 +305,7 @@ class RunningStep:
             raise rejection
 
     async def _wait_if_interrupted(self) -> None:
-        """Block until the host stops the step, if `Execution.interrupt` has unwound its code."""
+        """Block until the host stops the step, after `Execution.interrupt` or `reject`."""
         if self._journal is not None and self._journal.execution.is_interrupted:
             await self._loop.create_future()
 
@@ -400,6 +401,11 @@ class RunningStep:
         """Stop the step without raising in its code, so that it can be resumed later."""
         self._host.stop(self)
 
+    def end_with(self, error: Exception) -> None:
+        """End the attempt with an error of a thread that it has started, unless it is over."""
+        with contextlib.suppress(AttemptOver):
+            self.journal.execution.reject(error)
+
     @property
     def has_started(self) -> bool:
         """Whether the step function has been called."""
@@ -477,11 +483,12 @@ class RunningStep:
         """Return the attempt's cost since the previous call of this method."""
         used = self._ctx.cost
         seconds = time.perf_counter() - self._began if self._began else 0.0
-        if used is FREE and self._billed is FREE:  # The common case: the step reported no usage.
-            self._billed = Cost(0, 0.0, seconds)
-            return self._billed
         try:
-            total = Cost.of(used.tokens, used.usd, used.seconds + seconds, used.known_usd)
+            total = (
+                Cost(0, 0.0, seconds)  # The common case: the step reported no usage.
+                if used is FREE
+                else Cost.of(used.tokens, used.usd, used.seconds + seconds, used.known_usd)
+            )
         except (TypeError, ValueError, AttributeError):
             # The step has replaced `ctx.cost` with an invalid value.
             total = Cost(0, None, seconds)
@@ -626,6 +633,9 @@ class _NoHost:
 
     def note_cost(self, cost: Cost) -> None:
         """Do nothing, because no call is running."""
+
+    def end_with(self, error: Exception) -> None:
+        """Do nothing, because no attempt is running."""
 
     def metered(self, report: Cost) -> list[Cost]:
         return []

@@ -53,14 +53,11 @@ class StepVersion:
         code: A digest of the step's module and the application's modules that it imports, or "" if
             the step runs none of the user's code.
         has_source: Whether all that code is in files, so that `code` changes with it.
-        definition: A digest that changes when an edit may have removed a call from the step. It
-            covers the step's own function, its agent's tools, and `code` or the declared version.
     """
 
     settings: dict[str, str]
     code: str
     has_source: bool
-    definition: str
 
 
 def step_versions(pipeline: Pipeline, general: Verifier | None) -> dict[str, StepVersion]:
@@ -118,7 +115,6 @@ def _version(
         settings,
         short_digest(code) if survey.code else "",
         all(map(has_source, survey.modules)),
-        short_digest(survey.definition, step.version or code[0]),
     )
 
 
@@ -128,7 +124,6 @@ class _Survey:
     Attributes:
         code: The user's functions, classes and callable objects.
         names: Their names, and the plain arguments that are bound to a step's function.
-        definition: The parts of `StepVersion.definition`.
     """
 
     def __init__(self, functions: Iterable[object]) -> None:
@@ -137,7 +132,6 @@ class _Survey:
         self._packages = frozenset(name.partition(".")[0] for name in self._homes)
         self.code: list[object] = []
         self.names: list[object] = []
-        self.definition: list[object] = []
 
     @property
     def modules(self) -> frozenset[str]:
@@ -203,7 +197,6 @@ class _Survey:
         settings = marks.get("declared_settings", dict)()
         # Only the function of `llm` is known to contain none of the user's code.
         is_prompt = "declared_settings" in marks and "defined_at" not in marks
-        start = len(self.code)
         for layer in wrappers if is_prompt else (*wrappers, innermost):
             if isinstance(layer, partial):
                 bound = (*layer.args, *layer.keywords.values())
@@ -211,12 +204,7 @@ class _Survey:
             else:
                 self.code.append(layer)
                 self.names.append(_name_of(layer))
-        described = self.describe(settings)
-        own = [
-            item for item in self.code[start:] if "defined_at" not in getattr(item, "__dict__", ())
-        ]
-        self.definition += [*map(function_digest, own), settings.get("tools")]
-        return described
+        return self.describe(settings)
 
     def _verifier(self, value: object, depth: int) -> None:
         """Note the user's verifiers, and the functions in built-in ones."""

@@ -906,11 +906,11 @@ class InMemoryCheckpointStore(LoggedCheckpointStore):
         with self._lock:
             table = self._unexpired_table(name)
             journal = table.get(JOURNAL, b"")
-            holds = (
-                journal.startswith(change.consumed)
-                and all(table.get(field, b"") == value for field, value in change.expected.items())
-                and all(int(table.get(field, 0)) <= most for field, most in change.ceilings)
-            )
+            holds = journal.startswith(change.consumed)
+            for field, value in change.expected.items():
+                holds &= table.get(field, b"") == value
+            for field, most in change.ceilings:
+                holds &= int(table.get(field, 0)) <= most
             if holds:
                 self._tables[name] = table
                 table.update(change.values)

@@ -205,7 +205,7 @@ class _StepLog(Attempts):
                 record.details, arguments=None, view=None, actions=None
             )
             self.calls[position] = msgspec.structs.replace(
-                record, output=None, state=None, details=details, check=check
+                record, output=None, details=details, check=check
             )
 
 

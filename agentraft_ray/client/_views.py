@@ -785,6 +785,8 @@ _STAGES = {
     "void": "did not happen",
     "reused": "has already happened; its result was reused",
     "discarded": "was discarded, because its request changed",
+    "claimed": "was replayed",
+    "dropped": "was not requested again",
     "shown": "was shown to the model as an earlier effect",
     "waived": "was skipped, with a reviewer's approval",
 }

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from agentraft_ray._util.running_step import blocked_submitter, running_step
+from agentraft_ray._util.running_step import blocked_submitter, running_step, thread_origin
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
@@ -29,17 +29,20 @@ def gated(function: Callable[..., Any], declaration: object, name: str) -> Calla
 def _perform(
     declaration: object, name: str, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> Any:
-    if blocked_submitter() is not None:
-        raise NonRetryableError(
-            f"the effect {name!r} did not run, because async code submitted it to a thread pool "
-            "and may be blocking the event loop. Use `await asyncio.to_thread(...)`, or submit it "
-            "from a `def` function."
-        )
-    ctx = running_step.get()
-    if not isinstance(ctx, StepContext) or ctx.host is None:
-        raise NonRetryableError(
-            f"the effect {name!r} did not run, because it must be called inside a running step. "
-            "In a step, start threads with ThreadPoolExecutor or asyncio.to_thread. In a test, "
-            "call the function's __wrapped__ attribute."
-        )
-    return ctx.host.journal.perform(declaration, args, kwargs)
+    ctx, submitter = running_step.get(), blocked_submitter()
+    if submitter is None and isinstance(ctx, StepContext) and ctx.host is not None:
+        return ctx.host.journal.perform(declaration, args, kwargs)
+    reason = (
+        "it must be called inside a running step. In a step, start threads with ThreadPoolExecutor "
+        "or asyncio.to_thread. In a test, call the function's __wrapped__ attribute."
+        if submitter is None
+        else "async code submitted it to a thread pool and may be blocking the event loop. Use "
+        "`await asyncio.to_thread(...)`, or submit it from a `def` function."
+    )
+    error = NonRetryableError(f"the effect {name!r} did not run, because {reason}")
+    origin = thread_origin()
+    context = submitter or (origin and origin.context)
+    starter = None if context is None else context.get(running_step)
+    if isinstance(starter, StepContext) and starter.host is not None:
+        starter.host.end_with(error)
+    raise error

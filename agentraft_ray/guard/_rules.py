@@ -107,15 +107,15 @@ class _Precondition:
         self._passed = RuleVerdict(name, "pass")
 
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
-        reads, call = ReadLog(self._is_async), _copied(trace.call)
-        arguments = call.arguments
-        own_trace = replace(trace, call=call, _reads=reads)
+        reads, arguments = ReadLog(self._is_async), snapshot(trace.call.arguments)
         keywords = (
             dict(arguments)
             if self.takes_all
             else {name: arguments[name] for name in self.parameters if name in arguments}
         )
-        keywords.update(dict.fromkeys(self._trace_parameters, own_trace))
+        if self.takes_trace:
+            own = replace(trace, call=replace(trace.call, arguments=arguments), _reads=reads)
+            keywords.update(dict.fromkeys(self._trace_parameters, own))
         try:
             is_threaded = use_threads and not self._is_async
             answer = (
@@ -170,7 +170,7 @@ class _VerifierRule:
     name: str
 
     async def check(self, trace: GuardTrace, timeout_s: float) -> RuleVerdict:
-        call = _copied(trace.call)
+        call = trace.call
         goal = (
             f"Call the tool {call.name} only if the task and the earlier calls justify it, and "
             "with the right arguments. The output is the arguments of the proposed call, which "
@@ -180,18 +180,13 @@ class _VerifierRule:
         request = VerifyInput(
             trace.task,
             step,
-            dict(call.arguments),
+            snapshot(call.arguments),
             trace.history,
             deadline_s=timeout_s,
             calls=trace.calls,
         )
         with unmetered():
             return _from_result(self.name, await ask(self.verifier, request))
-
-
-def _copied(call: TracedCall) -> TracedCall:
-    """Return a copy of a call that one rule may modify."""
-    return replace(call, arguments=snapshot(call.arguments))
 
 
 def _proposed_call(_: object) -> Any:
@@ -285,6 +280,7 @@ class Guard:
         self._modules = dict.fromkeys(self._listed, importing_module())
         self._preconditions: dict[str, list[_Precondition]] = {}
         self._verifiers: dict[str, list[_VerifierRule]] = {}
+        self._tracing: set[str] = set()  # The effects that have a function which takes `trace`.
 
     @property
     def shadow(self) -> bool:
@@ -312,12 +308,13 @@ class Guard:
 
     def rule_names(self, tool: object) -> tuple[str, ...]:
         """Return the names of a tool's rules, in the order in which they are checked."""
-        name = describe_tool(tool).name
-        return tuple(
-            rule.name
-            for rules in (self._verifiers, self._preconditions)
-            for rule in rules.get(name, ())
-        )
+        name = tool if isinstance(tool, str) else describe_tool(tool).name
+        rules = self._verifiers.get(name, []) + self._preconditions.get(name, [])
+        return tuple([rule.name for rule in rules])
+
+    def needs_trace(self, name: str) -> bool:
+        """Return True if a rule of an effect can read more than the call's arguments."""
+        return name in self._verifiers or name in self._tracing
 
     @overload
     def effect(
@@ -345,9 +342,9 @@ class Guard:
         """Declare a function as an effect. Without `function`, return a decorator.
 
         Wherever a step calls the wrapper, the rules run, their verdicts and the start are recorded,
-        and then the function runs. A blocked call raises `ActionBlocked`. Outside a step, or where
-        it would block the event loop, the wrapper raises `NonRetryableError` without running. Apply
-        a framework's tool decorator on top of this one.
+        and then the function runs. A blocked call raises `ActionBlocked`. A call that cannot be
+        checked and recorded does not run: it raises `NonRetryableError`, and ends the step even if
+        that error is caught. Apply a framework's tool decorator on top of this one.
 
         Args:
             function: A sync or async function or method.
@@ -359,7 +356,7 @@ class Guard:
                 An effect with an unknown outcome holds its entities until it is resolved. Without
                 `entity`, the effects whose rules take `trace` share one lease per guard.
             repeatable: Whether a further call with equal arguments is a further action. If not, it
-                raises `EffectRepeated`.
+                raises `EffectRepeated`, in this step and in all other steps of the run.
 
         Returns:
             The wrapper, or the decorator.
@@ -443,6 +440,8 @@ class Guard:
             )
             _check_parameters(precondition, info)
             self._preconditions.setdefault(info.name, []).append(precondition)
+            if precondition.takes_trace:
+                self._tracing.add(info.name)
         else:
             raise InvalidConfig(
                 f"a rule must be a function or a Verifier instance, got {rule!r:.100}."
@@ -478,9 +477,11 @@ class Guard:
             InvalidConfig: The effect's `entity` does not fit the arguments.
         """
         entity = self._entities.get(name, ())
-        if keys := entity_keys(name, entity, {**self._tools[name].defaults, **arguments}):
+        if entity and (
+            keys := entity_keys(name, entity, {**self._tools[name].defaults, **arguments})
+        ):
             return tuple(sorted(keys)), True
-        if not entity and not any(rule.takes_trace for rule in self._preconditions.get(name, ())):
+        if not entity and name not in self._tracing:
             return (), False
         # The first of its effects' names stands for the guard in every process. The effect's own
         # name still matches after the guard was edited.
@@ -528,17 +529,15 @@ class Guard:
             trace = replace(
                 trace, call=replace(trace.call, arguments={**info.defaults, **trace.call.arguments})
             )
-        verdicts = [
-            await rule.check(trace, verifier_timeout_s)
-            for rule in self._verifiers.get(name, ())
-            if only in (None, rule.name)
-        ]
-        preconditions = (
-            rule for rule in self._preconditions.get(name, ()) if only in (None, rule.name)
-        )
-        return verdicts + [
-            await rule.check(trace, use_threads=use_threads) for rule in preconditions
-        ]
+        verdicts = []
+        for rule in self._verifiers.get(name, []) + self._preconditions.get(name, []):
+            if only not in (None, rule.name):
+                continue
+            if isinstance(rule, _VerifierRule):
+                verdicts.append(await rule.check(trace, verifier_timeout_s))
+            else:
+                verdicts.append(await rule.check(trace, use_threads=use_threads))
+        return verdicts
 
     def _unique(self, tool: str, name: str) -> str:
         taken = self.rule_names(tool)
@@ -558,11 +557,6 @@ class DeclaredEffect:
     function: Callable[..., Any]
     defaults: Mapping[str, Any]
     is_repeatable: bool
-
-    @property
-    def is_method(self) -> bool:
-        """Whether the function takes an instance, which has no identity that can be recorded."""
-        return next(iter(inspect.signature(self.function).parameters), "") == "self"
 
     async def run_unrecorded(self, call: partial[Any], task: Task) -> Any:
         """Check and perform a call of the wrapper, for a step that a test calls directly.

@@ -17,6 +17,7 @@ from agentraft_ray.errors import InvalidConfig
 __all__ = [
     "ToolInfo",
     "bind_arguments",
+    "bind_to",
     "describe_schema",
     "describe_tool",
     "function_of",
@@ -143,6 +144,13 @@ def bind_arguments(
     signature = _signature(function)
     if signature is None:
         return {"args": args, **kwargs} if args else dict(kwargs)
+    return bind_to(signature, args, kwargs)
+
+
+def bind_to(
+    signature: inspect.Signature, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Return the result of `bind_arguments` for a function with this signature."""
     bound = signature.bind_partial(*args, **kwargs)
     bound.apply_defaults()
     arguments: dict[str, Any] = {}

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Literal, Never, TypeVar, TypeVarTuple, Unpack, cast, overload
 
 from agentraft_ray._util.blocking import awaited
-from agentraft_ray._util.declarations import checked_declaration
+from agentraft_ray._util.declarations import checked_declaration, declaration_on
 from agentraft_ray._util.identity import idempotency_key
 from agentraft_ray._util.in_evaluation import reject_in_evaluation
 from agentraft_ray._util.running_step import has_event_loop
@@ -331,12 +331,15 @@ class StepContext(BaseContext):
                 arguments.
             CallFailed: `fn` raised an exception, or the name was already used with other arguments.
                 An unkeyed effect that has failed raises the same error in later attempts.
-            InvalidConfig: `fn` is not an effect of `guard`, or is an effect's undecorated original.
+            InvalidConfig: `fn` is not an effect of `guard`.
+            NonRetryableError: `fn` is an effect's undecorated original, or an argument cannot be
+                stored. The step ends even if this error is caught.
             InvalidPipeline: The step votes.
             TypeError: The name or an option is invalid.
         """
         _reject_keywords("once", unknown)
-        declared = cast("EffectDeclaration | None", checked_declaration(fn))
+        find = checked_declaration if self.host is None else declaration_on
+        declared = cast("EffectDeclaration | None", find(fn))
         if guard is not None and (declared is None or declared.guard is not guard):
             raise InvalidConfig(
                 f"the function of {name!r} must be an effect of its guard. Decorate it with "

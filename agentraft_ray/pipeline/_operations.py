@@ -143,5 +143,8 @@ class AttemptHost(Protocol):
     def metered(self, report: Cost) -> list[Cost]:
         """Return the costs of the metered calls that a report of step code repeats."""
 
+    def end_with(self, error: Exception) -> None:
+        """End the attempt with an error of a thread that it has started, unless it is over."""
+
     def note_cost(self, cost: Cost) -> None:
         """Add `cost` to the usage of the call that is currently running."""

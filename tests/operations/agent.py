@@ -60,7 +60,9 @@ class Agent:
         """Return the next refunds by call id, given the results of the earlier calls."""
         assert len(results) < MAX_CALLS, f"the agent makes no progress: {results}"
         tries = Counter(map(position_of, results))
-        ended = {position_of(call) for call, text in results.items() if _FINAL.search(text)}
+        ended = [position_of(call) for call, text in results.items() if _FINAL.search(text)]
+        # Equal calls are interchangeable. If threads make them, a replay may swap their outcomes.
+        done = Counter(self.refunds[position] for position in ended)
         told = Counter(
             refund
             for line in prompt.splitlines()
@@ -70,7 +72,8 @@ class Agent:
         pending = [
             position
             for position, refund in enumerate(self.refunds)
-            if position not in ended and told[refund] < self.refunds.count(refund)
+            if position not in ended
+            and max(told[refund], done[refund]) < self.refunds.count(refund)
         ]
         if self.on_error == "postpone":
             pending.sort(key=tries.__getitem__)

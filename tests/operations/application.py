@@ -22,10 +22,11 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.verifier import CallableVerifier
+from tests.operations.agent import reply
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, Bank, Refund
 from tests.operations.process import Process
 from tests.operations.routes import Tool, step_for
-from tests.operations.tickets import Code, Ticket
+from tests.operations.tickets import SECOND_STEP, Code, Ticket
 
 
 class Application:
@@ -40,17 +41,27 @@ class Application:
         async def read(ctx: StepContext) -> str:
             return "a complaint"
 
+        async def close(ctx: StepContext) -> str:
+            return reply()
+
+        tool = Tool(self._effect(), code.tool, self._ticket)
         support = Step(
             code.step,
-            step_for(code.route, code.agent, Tool(self._effect(), code.tool, self._ticket)),
+            close if code.steps == "moved" else step_for(code.route, code.agent, tool),
             verifier=CallableVerifier(self._verify),
             needs_approval=code.needs_approval,
             version=str(code.version),
         )
+        steps = [Step("read", read), support]
+        if code.steps != "alone":
+            after = ["read" if code.steps == "in parallel" else code.step]
+            work = step_for(code.route, code.agent, tool)
+            steps.append(Step(SECOND_STEP, work, after=after, version=str(code.version)))
+            steps.append(Step("close", close, after=[code.step, SECOND_STEP]))
         # Only parallel calls can make a diverging step request an earlier effect after all.
-        idle_s = 0.5 if code.agent.is_parallel else 0.01
+        idle_s = 0.5 if code.agent.is_parallel or code.steps == "in parallel" else 0.01
         return wrap(
-            Pipeline([Step("read", read), support], "tickets"),
+            Pipeline(steps, "tickets"),
             verifier=CallableVerifier(_accept),
             store=self._process.store,
             max_retries=1,

@@ -12,7 +12,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import ExitStack, aclosing
 from dataclasses import replace
-from typing import Any
+from typing import Any, get_args
 from unittest.mock import patch
 
 from hypothesis import strategies as st
@@ -27,7 +27,7 @@ from tests.operations.lifetimes import SETTINGS
 from tests.operations.oracle import Violation, holders, require
 from tests.operations.process import POINTS, Process
 from tests.operations.routes import ROUTES
-from tests.operations.tickets import Code, Run
+from tests.operations.tickets import Code, Layout, Run
 from tests.operations.world import Counts, Reply, Trouble, World
 
 _HUNG_S = 120
@@ -35,8 +35,9 @@ _DELAYS = (
     "_worker.child_runs._POLL_S",
     "_engine.entities.leases._POLL_S",
     "_worker.journal.delivery.IDLE_TICK_S",
-    "_worker.effects.effects.IDLE_TICK_S",
-    "_worker.effects.effects._POLL_S",
+    "_worker.journal.execution.IDLE_TICK_S",
+    "_worker.effects.effect_call.POLL_S",
+    "_worker.effects.history.POLL_S",
     "_worker.journal.execution._SUSPEND_DELAY_S",
     "checkpoint._log.log_watcher._POLL_S",
 )
@@ -52,14 +53,16 @@ agents = st.builds(
     reads_hints=st.booleans(),
     quotes_numbers=st.booleans(),
 )
+layouts = st.sampled_from(get_args(Layout))
 codes = st.builds(
     Code,
     # Plain code is drawn more often, because it costs a fraction of a framework's time.
     st.sampled_from(ROUTES + tuple(route for route in ROUTES if route.startswith("plain"))),
     agents,
-    policy=st.sampled_from(("default", "repeatable", "once per order")),
+    policy=st.sampled_from(("default", "default", "repeatable", "once per order")),
     is_sync=st.booleans(),
     needs_approval=st.sampled_from((False, False, True)),
+    layout=layouts,
 )
 troubles = st.sampled_from(POINTS).flatmap(
     lambda point: st.builds(
@@ -240,7 +243,7 @@ class Operations(Machine):
         run = self._run_in(pick, "failed", "cancelled", "running", "waiting")
         if run.status in ("running", "waiting"):
             await self.world.cancel(run)
-        await self.world.coordinator(run).reopen(run.id, fresh=fresh)
+        await self.world.reopen(run, fresh=fresh)
         await self.world.check()
         await self.world.advance(run, trouble)
 
@@ -267,6 +270,11 @@ class Operations(Machine):
         """Continue in a fork whose step, or whose function and tool, has another name."""
         origin = _pick(self.world.runs, pick)
         await self._deploy(origin, trouble, **{part: f"{getattr(origin.code, part)}_new"})
+
+    @operation(layout=layouts, pick=picks, trouble=troubles)
+    async def rearrange(self, layout: Layout, pick: int = 0, trouble: Trouble = CALM) -> None:
+        """Continue in a fork in which other steps run the agent."""
+        await self._deploy(_pick(self.world.runs, pick), trouble, layout=layout)
 
     @operation(added=refunds, drops_first=st.booleans(), pick=picks, trouble=troubles)
     async def new_version(

@@ -11,14 +11,15 @@ from msgspec.structs import replace
 from agentraft_ray._engine import forking
 from agentraft_ray._engine.entities import table
 from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
-from agentraft_ray._worker.effects import effects, guarded_effects
-from agentraft_ray._worker.effects.effects import EffectCall, EffectHistory
+from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.entity_lease import EntityLease
-from agentraft_ray._worker.effects.fence import LineageFence
-from agentraft_ray._worker.effects.guarded_effects import GuardedEffectCall
+from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray._worker.effects.identity import EffectIds
+from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
+from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.batch import _batch, _generations, _planner
 from agentraft_ray.batch._export import Exporter
@@ -71,18 +72,19 @@ def calls_the_function(_: Any) -> Any:
     return lambda self, declared, args, kwargs: declared.function(*args, **kwargs)
 
 
-def uses_the_first_id(_: Any) -> Any:
-    return lambda self, key, path: key.id_in(self._step)
+def omits_the_ordinal(_: Any) -> Any:
+    return lambda self, effect, scope, is_nested: effect.key
 
 
-def keeps_verdicts(verdicts: Any) -> Any:
+def adds_the_step(find: Any) -> Any:
+    return lambda self, *args, **options: find(self, *args, **options) + self._step
+
+
+def keeps_verdicts(check: Any) -> Any:
     known: dict[object, Any] = {}
 
-    async def cached(self: GuardedEffectCall, restarts: int) -> Any:
-        if known.get(self):
-            await self._acquire_lease(restarts)
-        else:
-            known[self] = await verdicts(self, restarts)
+    async def cached(self: RuleCheck, *args: Any) -> Any:
+        known[self] = known.get(self) or await check(self, *args)
         return known[self]
 
     return cached
@@ -108,13 +110,12 @@ def ends_leases_with(wrong: str, instead_of: str) -> Any:
     )
 
 
-def treats_as_keyed(resolve: Any) -> Any:
-    async def restart(self: EffectCall, record: Any, reply: Any) -> Any:
-        if record.is_performed:
-            return await resolve(self, record, reply)
-        return await self._end_lease("resolve")
+def holds_copies(_: Any) -> Any:
+    return lambda self, record: self.holders.setdefault(record.id, record.step)
 
-    return restart
+
+def assumes_no_effect(_: Any) -> Any:
+    return lambda self, record, position: self._lease.end("resolve")
 
 
 CRASH_BEFORE_THE_START = start(paying(20), event="crash", point="after the rules")
@@ -132,7 +133,7 @@ BUGS = {
     ),
     "lost_effect_restarted": Mutant(
         "twice",
-        planted((EffectCall, "resolve", treats_as_keyed)),
+        planted((EffectCall, "_has_happened", assumes_no_effect)),
         start(paying(20), event="crash"),
     ),
     "fork_without_ledger": Mutant(
@@ -150,13 +151,28 @@ BUGS = {
     ),
     "live_fork_unnoticed": Mutant(
         "twice",
-        planted((LineageFence, "confirm", returns_later(True))),
+        planted((EffectHistory, "is_current", returns_later(True))),
         start(paying(20), event="live fork", point="after the rules"),
     ),
     "renamed_step_forgets": Mutant(
         "question",
-        planted((EffectIds, "find", uses_the_first_id)),
-        chain(start(paying(20)), Operations.rename),
+        planted((EffectIds, "earlier", always(None))),
+        chain(start(paying(20, policy="repeatable")), Operations.rename),
+    ),
+    "second_step_pays_again": Mutant(
+        "twice",
+        planted((EffectIds, "find", adds_the_step)),
+        start(paying(20, layout="in sequence")),
+    ),
+    "both_steps_get_the_receipt": Mutant(
+        "receipt",
+        planted((RunState, "_note_holder", always(None))),
+        start(paying(20, layout="in sequence")),
+    ),
+    "moved_effect_counts_as_a_repeat": Mutant(
+        "receipt",
+        planted((RunState, "_note_holder", holds_copies)),
+        chain(start(paying(20)), call("rearrange", "moved")),
     ),
     "direct_call_unguarded": Mutant(
         "verdict",
@@ -165,7 +181,7 @@ BUGS = {
     ),
     "verdict_outlives_a_wait": Mutant(
         "verdict",
-        planted((GuardedEffectCall, "_verdicts", keeps_verdicts)),
+        planted((RuleCheck, "check", keeps_verdicts)),
         start(paying(20), "429 before"),
     ),
     "no_entity_lease": Mutant("rules", planted((Guard, "lease_keys", always(((), False)))), race),
@@ -176,7 +192,7 @@ BUGS = {
     ),
     "abstention_approves_itself": Mutant(
         "approval",
-        planted((guarded_effects, "request_answer", returns_later("yes"))),
+        planted((Execution, "answer", returns_later("yes"))),
         start(paying(LARGE_AMOUNT)),
     ),
     "unclear_answer_is_yes": Mutant(
@@ -212,18 +228,18 @@ BUGS = {
     "replayed_effect_counts_as_skipped": Mutant(
         "question",
         planted((EffectHistory, "note_replay", always(True))),
-        start(paying(20), rejections=1),
+        chain(start(paying(20, LARGE_AMOUNT)), call("answer")),
     ),
     "unknown_effect_frees_its_entity": Mutant(
-        "lease", planted((EntityLease, "end_soon", ends_leases_with("resolve", "leave"))), wait
+        "lease", planted((EntityLease, "end", ends_leases_with("resolve", "leave"))), wait
     ),
     "performed_effect_keeps_its_entity": Mutant(
-        "lease", planted((EntityLease, "end_soon", ends_leases_with("leave", "resolve"))), race
+        "lease", planted((EntityLease, "end", ends_leases_with("leave", "resolve"))), race
     ),
     "waiting_run_not_woken": Mutant("hang", planted((table, "push", returns_later(None))), wait),
     "repeatable_effect_runs_once": Mutant(
         "progress",
-        planted((EffectIds, "find", uses_the_first_id)),
+        planted((EffectIds, "find", omits_the_ordinal)),
         start(paying(20, 20, policy="repeatable")),
     ),
 }
@@ -267,7 +283,7 @@ BUGS |= {
     ),
     "moved_effect_runs_again": in_batch(
         "twice",
-        (effects._Moves, "check", returns_later(None)),
+        (EffectHistory, "may_repeat", returns_later(False)),
         PAID,
         call("edit_code", "payer", None),
         call("retry_batch", {"stale": True}),

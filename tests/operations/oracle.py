@@ -7,10 +7,11 @@ from collections import Counter
 from agentraft_ray.client import WaitView
 from tests.operations.agent import refunds_in
 from tests.operations.bank import LARGE_AMOUNT, Bank, Refund
-from tests.operations.tickets import Run, Ticket
+from tests.operations.tickets import SECOND_STEP, Run, Ticket
 
 RULES = {
     "twice": "No action is paid more often than the agent intends.",
+    "receipt": "Of the equal calls of a run, exactly one receives the receipt.",
     "verdict": "Each execution follows a passing verdict of its own.",
     "rules": "The payments break none of the guard's rules, across all runs.",
     "approval": "Each payment that needs a human's yes has one.",
@@ -37,7 +38,7 @@ _QUESTIONS = {
     "The effect 'around": "unknown outer effect",
     "Has it happened?": "unknown effect",
     "is unknown, and the step calls": "after an unknown effect",
-    "execution skips it": "divergence",
+    "No step has requested": "divergence",
     "could not decide": "abstention",
     "May the agent call": "consent",
     "Do you consent": "consent",
@@ -100,6 +101,24 @@ def check_ledger(ticket: Ticket, bank: Bank) -> None:
         require(ticket.in_doubt[refund], "ledger", f"{ticket.id} omits a declined {refund}")
 
 
+def check_receipts(run: Run) -> None:
+    """Check the answers that the steps of a successful run have received to their equal calls."""
+    ticket, code = run.ticket, run.code
+    # A step that starts again may replay its receipt after a parallel step has taken it over.
+    may_share = code.steps == "in parallel" and (ticket.was_retried or run.origin is not None)
+    if run.status != "succeeded" or may_share or code.policy == "repeatable" or "once" in code.way:
+        return
+    told = [
+        item for step in (code.step, SECOND_STEP) for item in ticket.told.get((run.id, step), ())
+    ]
+    for refund in code.intended:
+        texts = [text for other, text in told if other == refund]
+        evidence = f"{run.id} was told {texts} about {refund}"
+        require(texts.count("receipt") <= 1, "receipt", evidence)
+        if any("did not run and changed nothing" in text for text in texts):
+            require({"receipt", "carried out"} & set(texts), "receipt", evidence)
+
+
 def kind_of(wait: WaitView) -> str:
     if wait.about != "question":
         return "approval"
@@ -108,7 +127,7 @@ def kind_of(wait: WaitView) -> str:
 
 def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
     """Check a new question. `before` is the bank as it was before the operation."""
-    ticket, code, named = run.ticket, run.code, refunds_in(wait.question)
+    ticket, code, named = run.ticket, run.code, refunds_in(wait.question.partition("A new call")[0])
     match kind_of(wait):
         case "approval":
             is_needed = code.needs_approval

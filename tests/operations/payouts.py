@@ -240,7 +240,7 @@ class Payouts:
                     if wait.about == "question":
                         known = "yes" if row.id in self._paid else "no"
                         answer = "continue" if "continue" in wait.options else known
-                        if row.id in self._paid and "another step" in wait.question:
+                        if row.id in self._paid and "No step has requested" in wait.question:
                             answer = "fail"
                         await self.client.answer(row.run_id, answer, question=wait.id)
                     elif wait.about == "output":
@@ -320,7 +320,7 @@ class Payouts:
         return require(not self.rows, "progress", f"some rows are not done: {self.rows}")
 
     def _is_done(self, row: BatchRow) -> bool:
-        if "an effect of another step" in row.reason:
+        if "could repeat an effect" in row.reason:
             return row.id in self._paid
         if "with other arguments" in row.reason:  # The ledger has prevented a second payment.
             return bool(row.effects) and self._paid.get(row.id) != self.amounts[row.id]

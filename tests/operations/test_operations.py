@@ -116,3 +116,11 @@ def test_decision_survives_a_crash_before_it_is_applied() -> None:
         state.answer(pick=0, reply="yes", trouble=Trouble(event="crash", point="before a write"))
 
     assert play(sequence).world.counts["answer", "already decided"] == 1
+
+
+def test_agent_counts_equal_calls_whose_outcomes_a_replay_has_swapped() -> None:
+    agent = Agent((Refund(17, 10),) * 2)
+    # The first execution gave the error to the second call, which the model then repeated.
+    assert not agent.next_refunds(
+        {"call_0_0": "error", "call_0_1": "receipt", "call_2_1": "receipt"}
+    )

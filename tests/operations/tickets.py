@@ -11,6 +11,9 @@ from agentraft_ray.checkpoint._retention import Retention
 from tests.operations.agent import Agent
 from tests.operations.bank import FAULTS, Refund
 
+Layout = Literal["alone", "in sequence", "in parallel", "moved"]
+SECOND_STEP = "follow_up"
+
 
 @dataclass(frozen=True)
 class Code:
@@ -21,6 +24,8 @@ class Code:
         is_sync: Whether the effect is a `def` function on a route that allows both kinds.
         needs_approval: Whether a human reviews the output of the step.
         tool: The name of the function and its tool. The declared name is always "refund".
+        layout: The steps that run the agent: `step` alone, or also a second step after or beside
+            it, or only that second step.
     """
 
     route: str
@@ -31,10 +36,17 @@ class Code:
     step: str = "support"
     tool: str = "refund"
     version: int = 1
+    layout: Layout = "alone"
 
     @property
     def way(self) -> str:
         return self.route.partition("/")[2]
+
+    @property
+    def steps(self) -> Layout:
+        """The layout, if equal calls of two steps are one action that the rules allow once."""
+        is_shared = self.policy == "default" or (self.policy == "repeatable" and "once" in self.way)
+        return self.layout if is_shared and self.way != "child run" else "alone"
 
     @property
     def is_keyed(self) -> bool:
@@ -84,6 +96,9 @@ class Ticket:
         was_interrupted: Whether a run has crashed, or was forked while it executed.
         approvals: How often a human has said yes, by the kind of question and the refund.
         refused: The refunds to which a human has said no.
+        told: What the latest complete execution of plain code was told about its calls, by run
+            and step.
+        was_retried: Whether any of its runs was reopened.
     """
 
     id: str
@@ -101,6 +116,8 @@ class Ticket:
     was_interrupted: bool = False
     approvals: Counter[tuple[str, Refund]] = field(default_factory=Counter)
     refused: set[Refund] = field(default_factory=set)
+    told: dict[tuple[str, str], list[tuple[Refund, str]]] = field(default_factory=dict)
+    was_retried: bool = False
 
     @property
     def task(self) -> Task:

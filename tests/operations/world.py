@@ -94,6 +94,10 @@ class World:
         await self.coordinator(run).cancel(run.id)
         await self.advance(run, Trouble())
 
+    async def reopen(self, run: Run, *, fresh: bool = False) -> None:
+        run.ticket.was_retried = True
+        await self.coordinator(run).reopen(run.id, fresh=fresh)
+
     async def erase(self, target: Run) -> None:
         ticket, executions = target.ticket, len(target.ticket.executions)
         await self.client.erase(target.id)
@@ -190,6 +194,7 @@ class World:
     async def _execute(self, run: Run, process: Process) -> None:
         result = await self.coordinator(run, process).run(run.ticket.task, run_id=run.id)
         self.counts["route", run.code.route] += 1
+        self.counts["steps", run.code.steps] += 1
         reason = f" ({result.waits[0].kind})" if result.waits else ""
         self.counts["outcome", f"run {result.status}{reason}"] += 1
 
@@ -265,6 +270,7 @@ class World:
                     self._unanswered.add((wait.run_id, wait.id))
                     oracle.check_question(run, wait, self.bank, self._earlier_bank)
             oracle.check_entity_waits(run, self.tickets)
+            oracle.check_receipts(run)
         self._earlier_bank = copy.deepcopy(self.bank)
 
     async def complete(self, *tickets: Ticket) -> None:
@@ -274,7 +280,7 @@ class World:
                 if run.is_gone:
                     continue
                 if run.status in ("failed", "cancelled"):
-                    await self.coordinator(run).reopen(run.id)
+                    await self.reopen(run)
                 elif self.waits[run]:
                     await self.answer(run, self.waits[run][0], "yes")
                 elif run.status == "succeeded" or await self._is_blocked(run):

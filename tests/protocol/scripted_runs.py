@@ -13,13 +13,15 @@ from agentraft_ray._protocol.messages import (
     AcquirePermit,
     AnyCommand,
     AnyEvent,
+    AskQuestion,
+    CallEvent,
     ChildTotal,
     CommandReceived,
-    InnerCall,
     PermitDenied,
     PermitGranted,
     ReportCost,
     RunStep,
+    StartEffect,
     StepAsked,
     StepCalled,
     StepRaised,
@@ -142,21 +144,22 @@ class ScriptedRun:
         running = next(command for command in self.open if isinstance(command, RunStep))
         data = None if output is None else output.encode()
         kind: CallKind = "question" if question else "effect" if effect else "call"
-        stage = "began" if question else effect or "ended"
+        stage = effect or "ended"
         identity = b"" if kind == "call" else name.encode()
-        made = InnerCall(
+        made = CallEvent(
             identity,
             kind,
             stage,
             name,
             b"arguments",
             data,
-            question=question,
             path=_path(name),
             is_delivered=data is not None,
         )
         self.messages += 1
-        return self.feed(StepCalled(running.call, 1, (made,), Cost(tokens), self.messages))
+        request = AskQuestion(identity, question) if question else made
+        request = StartEffect(made) if effect == "began" else request
+        return self.feed(StepCalled(running.call, 1, (request,), Cost(tokens), self.messages))
 
     def reports(self, *children: ChildTotal, tokens: int = 0, in_flight: int = 0) -> ScriptedRun:
         """Report the running step's cost, its calls in flight and the totals of its children."""

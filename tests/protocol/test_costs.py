@@ -6,7 +6,7 @@ import pytest
 
 from agentraft_ray._protocol import encode_record, fold
 from agentraft_ray._protocol.messages import (
-    InnerCall,
+    CallEvent,
     RequestBudget,
     RunStep,
     StepAsked,
@@ -346,15 +346,15 @@ def test_log_validation_rejects_commit_without_approval_to_run() -> None:
 BUDGET_CHECK = RequestBudget()
 
 
-def result_of(sample: int = 0) -> InnerCall:
+def result_of(sample: int = 0) -> CallEvent:
     details = CallDetails("model", "model", sample=sample)
-    return InnerCall(b"", "call", "ended", "model", b"", b"an answer", details=details)
+    return CallEvent(b"", "call", "ended", "model", b"", b"an answer", details=details)
 
 
-def report(run: ScriptedRun, event: InnerCall | RequestBudget, cost: Cost, sample: int = 0) -> None:
+def report(run: ScriptedRun, event: CallEvent | RequestBudget, cost: Cost, sample: int = 0) -> None:
     running = [command for command in run.open if isinstance(command, RunStep)]
     run.messages += 1
-    events, usage = ((event,), Usage()) if isinstance(event, InnerCall) else ((), Usage(event))
+    events, usage = ((event,), Usage()) if isinstance(event, CallEvent) else ((), Usage(event))
     run.feed(StepCalled(running[sample].call, 1, events, cost, run.messages, usage))
 
 

@@ -17,10 +17,16 @@ from msgspec.structs import replace
 from agentraft_ray._engine import forking
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._protocol.messages import (
+    AskQuestion,
     CallAcknowledged,
-    InnerCall,
+    CallEvent,
+    EffectStatus,
+    FindEffect,
+    JournalRequest,
     Replay,
     RunStep,
+    StartChild,
+    StartEffect,
     StepAsked,
     StepCalled,
 )
@@ -252,12 +258,10 @@ class Agent:
 
     def _ask(self, act: Act, then: Callable[[str], None]) -> None:
         question = Question(f"{act.id!r}?", ANSWERS)
-        self._request(
-            [replace(self._event(act, "began", question=question), path=b"")],
-            partial(self._asked, act, then),
-        )
+        self._request([AskQuestion(act.id, question)], partial(self._asked, act, then))
 
-    def _asked(self, act: Act, then: Callable[[str], None], reply: CallAcknowledged) -> None:
+    def _asked(self, act: Act, then: Callable[[str], None], sent: CallAcknowledged) -> None:
+        [reply] = sent.replies
         if reply.answer is None:
             self._suspend()
             return
@@ -289,32 +293,51 @@ class Agent:
 
     # --- effects and child runs ---
 
-    def _begin(self, act: Act, restarts: int = -1) -> None:
-        if self.is_wanted:
-            self._request(
-                [self._event(act, "began", restarts=restarts)],
-                partial(self._begun, act, self.node.now),
-            )
+    def _begin(self, act: Act, position: int = -1) -> None:
+        """Request the start of an effect whose latest record should be at `position`."""
+        if not self.is_wanted:
+            return
+        event = self._event(act, "began")
+        if act.kind == "run":
+            self._request([StartChild(event)], partial(self._child_begun, act))
+        else:
+            self._request([StartEffect(event, position)], partial(self._begun, act, self.node.now))
 
-    def _begun(self, act: Act, asked_at: float, reply: CallAcknowledged) -> None:
-        world = self.world
-        if act.kind == "effect":
-            world.seen["effect after a rollback"] += self.command.lineage > 0
-        if reply.position < 0:
-            self._perform(act, asked_at) if act.kind == "effect" else self._await_child(act)
-        elif reply.is_over:
+    def _child_begun(self, act: Act, sent: CallAcknowledged) -> None:
+        if sent.replies[0].is_over:
             self._deliver(act, "reused", b"done")
-        elif reply.is_running:
-            world.seen["effect of an earlier attempt awaited"] += 1
-            world.after(_POLL_S, self._begin, act)
-        elif act.keyed or act.kind == "run":
-            self._begin(act, reply.position)
+        else:
+            self._await_child(act)
+
+    def _begun(self, act: Act, asked_at: float, sent: CallAcknowledged) -> None:
+        self.world.seen["effect after a rollback"] += self.command.lineage > 0
+        if sent.replies[0]:
+            self._perform(act, asked_at)
+        else:
+            self._find(act)
+
+    def _find(self, act: Act) -> None:
+        if self.is_wanted:
+            status = self.node.find_effect(self.run, self.command.call, FindEffect(act.id))
+            self.world.after(self.world.delay(), self._found, act, status)
+
+    def _found(self, act: Act, status: EffectStatus | None) -> None:
+        world = self.world
+        if not self.is_wanted:
+            return
+        if status is None or status.is_running:
+            world.seen["effect of an earlier attempt awaited"] += status is not None
+            world.after(_POLL_S, self._find, act)
+        elif status.is_over:
+            self._deliver(act, "reused", b"done")
+        elif act.keyed or status.position < 0:
+            self._begin(act, status.position)
         else:
             self._check_is_lost(act)
             world.seen["effect of unknown outcome"] += 1
             self._ask(
-                Act("question", b"%s %d" % (act.id, reply.position), b""),
-                partial(self._resolve, act, reply.position),
+                Act("question", b"%s %d" % (act.id, status.position), b""),
+                partial(self._resolve, act, status.position),
             )
 
     def _check_is_lost(self, act: Act) -> None:
@@ -417,10 +440,10 @@ class Agent:
 
     def _event(
         self, act: Act, stage: CallStage, data: bytes | None = None, **fields: Any
-    ) -> InnerCall:
+    ) -> CallEvent:
         name = _EQUAL if act.kind == "call" and self.world.agents.call_in_parallel else act.id
         kind: Any = act.kind
-        return InnerCall(
+        return CallEvent(
             b"" if kind == "call" else act.id,
             kind,
             stage,
@@ -431,7 +454,7 @@ class Agent:
             **fields,
         )
 
-    def _message(self, events: list[InnerCall]) -> StepCalled:
+    def _message(self, events: list[JournalRequest]) -> StepCalled:
         self.world.agents.messages_sent += 1
         self.sequence += 1
         # Any message may carry the cost of a concurrent call, until the step has reported its end.
@@ -445,7 +468,9 @@ class Agent:
             sequence=self.sequence,
         )
 
-    def _request(self, events: list[InnerCall], then: Callable[[CallAcknowledged], None]) -> None:
+    def _request(
+        self, events: list[JournalRequest], then: Callable[[CallAcknowledged], None]
+    ) -> None:
         event = self._message(events)
         self.world.agents.waiting[event.number] = lambda reply: (
             then(reply) if self.is_wanted and not reply.is_abandoned else None

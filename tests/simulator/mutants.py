@@ -27,9 +27,10 @@ from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import (
     Call,
-    CallAcknowledged,
+    CallEvent,
     CommandReceived,
     PermitDenied,
+    StartEffect,
     StepCalled,
     StepRaised,
     VerdictReturned,
@@ -545,7 +546,7 @@ def sorts_by_path(to_replay: Any) -> Any:
 
 def ignores_the_sequence(called: Any) -> Any:
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
-        if event.events[-1].kind == "call":
+        if isinstance(last := event.requests[-1], CallEvent) and last.kind == "call":
             attempt.acknowledged.clear()
         called(run, attempt, event)
 
@@ -568,15 +569,13 @@ def hides_running_effects(already_begun: Any) -> Any:
     return known
 
 
-def restarts_effects(called: Any) -> Any:
-    def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
-        called(run, attempt, event)
-        run._commands = [
-            msgspec.structs.replace(command, position=-1)
-            if isinstance(command, CallAcknowledged) and not command.is_over
-            else command
-            for command in run._commands
-        ]
+def restarts_effects(decide: Any) -> Any:
+    def answer(run: Run, attempt: Attempt, call: int, request: Any) -> Any:
+        if isinstance(request, StartEffect):
+            effect = run.state.effects.get(request.event.id)
+            if effect is not None and not effect.is_over:
+                return request.event, True
+        return decide(run, attempt, call, request)
 
     return answer
 
@@ -585,13 +584,13 @@ def merges_equal_calls(called: Any) -> Any:
     seen: dict[tuple[object, ...], bytes] = {}
 
     def answer(run: Run, attempt: Attempt, event: StepCalled) -> None:
-        inner = event.events[-1]
-        if inner.kind == "call":
+        inner = event.requests[-1]
+        if isinstance(inner, CallEvent) and inner.kind == "call":
             first = seen.setdefault(
                 (run.state.run_id, attempt.step, inner.name, inner.arguments), inner.path
             )
             event = msgspec.structs.replace(
-                event, events=(*event.events[:-1], msgspec.structs.replace(inner, path=first))
+                event, requests=(*event.requests[:-1], msgspec.structs.replace(inner, path=first))
             )
         called(run, attempt, event)
 
@@ -712,9 +711,7 @@ BUGS: dict[str, Bug] = {
     ),
     "run_ends_before_its_effect": planted((Run, "stop_work", stops_without_waiting)),
     "late_result_dropped": planted((calls, "called_late", always(None))),
-    "human_asked_about_a_running_effect": planted(
-        (calls, "_reply_if_already_started", hides_running_effects)
-    ),
+    "human_asked_about_a_running_effect": planted((calls, "effect_status", hides_running_effects)),
     "samples_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("polls"))),
     "one_vote_wins": planted(
         (StepSpec, "stage", lambda stage: lambda *args: stage(*args)._replace(margin=1))
@@ -732,9 +729,7 @@ BUGS: dict[str, Bug] = {
     "equal_calls_are_one": planted(
         (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), merges_equal_calls)
     ),
-    "effect_repeated_by_the_next_owner": planted(
-        (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), restarts_effects)
-    ),
+    "effect_repeated_by_the_next_owner": planted((calls, "_decide", restarts_effects)),
     "last_answer_counts": planted((_APPLY, CommandTaken, uses_the_last_answer)),
     "answers_wake_nobody": planted((dispatch, "answered", always(None))),
     "children_told_after_the_end": planted((append_queue, "cancel_children", returns_later(None))),

@@ -9,7 +9,15 @@ from typing import TYPE_CHECKING, Any, cast
 
 from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._engine.manager import RunManager
-from agentraft_ray._protocol.messages import Announce, AnyEvent, PermitDenied, PermitGranted
+from agentraft_ray._protocol.messages import (
+    Announce,
+    AnyEvent,
+    Call,
+    EffectStatus,
+    FindEffect,
+    PermitDenied,
+    PermitGranted,
+)
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import needs_operator
 from agentraft_ray._protocol.state import RunState
@@ -286,6 +294,11 @@ class Node:
             self.loop.call_soon(self._breakers.receive, run, event)
         elif self.is_up:
             self.loop.call_soon(self._executor.receive, run, event, step)
+
+    def find_effect(self, run_id: str, call: Call, request: FindEffect) -> EffectStatus | None:
+        """Return the status of an effect, or None if this process does not own the attempt."""
+        run = self.manager.runs.get(run_id) if self.is_up else None
+        return None if run is None else run.find_effect(call, request)
 
     # --- checks ---
 

@@ -8,13 +8,13 @@ import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
+from hashlib import sha256
 
 import msgspec
 
 from agentraft_ray._engine.entities.table import Entity, EntityTable, Hold, tables_of
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Call
-from agentraft_ray._util.identity import digest
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.child_runs import child_record_id
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
@@ -24,6 +24,7 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 
 _POLL_S = 0.05  # The interval between checks of an entity that another process may release.
 _REQUEST_S = 5.0  # The time after which a queued request returns, and the step sends it again.
+_MAX_GRANTED = 10_000
 
 
 @dataclass
@@ -45,10 +46,12 @@ class EntityLeases:
         self._machine_of = machine_of
         self._queues = weakref.WeakValueDictionary[tuple[object, ...], _Queue]()
         self._guard_warning = ThrottledWarning()
+        # The tables of the latest granted calls by hold id, whose next operation needs no read.
+        self._granted: dict[str, list[EntityTable]] = {}
 
     async def handle(self, run_id: str, call: Call, request: LeaseRequest) -> LeaseReply:
         """Perform an operation for the step execution `call`. May raise StoreError."""
-        hold_id = digest(msgspec.msgpack.encode((run_id, call, request.number)))[:8].hex()
+        hold_id = sha256(msgspec.msgpack.encode((run_id, call, request.number))).hexdigest()[:16]
         operations = {"acquire": self._try_all, "queue": self._queue, "start": self._start}
         operation = operations.get(request.operation, self._end)
         return await despite_outage(partial(operation, hold_id, Hold(run_id, call, request)))
@@ -93,6 +96,9 @@ class EntityLeases:
                     await acquired.update(lambda entity: entity.holds.pop(hold_id, None))
                 return reply
             is_unchanged &= reply.is_unchanged
+        self._granted[hold_id] = tables
+        if len(self._granted) > _MAX_GRANTED:
+            del self._granted[next(iter(self._granted))]
         return LeaseReply(True, is_unchanged=is_unchanged)
 
     async def _try_one(self, table: EntityTable, hold_id: str, own: Hold) -> LeaseReply:
@@ -130,6 +136,16 @@ class EntityLeases:
             and await store.lease_alive(token.owner)
         )
 
+    def _is_parallel(self, hold: Hold, own: Hold) -> bool:
+        """Return True if another running step of the same run is using a lease."""
+        machine = self._machine_of(own.run_id)
+        is_other_step = hold.run_id == own.run_id and hold.call != own.call
+        return (
+            is_other_step
+            and hold.stage != "unknown"
+            and bool(machine and machine.waits_for(hold.call))
+        )
+
     async def _encloses(self, outer: Hold, own: Hold) -> bool:
         """Return True if the function of `outer` makes the call, directly or in a child run."""
         path = outer.request.path
@@ -156,9 +172,11 @@ class EntityLeases:
                     entity.latest.clear()
                 entity.latest.add(own.effect)
 
-        for table in await tables_of(self._logs, own.request.keys):
+        tables = self._granted.pop(hold_id, None) or await tables_of(self._logs, own.request.keys)
+        for table in tables:
             if hold_id not in (await table.update(mark)).holds:
                 return LeaseReply()
+        self._granted[hold_id] = tables
         return LeaseReply(True)
 
     async def _end(self, hold_id: str, own: Hold) -> LeaseReply:
@@ -168,13 +186,15 @@ class EntityLeases:
             hold = entity.holds.pop(hold_id, None)
             is_unknown = operation == "leave" and hold is not None and hold.stage != "checking"
             if operation == "resolve" or is_unknown:  # This execution replaces the earlier ones.
-                entity.holds = {
-                    key: other for key, other in entity.holds.items() if other.effect != own.effect
-                }
+                for key, other in list(entity.holds.items()):
+                    if other.effect == own.effect and not self._is_parallel(other, own):
+                        del entity.holds[key]
             if is_unknown and own.request.is_named:
                 entity.holds[hold_id] = msgspec.structs.replace(own, stage="unknown")
 
-        for table in await tables_of(self._logs, own.request.keys):
+        tables = self._granted.pop(hold_id, None) or await tables_of(self._logs, own.request.keys)
+        for table in tables:
             await table.release(end)
-        self._queue_of(own).released.set()
+        if self._queues:
+            self._queue_of(own).released.set()
         return LeaseReply()

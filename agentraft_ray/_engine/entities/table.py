@@ -56,6 +56,7 @@ class EntityTable:
         self.name = name
         self._logs = logs
         self._value = StoredValue(logs, f"entity-{name}", "entity", Entity)
+        self._written: Entity | None = None
 
     async def read(self) -> Entity:
         """Return the entity's state."""
@@ -63,10 +64,16 @@ class EntityTable:
 
     async def write(self, entity: Entity) -> bool:
         """Replace the state, or return False if it has changed in the meantime."""
-        return await self._value.write(entity, 0 if entity.holds or entity.waiters else _FREE_TTL_S)
+        ttl_s = 0 if entity.holds or entity.waiters else _FREE_TTL_S
+        self._written = entity if await self._value.write(entity, ttl_s) else None
+        return self._written is not None
 
     async def update(self, change: Callable[[Entity], object]) -> Entity:
         """Apply `change` atomically, and return the new state."""
+        if (entity := self._written) is not None:  # The write fails if this state is outdated.
+            change(entity)
+            if await self.write(entity):
+                return entity
         while True:  # A conflict means that another process has made progress.
             entity = await self.read()
             before = msgspec.msgpack.encode(entity)
@@ -76,7 +83,7 @@ class EntityTable:
 
     async def release(self, change: Callable[[Entity], object], by: str = "") -> None:
         """Apply a change that ends leases, and wake the waiting runs so that they try again."""
-        woken = (await self.update(change)).waiters
+        woken = dict((await self.update(change)).waiters)
         if not woken:
             return
         # The runs stay listed until they are woken, so that a crash here can be repaired.

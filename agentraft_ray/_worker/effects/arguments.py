@@ -15,7 +15,6 @@ from uuid import UUID
 import msgspec
 
 from agentraft_ray._values.annotations import own_annotations
-from agentraft_ray._worker.effects.effects import GuardedAction
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.guard._tools import bind_arguments
@@ -32,35 +31,62 @@ _CONTEXTS = {
     "workflows": ("Context",),
 }
 _CONTAINERS = {"Dict", "List", "Mapping", "None", "Optional", "Sequence"}
+_SCALARS = frozenset({str, int, bool, type(None)})
 _MAX_EXACT_FLOAT = 2**53
 
 
-def action_arguments(
-    function: Callable[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return a call's arguments and defaults by name, without `self` and framework contexts."""
+class EffectFunction:
+    """The parameters of a declared function, which are slow to read."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.signature = inspect.signature(function)
+        self.annotations = own_annotations(function)
+        self.is_method = next(iter(self.signature.parameters), "") == "self"
+
+    def replaced(
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Mapping[str, Any]
+    ) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return a call's arguments with `values` in place of the arguments of the same name.
+
+        Raises:
+            TypeError: The function does not accept the arguments.
+        """
+        bound = self.signature.bind(*args, **kwargs)
+        for name, given in bound.arguments.items():
+            bound.arguments[name] = (
+                {key: values.get(key, item) for key, item in given.items()}
+                if self.signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD
+                else values.get(name, given)
+            )
+        return bound.args, bound.kwargs
+
+
+def without_contexts(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a call's arguments without `self` and framework contexts."""
     return {
         name: value
-        for at, (name, value) in enumerate(bind_arguments(function, args, kwargs).items())
+        for at, (name, value) in enumerate(arguments.items())
         if not (at == 0 and (name == "self" or (name == "cls" and isinstance(value, type))))
-        and not any(
-            kind.__name__ in _CONTEXTS.get(kind.__module__.partition(".")[0], ())
-            for kind in type(value).__mro__
-        )
+        and (type(value) in _SCALARS or not _is_context(value))
     }
 
 
+def _is_context(value: object) -> bool:
+    return any(
+        kind.__name__ in _CONTEXTS.get(kind.__module__.partition(".")[0], ())
+        for kind in type(value).__mro__
+    )
+
+
 def identifying(
-    arguments: Mapping[str, Any], defaults: Mapping[str, Any], owner: Any
+    arguments: Mapping[str, Any], defaults: Mapping[str, Any], annotations: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Return arguments in the form that identifies a model's call: JSON, without defaults.
 
-    `owner` is their function or class. A record includes the name of its class, unless the owner's
-    annotation names only that class.
+    A record includes the name of its class, unless its annotation names only that class.
     """
-    annotations = own_annotations(owner)
     return {
-        name: _as_json(value, str(annotations.get(name)))
+        name: value if type(value) in _SCALARS else _as_json(value, str(annotations.get(name)))
         for name, value in arguments.items()
         if name not in defaults or not is_same(value, defaults[name])
     }
@@ -69,7 +95,7 @@ def identifying(
 def _record(
     kind: type, fields: Mapping[str, Any], defaults: Mapping[str, Any], annotation: str
 ) -> Any:
-    data = identifying(fields, defaults, kind)
+    data = identifying(fields, defaults, own_annotations(kind))
     names = set(re.findall(r"\b[A-Z]\w*\b(?!\.)", annotation)) - _CONTAINERS
     return data if names == {kind.__name__} else {kind.__name__: data}
 
@@ -93,47 +119,26 @@ def _as_json(value: Any, annotation: str) -> Any:
     return int(value) if is_whole else value
 
 
-def replaced(
-    function: Callable[..., Any],
+def call_as_checked(
+    effect: DeclaredEffect,
+    arguments: Mapping[str, Any],
     args: tuple[Any, ...],
     kwargs: Mapping[str, Any],
-    values: Mapping[str, Any],
-) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """Return a call's arguments with `values` in place of the arguments of the same name.
-
-    Raises:
-        TypeError: The function does not accept the arguments.
-    """
-    bound = inspect.signature(function).bind(*args, **kwargs)
-    for name, given in bound.arguments.items():
-        bound.arguments[name] = (
-            {key: values.get(key, item) for key, item in given.items()}
-            if bound.signature.parameters[name].kind is inspect.Parameter.VAR_KEYWORD
-            else values.get(name, given)
-        )
-    return bound.args, bound.kwargs
-
-
-def call_as_checked(
-    effect: DeclaredEffect, action: GuardedAction, args: tuple[Any, ...], kwargs: Mapping[str, Any]
 ) -> Any:
-    """Call the function of an effect whose start is recorded with the arguments of `action`.
+    """Call the function of an effect whose start is recorded with `arguments`.
 
     Raises:
         NonRetryableError: An argument differs from the value that the rules received.
     """
-    if action.unstable:
-        values = {name: action.arguments[name] for name in action.unstable}
-        args, kwargs = replaced(effect.function, args, kwargs, values)
     received = bind_arguments(effect.function, args, kwargs)
-    checked = {**effect.guard.checked_defaults(effect.name), **action.arguments}
+    checked = {**effect.guard.checked_defaults(effect.name), **arguments}
     changed = [
         name for name, value in checked.items() if not is_same(received.get(name, value), value)
     ]
     if changed and not effect.guard.shadow:
         raise NonRetryableError(
             f"the effect {effect.name!r} did not run, because {changed} changed after its guard's "
-            "check. Change arguments during their validation, or inside the decorated function."
+            "check. Change arguments before the call, or inside the decorated function."
         )
     return effect.function(*args, **kwargs)
 

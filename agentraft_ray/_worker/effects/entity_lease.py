@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.records import Question, Wait
-from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray._worker.effects.effects import StartOver, request_answer
+from agentraft_ray._protocol.records import CallRecorded, Wait
+from agentraft_ray._worker.effects.identity import EffectSpec
 from agentraft_ray._worker.effects.lease_messages import (
     Holder,
     LeaseOperation,
@@ -22,7 +20,7 @@ from agentraft_ray._worker.effects.lease_messages import (
 from agentraft_ray._worker.journal.execution import Execution, Pause
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.sanitize import described
-from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -31,64 +29,95 @@ _MAX_WAIT_S, _RETRY_S = 300.0, 30.0
 
 
 class EntityLease:
-    """The leases of one call of a guarded effect. All methods run on the host's event loop."""
+    """The leases of one call of an effect. The methods run on the host's event loop.
 
-    def __init__(self, execution: Execution, scope: Scope, request: LeaseRequest) -> None:
-        self._execution = execution
-        self._scope = scope
-        self._request = request
+    Attributes:
+        keys: The digests of the entities. There are none for a shadow guard or in an evaluation.
+        is_named: Whether they come from `entity=`.
+    """
+
+    def __init__(self, execution: Execution, scope: Scope, effect: EffectSpec, number: int) -> None:
+        self._execution, self._scope = execution, scope
         self._may_hold = False
-        self._latest: asyncio.Task[LeaseReply] | None = None
+        self._acquiring: asyncio.Task[LeaseReply] | None = None
+        declared, ctx = effect.declared, execution.host.ctx
+        self.keys: tuple[bytes, ...] = ()
+        self.is_named = False
+        if declared is not None and not declared.guard.shadow and execution.interceptor is None:
+            try:
+                self.keys, self.is_named = declared.guard.lease_keys(
+                    declared.name, effect.arguments
+                )
+            except InvalidConfig as error:
+                execution.reject(NonRetryableError(str(error)))
+        name, lineage = "" if declared is None else declared.name, ctx.keys_of or ctx.run_id
+        self._request = LeaseRequest(
+            "acquire", number, self.keys, self.is_named, b"", lineage, scope.path, name
+        )
 
-    async def acquire(self, is_current: Callable[[], Awaitable[bool]], *, is_retry: bool) -> bool:
-        """Wait for the leases, and return `LeaseReply.is_unchanged`. This may suspend the step.
+    def identify(self, effect_id: bytes) -> None:
+        """Set the id of the effect, before any other method."""
+        self._request = replace(self._request, effect=effect_id)
+
+    async def acquire(self, *, is_retry: bool) -> LeaseReply:
+        """Wait until the leases are granted, or an unknown effect holds one of them.
 
         Raises:
-            NonRetryableError: A human chose to fail the step, or nested effects are deadlocked.
-            StartOver: An unknown effect holds an entity, and `is_current` reports a newer fork.
+            NonRetryableError: Nested effects are deadlocked.
         """
+        if not self.keys:
+            return LeaseReply(True, is_unchanged=True)
         request, held_earlier = replace(self._request, is_retry=is_retry), self._may_hold
-        while True:
-            self._may_hold = True
-            reply = await asyncio.shield(self._send(request))
-            if reply.is_busy:
-                reply = await self._queue(replace(request, operation="queue"))
-            if reply.is_granted:
-                return reply.is_unchanged
-            if reply.holder is not None:  # A needless release would wake all waiting runs.
-                self._may_hold = held_earlier
-            if not await is_current():
-                raise StartOver
-            await self._wait_for_unknown(reply.holder or await self._execution.stop())
+        self._may_hold = True
+        reply = await self._acquire(request)
+        if not reply.is_granted and reply.is_busy:
+            reply = await self._queue(replace(request, operation="queue"))
+        if not reply.is_granted:
+            if reply.holder is None:
+                await self._execution.stop()
+            self._may_hold = held_earlier  # A needless release would wake all waiting runs.
+        return reply
 
     async def start(self) -> bool:
         """Mark the leases as started, or return False if one was revoked."""
         request = replace(self._request, operation="start")
-        return (await asyncio.shield(self._send(request))).is_granted
+        return not self.keys or (await self._send(request)).is_granted
 
     async def end(self, operation: LeaseOperation) -> None:
         """Release or keep the leases, and wait until that is stored."""
-        self.end_soon(operation)
-        if self._latest is not None and not self._latest.done():
-            await asyncio.wait([self._latest])
-
-    def end_soon(self, operation: LeaseOperation) -> None:
-        """Release or keep the leases in the background."""
-        if (self._may_hold or operation == "resolve") and not self._execution.host.is_closed:
+        if self.keys and (self._may_hold or operation == "resolve"):
+            if self._acquiring is not None and not self._acquiring.done():
+                await asyncio.wait([self._acquiring])
+            await self._send(replace(self._request, operation=operation))
             self._may_hold = False
-            self._send(replace(self._request, operation=operation))
+
+    def abandon(self) -> None:
+        """Leave the leases in the background, if the call may still hold them."""
+        if self._may_hold and not self._execution.host.is_closed:
+            self._execution.host.detach(self.end("leave"))
+
+    async def resolve_other(self, record: CallRecorded) -> None:
+        """Release the entities of an unknown effect inside this one, which has been confirmed."""
+        if (details := record.details) is not None and details.entities:
+            request = replace(self._request, operation="resolve", number=-1, effect=record.id)
+            await self._send(replace(request, keys=details.entities, name=details.name))
+
+    async def _acquire(self, request: LeaseRequest) -> LeaseReply:
+        """Send a request that completes even if the caller is cancelled, so that `end` follows."""
+        self._acquiring = self._execution.host.detach(self._send(request))
+        return await asyncio.shield(self._acquiring)
 
     async def _queue(self, request: LeaseRequest) -> LeaseReply:
         host, awaited, since = self._execution.host, None, 0.0
         with self._execution.clock_stopped(), host.slots_lent():
-            while (reply := await asyncio.shield(self._send(request))).is_busy:
+            while (reply := await self._acquire(request)).is_busy:
                 if awaited is None or reply.holder != awaited:
                     awaited, since = reply.holder, host.loop.time()
                 elif host.loop.time() - since >= _MAX_WAIT_S:
                     await self._stop_waiting(awaited)
         return reply
 
-    async def _wait_for_unknown(self, holder: Holder) -> None:
+    async def wait_for_unknown(self, holder: Holder) -> None:
         """Suspend the step, or ask a human if the unknown effect is in the run's own lineage."""
         execution, name = self._execution, self._request.name
         if holder.lineage != self._request.lineage:
@@ -98,18 +127,13 @@ class EntityLease:
                 f"is resolved {holder.reference}",
             )
             await execution.wait_outside(self._scope, Pause(children=(wait,)))
-        question = Question(
+        await execution.ask_to_continue(
+            self._scope,
+            (b"entity", holder.reference.rpartition("/")[2].encode()),
             f"The outcome of {holder.name!r} is unknown, and the step calls {name} on the same "
-            "entity. Continue anyway?",
-            ("continue", "fail"),
-            cause="unknown_effect",
+            "entity.",
         )
-        question_id = digest_of_parts(b"entity", holder.reference.rpartition("/")[2].encode())[:16]
-        if await request_answer(execution, self._scope, question_id, question) == "fail":
-            raise NonRetryableError(
-                f"a reviewer stopped the step, because it could repeat the effect {holder.name!r}"
-            )
-        self._send(replace(self._request, operation="resolve", effect=holder.effect))
+        await self._send(replace(self._request, operation="resolve", effect=holder.effect))
 
     async def _stop_waiting(self, holder: Holder) -> NoReturn:
         reason = f"{self._request.name} waits for {holder.name} in run {holder.run_id}"
@@ -122,16 +146,7 @@ class EntityLease:
         pause = Pause(children=(Wait("outage", reason),), children_due=time.time() + _RETRY_S)
         await self._execution.wait_outside(self._scope, pause)
 
-    def _send(self, request: LeaseRequest) -> asyncio.Task[LeaseReply]:
-        """Send a request after the earlier requests, even if its caller is cancelled."""
-        self._latest = self._execution.host.detach(self._send_after(self._latest, request))
-        return self._latest
-
-    async def _send_after(
-        self, earlier: asyncio.Task[LeaseReply] | None, request: LeaseRequest
-    ) -> LeaseReply:
-        if earlier is not None and not earlier.done():
-            await asyncio.wait([earlier])
+    async def _send(self, request: LeaseRequest) -> LeaseReply:
         execution = self._execution
         try:
             return await execution.recorder.lease(request)

@@ -1,124 +1,103 @@
-"""The identity of an effect that has no `ctx.once` name.
+"""The identity of an effect, and the assignment of ids to the calls of one execution.
 
-Its id is derived from its step, declared name, arguments and ordinal among equal calls.
+A `ctx.once` name identifies an effect in its lineage, and so do the name and arguments of a
+declared effect. Only a repeatable effect adds its step and its ordinal among equal calls.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import count
+from typing import Any, Literal
 
 from agentraft_ray._protocol.messages import KnownEffect
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray.guard._rules import DeclaredEffect
 
 
 @dataclass(frozen=True, slots=True)
-class EffectKey:
-    """The properties that equal calls of a declared effect share.
+class EffectSpec:
+    """The identity and the guard of a call that has a side effect.
 
     Attributes:
-        name: The declared name of the function or tool.
-        arguments: The digest of the normalized arguments.
-        is_repeatable: Whether an equal call in the same execution is a further action.
-        former_name: The name of the tool if it differs from `name`, or "". It identifies the calls
-            from before the function was declared.
+        key: The digest that equal calls share. Unless the effect is repeatable, it is the id.
+        kind: "named" for `ctx.once`, whose equal calls all receive the result.
+        declared: The declaration of the function, or None if it has no guard.
+        arguments: The arguments that its rules check, by parameter name.
+        is_keyed: Whether it has an idempotency key, so that it may run again after an unknown
+            outcome.
     """
 
-    name: str
-    arguments: bytes
-    is_repeatable: bool = False
-    former_name: str = ""
-
-    def id_in(self, step: str, position: bytes = b"") -> bytes:
-        """Return the id of a call in a step. `position` distinguishes equal calls."""
-        parts = (b"tool", step.encode(), self.name.encode(), self.arguments, position)
-        return digest_of_parts(*parts)[:16]
-
-    def ids_in(self, step: str, ordinals: Iterable[int]) -> Iterator[bytes]:
-        """Yield the ids of the equal calls with these zero-based ordinals."""
-        return (self.id_in(step, b"%d" % ordinal if ordinal else b"") for ordinal in ordinals)
+    key: bytes
+    kind: Literal["named", "single", "repeatable"]
+    declared: DeclaredEffect | None
+    arguments: Mapping[str, Any]
+    is_keyed: bool = False
 
 
 class EffectIds:
-    """The assignment of ids to the calls of declared effects in one execution of a step.
+    """The calls of one execution that refer to each effect or child run.
 
-    A call holds its id from its start, and releases it if it fails or is cancelled. The next equal
+    A call takes its id from its start, and gives it up if it fails or is cancelled. The next equal
     call then refers to the same action, so an ordinal counts only the successful calls.
-
-    Args:
-        step: The name of the step.
-        max_calls: The limit on the calls of a step, and therefore on ordinals.
     """
 
-    def __init__(self, step: str, max_calls: int) -> None:
-        self._step = step
-        self._max_calls = max_calls
-        self._known: dict[bytes, str] = {}  # the former step of each known id, or ""
-        self._former_steps: dict[str, None] = {}
+    def __init__(self, step: str) -> None:
+        self._step = step.encode()
         self._journaled: dict[bytes, bytes] = {}  # ids by path
-        self._holders: dict[bytes, bytes] = {}  # paths by id
-        self._first_free: dict[EffectKey, int] = {}  # a lower bound of each key's next ordinal
+        self._earlier: dict[bytes, dict[bytes, None]] = {}  # ids by key, oldest first
+        self._callers: dict[bytes, bytes] = {}  # paths by id
+        self._first_free: dict[bytes, int] = {}  # a lower bound of each key's next ordinal
 
-    def add(self, effect: KnownEffect) -> None:
-        """Add an effect that started before this execution."""
-        self._known[effect.id] = effect.former_step
-        if effect.former_step:
-            self._former_steps[effect.former_step] = None
-        if effect.path:
-            self._journaled[effect.path] = effect.id
-
-    def is_known(self, effect_id: bytes) -> bool:
-        """Return True if the effect started before this execution."""
-        return effect_id in self._known
-
-    def former_step(self, effect_id: bytes) -> str:
-        """Return the name of the removed step that an id is derived from, or ""."""
-        return self._known.get(effect_id, "")
+    def update(self, effects: Iterable[KnownEffect]) -> None:
+        """Replace the effects that have started before."""
+        self._journaled, self._earlier = {}, {}
+        for effect in effects:
+            if effect.path:
+                self._journaled[effect.path] = effect.id
+            if effect.key and effect.is_own:
+                self._earlier.setdefault(effect.key, {})[effect.id] = None
 
     def is_journaled(self, effect_id: bytes, path: bytes) -> bool:
-        """Return True if an earlier execution requested the effect with the call at `path`."""
+        """Return True if the call at `path` has requested the effect before."""
         return self._journaled.get(path) == effect_id
 
-    def find(self, key: EffectKey, path: bytes) -> bytes:
-        """Return the id for the call at `path`."""
-        steps = (self._step, *self._former_steps)
-        for step in () if key.is_repeatable else steps:
-            if (found := key.id_in(step)) in self._known:
-                return found
-        if key.former_name:
-            found = self.find(replace(key, name=key.former_name, former_name=""), path)
-            if found in self._known:
-                return found
-        if not key.is_repeatable:
-            return key.id_in(self._step)
-        if (own := self._journaled.get(path)) is not None and any(
-            own in key.ids_in(step, range(self._max_calls)) for step in steps
-        ):
+    def earlier(self, key: bytes, path: bytes) -> bytes | None:
+        """Return the earlier action of this step or a removed step that a call refers to."""
+        known = self._earlier.get(key, {})
+        if (own := self._journaled.get(path)) in known:
             return own
-        for step in self._former_steps:
-            for found in key.ids_in(step, range(len(self._known) + 1)):
-                if found in self._known and found not in self._holders:
-                    return found
-        first = self._first_free.get(key, 0)
-        ids = enumerate(key.ids_in(self._step, count(first)), first)
-        self._first_free[key], found = next(item for item in ids if item[1] not in self._holders)
-        return found
+        return next((found for found in known if self._callers.get(found, path) == path), None)
 
-    def hold(self, effect_id: bytes, path: bytes) -> bool:
-        """Assign an id to the call at `path`. Return False if another call holds it."""
-        return self._holders.setdefault(effect_id, path) == path
+    def find(self, effect: EffectSpec, scope: Scope, *, is_nested: bool) -> bytes:
+        """Return the id for a call. The key of a nested effect already covers its place."""
+        key, step = effect.key, b"" if is_nested else self._step
+        if effect.kind != "repeatable":
+            return key
+        if (found := self.earlier(key, scope.path)) is not None:
+            return found
+        ordinals = count(self._first_free.get(key, 0))
+        while True:
+            self._first_free[key] = ordinal = next(ordinals)
+            found = digest_of_parts(key, step, b"%d" % ordinal)[:16]
+            if self._callers.get(found, scope.path) == scope.path:
+                return found
+
+    def reserve(self, effect_id: bytes, path: bytes) -> bool:
+        """Assign an id to the call at `path`. Return False if another call has it."""
+        return self._callers.setdefault(effect_id, path) == path
 
     def take(self, effect_id: bytes, path: bytes) -> None:
         """Assign an id to the call that runs the effect, even if an equal call was made first."""
-        self._holders[effect_id] = path
+        self._callers[effect_id] = path
 
     def release(self, path: bytes) -> None:
         """Release the ids of the call at `path` and of the calls inside it."""
-        for effect_id, holder in list(self._holders.items()):
-            if holder.startswith(path):
-                self._holders.pop(effect_id, None)
+        for effect_id, caller in list(self._callers.items()):
+            if caller.startswith(path):
+                self._callers.pop(effect_id, None)
                 self._first_free.clear()
 
     def release_retried(self, scope: Scope, failed: Sequence[bytes]) -> None:
@@ -126,10 +105,7 @@ class EffectIds:
 
         Like a later attempt of the step, the retry of a graph node receives the receipts.
         """
-        if failed and scope.parent is not None:
-            earlier = tuple(
-                path for outer in scope.parent.lineage() for path in outer.equal_paths()
-            )
-            for path in failed:
-                if path.startswith(earlier):
-                    self.release(path)
+        earlier = tuple(path for outer in scope.ancestors for path in outer.equal_paths())
+        for path in failed:
+            if path.startswith(earlier):
+                self.release(path)

@@ -180,7 +180,7 @@ _HOOKS: dict[str, _Hooks] = {
 def _install_hooks() -> set[str]:
     """Wrap the methods of the imported libraries, and return the names of the other libraries."""
     with _lock:
-        for package in _HOOKS.keys() - _hooked:
+        for package in filter(sys.modules.__contains__, _HOOKS.keys() - _hooked):
             module, hooks = sys.modules.get(package), _HOOKS[package]
             if all(hasattr(getattr(module, name, None), method) for name, method, _ in hooks):
                 for name, method, wrap in hooks:

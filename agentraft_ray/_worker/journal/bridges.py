@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import inspect
+import queue
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
@@ -88,7 +89,7 @@ class HostLoop:
             running = None
         if running is None:
             return run_blocking(work(_ThreadBridge(self)))
-        return work(Bridge(self) if running is self.loop else _OtherLoopBridge(self))
+        return work(Bridge(self) if running is self.loop else _OtherLoopBridge(self, running))
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule `work` on the host's event loop from another thread.
@@ -192,10 +193,13 @@ class Bridge:
 
     def __init__(self, host: HostLoop) -> None:
         self._host = host
-        self._shielded: asyncio.Task[Any] | None = None
 
     async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` on the host's event loop and return its result."""
+        return await work
+
+    async def in_caller(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` in the caller's thread. Only the work of `on_host` may await this."""
         return await work
 
     def soon(self, callback: Callable[[], object]) -> None:
@@ -205,11 +209,11 @@ class Bridge:
     async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
         """Return the result of `work`, which continues even if the caller is cancelled.
 
-        A cancelled caller keeps waiting for the result unless `may_leave()` returns True.
+        A cancelled caller keeps waiting for the result unless `may_leave()` returns True. This must
+        run on the host's event loop.
         """
         cancellation = DeferredCancellation(may_leave)
-        task = self._shielded = self._host.detach(work)
-        result: T = await cancellation.wait(task)
+        result: T = await cancellation.wait(self._host.detach(work))
         cancellation.pass_on()
         return result
 
@@ -238,27 +242,64 @@ class Bridge:
         return await asyncio.wrap_future(done)
 
 
-class _OtherLoopBridge(Bridge):
-    async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
-        return await self._wait(self._host.submit(work))
-
-    async def _wait(self, done: concurrent.futures.Future[T]) -> T:
-        """Wait for a thread's result, ignoring cancellation if called from `shielded` work.
-
-        `asyncio.run` cancels all tasks when it ends, but it cannot stop the thread.
-        """
-        if asyncio.current_task() is not self._shielded:
-            return await super()._wait(done)
-        return await DeferredCancellation(lambda: self._host.is_closed).wait(
-            asyncio.wrap_future(done)
-        )
+class _RemoteBridge(Bridge):
+    """The base class of the bridges for callers outside the host's event loop."""
 
     def soon(self, callback: Callable[[], object]) -> None:
         if not self._host.loop.is_closed():
             self._host.loop.call_soon_threadsafe(callback)
 
 
-class _ThreadBridge(_OtherLoopBridge):
+class _OtherLoopBridge(_RemoteBridge):
+    def __init__(self, host: HostLoop, loop: asyncio.AbstractEventLoop) -> None:
+        super().__init__(host)
+        self._loop = loop
+        self._guest: asyncio.Task[Any] | None = None  # The task that serves `in_caller`.
+
+    async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
+        """Pass the caller's cancellation on to `work`, which decides when it takes effect."""
+        cancelled: concurrent.futures.Future[None] = concurrent.futures.Future()
+
+        async def cancellable() -> T:
+            task = asyncio.current_task()
+            assert task is not None
+            asyncio.wrap_future(cancelled).add_done_callback(lambda _: task.cancel())
+            return await work
+
+        try:
+            done = self._host.submit(cancellable())
+        except AttemptOver:
+            work.close()
+            raise
+        waited = asyncio.wrap_future(done)
+        cancellation = DeferredCancellation(lambda: self._host.is_closed)
+        with cancellation.caught():
+            return await asyncio.shield(waited)
+        cancelled.set_result(None)
+        result = await cancellation.wait(waited)
+        cancellation.pass_on()
+        return result
+
+    async def in_caller(self, work: Coroutine[Any, Any, T]) -> T:
+        async def guest() -> T:
+            self._guest = asyncio.current_task()
+            return await work
+
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(guest(), self._loop))
+
+    async def _wait(self, done: concurrent.futures.Future[T]) -> T:
+        """Wait for a thread's result, ignoring cancellation if called from `in_caller`.
+
+        `asyncio.run` cancels all tasks when it ends, but it cannot stop the thread.
+        """
+        if asyncio.current_task() is not self._guest:
+            return await super()._wait(done)
+        return await DeferredCancellation(lambda: self._host.is_closed).wait(
+            asyncio.wrap_future(done)
+        )
+
+
+class _ThreadBridge(_RemoteBridge):
     """The bridge for a thread without an event loop.
 
     It blocks the thread instead of awaiting, so its coroutines never suspend.
@@ -266,11 +307,23 @@ class _ThreadBridge(_OtherLoopBridge):
 
     blocks_thread = True
 
-    async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
-        return _result(self._host.submit(work), None)
+    def __init__(self, host: HostLoop) -> None:
+        super().__init__(host)
+        self._jobs = queue.SimpleQueue[Callable[[], object]]()
 
-    async def shielded(self, work: Coroutine[Any, Any, T], may_leave: Callable[[], bool]) -> T:
-        return await work
+    async def on_host(self, work: Coroutine[Any, Any, T]) -> T:
+        done = self._host.submit(work)
+        done.add_done_callback(lambda _: self._jobs.put(lambda: None))
+        while not done.done():
+            self._jobs.get()()
+        return _result(done, None)
+
+    async def in_caller(self, work: Coroutine[Any, Any, T]) -> T:
+        done: concurrent.futures.Future[_ThreadResult] = concurrent.futures.Future()
+        done.set_running_or_notify_cancel()  # A thread cannot be cancelled.
+        self._jobs.put(lambda: done.set_result(_ThreadResult.of(partial(run_blocking, work))))
+        result: T = (await asyncio.wrap_future(done)).unwrap()
+        return result
 
     async def call(self, fn: Callable[[], Any], timeout_s: float | None) -> Any:
         until = None if timeout_s is None else time.monotonic() + timeout_s

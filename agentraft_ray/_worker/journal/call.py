@@ -6,22 +6,27 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.messages import InnerCall
-from agentraft_ray._protocol.records import CallDetails, CallRecorded, ErrorInfo
+from agentraft_ray._protocol.messages import CallEvent
+from agentraft_ray._protocol.records import (
+    CallDetails,
+    CallKind,
+    CallRecorded,
+    CallStage,
+    ErrorInfo,
+)
 from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.hooks.errors import revealed
 from agentraft_ray._providers.limited_calls import limited
-from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.bridges import Bridge
-from agentraft_ray._worker.journal.execution import Backoff, Execution
+from agentraft_ray._worker.journal.execution import Backoff, Execution, Pause
 from agentraft_ray._worker.journal.failures import decode_failure, encode_failure, inner_paths_of
 from agentraft_ray._worker.journal.recording import (
     ErrorResult,
@@ -47,22 +52,12 @@ from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
 
-__all__ = ["CallOutcome", "CallSpec", "StepCall", "TrackedState", "history_of"]
+__all__ = ["CallOutcome", "CallSpec", "StepCall", "history_of"]
 
 _MAX_ERROR_CHARS = 4_000
 _FAILURES: dict[str, type[CallFailed]] = {
     kind.__name__: kind for kind in (CallRejected, ActionBlocked, EffectRepeated)
 }
-
-
-class TrackedState(Protocol):
-    """State outside the journal that a call may change, such as an agent's dependencies."""
-
-    def capture(self) -> bytes | None:
-        """Return a snapshot if the state has changed since the previous snapshot."""
-
-    def restore(self, data: bytes) -> None:
-        """Restore the state from a snapshot that `capture` returned."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -81,7 +76,6 @@ class CallSpec:
             an error.
         passthrough: Exceptions with which an agent framework interrupts a call that it will repeat
             later. They propagate without being recorded as the call's outcome.
-        state: The state that is recorded with the outcome and restored on replay.
         trace: How the call appears in the trace of the step, or None if it is internal to an
             adapter.
     """
@@ -95,7 +89,6 @@ class CallSpec:
     rate_limit: str | None = None
     waits_for_outage: bool = True
     passthrough: tuple[type[BaseException], ...] = ()
-    state: TrackedState | None = None
     trace: TraceSpec | None = None
 
     @property
@@ -116,7 +109,6 @@ class CallOutcome(NamedTuple):
 
     data: bytes
     error: ErrorInfo | None = None
-    state: bytes | None = None
     outage: Outage | None = None
     cause: Exception | None = None
     is_repeat: bool = False
@@ -127,9 +119,9 @@ class CallOutcome(NamedTuple):
         assert record.output is not None
         assert record.output.data is not None
         if record.error is None:
-            return cls(record.output.data, None, record.state, is_repeat=record.is_repeat)
+            return cls(record.output.data, is_repeat=record.is_repeat)
         cause, outage = decode_failure(record.output.data)
-        return cls(record.output.data, record.error, record.state, outage, cause)
+        return cls(record.output.data, record.error, outage, cause)
 
 
 class StepCall:
@@ -143,6 +135,7 @@ class StepCall:
             outage, its inner calls return these outcomes.
     """
 
+    kind: CallKind = "call"
     is_effect = False
 
     def __init__(
@@ -154,26 +147,21 @@ class StepCall:
         finished: dict[Scope, dict[bytes, CallOutcome]],
     ) -> None:
         self.execution = execution
+        self.ctx = execution.host.ctx
         self.bridge = bridge
         self.scope = scope
         self.spec = spec
-        self.is_cancelled = False
+        self.public_name = spec.public_name
+        self.id = b""  # See `CallRecorded.id`.
         self.covers_effect = False  # Whether the recorded call is an effect or contains an effect.
         self.details: CallDetails | None = None  # set unless the call is replayed or internal
         self._finished = finished
         self._began = time.perf_counter()
 
-    @property
-    def ctx(self) -> StepContext:
-        """The context of the step."""
-        return self.execution.host.ctx
-
     async def result(self) -> Any:
         """Return the call's result, replaying it if it is recorded. May raise CallFailed."""
         execution, scope = self.execution, self.scope
-        outermost = next(
-            (outer for outer in reversed(list(scope.lineage())) if outer in self._finished), scope
-        )
+        outermost = next(filter(self._finished.__contains__, reversed(scope.ancestors)), scope)
         siblings = self._finished.setdefault(outermost, {})
         try:
             with execution.opened(self.bridge, scope), scope.called_by(current_scope.get()):
@@ -205,57 +193,59 @@ class StepCall:
                 or not spec.waits_for_outage
             ):
                 break
-            await self.wait_out(outcome, backoff)
+            await self.bridge.on_host(self.wait_out(outcome, backoff))
         verifier = spec.verify.name if spec.verify is not None and outcome.error is None else ""
-        event = InnerCall(
-            b"",
-            "call",
-            "ended",
-            spec.name,
-            spec.arguments,
-            outcome.data,
-            outcome.error,
-            verifier,
-            self.seconds,
-            state=outcome.state,
-        )
-        await self.deliver(event)
+        event = self.event("ended", outcome, verifier=verifier)
+        await self.bridge.on_host(self.execution.deliver(self.scope, event))
         return outcome
 
-    def cancellation(self) -> InnerCall:
-        """Return the event that records the cancellation of this call."""
-        return self.traced(
-            InnerCall(
-                b"",
-                "call",
-                "cancelled",
-                self.spec.public_name,
-                self.spec.arguments,
-                seconds=self.seconds,
-            )
+    def event(
+        self, stage: CallStage, outcome: CallOutcome | None = None, **fields: Any
+    ) -> CallEvent:
+        """Return an event of this call, with its trace details and cost so far."""
+        scope = self.scope
+        return CallEvent(
+            self.id,
+            self.kind,
+            stage,
+            self.spec.name,
+            self.spec.arguments,
+            None if outcome is None else outcome.data,
+            None if outcome is None else outcome.error,
+            seconds=time.perf_counter() - self._began,
+            path=scope.path,
+            details=self.details and replace(self.details, cost=scope.cost or FREE),
+            is_generated=scope.is_generated,
+            **fields,
         )
 
-    def traced(self, event: InnerCall) -> InnerCall:
-        """Return a copy of `event` with this call's trace details and cost."""
-        details = self.details and replace(self.details, cost=self.scope.cost or FREE)
-        return replace(event, details=details, is_generated=self.scope.is_generated)
+    def adopt(self, record: CallRecorded) -> CallOutcome:
+        """Return the outcome of an earlier effect or child run, and copy its trace details."""
+        if self.details is not None and (earlier := record.details) is not None:
+            self.details = replace(
+                self.details,
+                view=earlier.view,
+                error=earlier.error,
+                actions=earlier.actions,
+                accepted=earlier.accepted,
+            )
+        if record.is_generated:
+            self.scope.mark_generated()
+        return CallOutcome.of(record)
 
-    @property
-    def seconds(self) -> float:
-        """The seconds since the call was made."""
-        return time.perf_counter() - self._began
+    def cancellation(self) -> CallEvent:
+        """Return the event that records the cancellation of this call."""
+        return replace(self.event("cancelled"), name=self.public_name)
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
         spec, interceptor, substitute = self.spec, self.execution.interceptor, None
-        has_run = False
         self.scope.restart()
         token = current_scope.set(self.scope)
         try:
             with self.execution.running(self.scope):
                 substitute = None if interceptor is None else await interceptor.result(self)
-                has_run = substitute is None
-                output = await self._run(fn) if has_run else None
+                output = await self._run(fn) if substitute is None else None
                 outcome = CallOutcome(
                     self.encode(output) if substitute is None else substitute.data
                 )
@@ -273,15 +263,9 @@ class StepCall:
             self.details = self.details and replace(
                 self.details, view=substitute.view, error=substitute.error
             )
-            outcome = outcome._replace(state=substitute.state)
-            await self.restore(outcome)
         if outcome.error is None:
-            self.execution.note_success(spec.public_name, is_live=True)
-        return (
-            outcome
-            if spec.state is None or not has_run
-            else outcome._replace(state=await self._guarded(spec.state.capture))
-        )
+            self.execution.note_success(self.public_name, is_live=True)
+        return outcome
 
     async def _run(self, fn: Callable[[], Any]) -> Any:
         spec = self.spec
@@ -304,7 +288,7 @@ class StepCall:
         )
         if len(data) > limit:
             raise PayloadTooLarge(
-                f"the result of {self.spec.public_name!r} must be at most {limit:,} bytes, got "
+                f"the result of {self.public_name!r} must be at most {limit:,} bytes, got "
                 f"{len(data):,}. Store it elsewhere and return a reference.",
                 step=self.execution.host.ctx.step_name,
                 size_bytes=len(data),
@@ -332,44 +316,22 @@ class StepCall:
         return CallOutcome(
             encode_failure(error, outage, self.execution.inner_causes_of(error, self.scope.path)),
             info,
-            None,
             outage,
             error,
         )
 
     async def wait_out(self, outcome: CallOutcome, backoff: Backoff) -> None:
-        """Wait until the function may run again after an outage.
+        """Wait on the host's event loop until the function may run again after an outage.
 
-        Sometimes only a replay of the whole step can repeat the function exactly, because the
-        function has changed tracked state or its inner calls overlapped or were cancelled. In that
-        case the step is suspended instead.
+        If its inner calls overlapped or were cancelled, only a replay of the whole step can repeat
+        the function exactly. The step is then suspended instead.
         """
         assert outcome.cause is not None
         assert outcome.outage is not None
-        in_place = backoff if self.scope.is_sequential and not outcome.state else None
-        await self.bridge.on_host(
-            self.execution.wait_out(
-                self.scope, self.spec.public_name, outcome.cause, outcome.outage, in_place
-            )
+        in_place = backoff if self.scope.is_sequential else None
+        await self.execution.wait_out(
+            self.scope, self.public_name, outcome.cause, outcome.outage, in_place
         )
-
-    async def deliver(self, event: InnerCall) -> None:
-        """Record this call's outcome, and wait until the step has received earlier outcomes."""
-        execution = self.execution
-        reply = await self.bridge.on_host(execution.deliver(self.scope, self.traced(event)))
-        is_in_effect = any(
-            outer.is_effect for outer in self.scope.lineage() if outer is not self.scope
-        )
-        # A call inside a running effect must return even if the attempt has ended, so that the
-        # effect can finish.
-        if (reply is None or execution.is_closed) and not is_in_effect:
-            await self.bridge.on_host(execution.stop())
-
-    async def restore(self, outcome: CallOutcome) -> None:
-        """Restore the `TrackedState` snapshot that was recorded with an outcome."""
-        state, snapshot = self.spec.state, outcome.state
-        if state is not None and snapshot is not None:
-            await self._guarded(lambda: state.restore(snapshot))
 
     async def abort(self, error: Exception) -> NoReturn:
         """End the attempt with `error` without raising it, so that step code cannot catch it."""
@@ -410,11 +372,7 @@ class StepCall:
         execution, trace = self.execution, self.spec.trace
         if trace is not None:
             arguments = encode_arguments(trace.arguments(), execution.limits)
-            key = (
-                digest((self.ctx.keys_of or self.ctx.run_id).encode())[:8]
-                if trace.received
-                else b""
-            )
+            key = execution.digest_key if trace.received else b""
             self.details, self.scope.cost = (
                 CallDetails(
                     trace.kind,
@@ -423,17 +381,16 @@ class StepCall:
                     sample=self.ctx.sample,
                     digests=trace.digests(key),
                     digest_key=key,
-                    function=trace.function,
                 ),
                 FREE,
             )
             if trace.kind == "model":
                 self.scope.mark_generated()
         try:
-            await execution.leave_if_evicted(self.bridge, self.scope)
+            if execution.must_leave(self.scope):
+                await self.bridge.on_host(execution.wait_outside(self.scope, Pause()))
             return await self.produce()
         except asyncio.CancelledError as error:
-            self.is_cancelled = True
             if not self.execution.is_closed:
                 await self.bridge.on_host(
                     self.execution.deliver_cancellation(self.scope, self.cancellation(), error)
@@ -442,34 +399,20 @@ class StepCall:
 
     async def _replayed(self) -> CallOutcome | None:
         execution = self.execution
-        record = (
-            await self.bridge.on_host(execution.replay(self.scope))
-            if execution.is_recorded(self.scope.path)
-            else None
-        )
+        if not execution.is_recorded(self.scope.path):
+            return None
+        record = await self.bridge.on_host(execution.replay(self.scope))
         if record is None:
             return None
         if record.is_generated:
             self.scope.mark_generated()
         if self.covers_effect:
-            execution.pin_open_calls(self.scope)
-        outcome = CallOutcome.of(record)
-        await self.restore(outcome)
-        return outcome
-
-    async def _guarded(self, action: Callable[[], Any]) -> Any:
-        """Run an action on tracked state, and abort the step if it fails.
-
-        The error is not raised to the caller, because a framework would show it to its model.
-        """
-        try:
-            return action()
-        except Exception as error:  # noqa: BLE001 - the error ends the attempt
-            return await self.abort(error)
+            execution.pin_open_calls()
+        return CallOutcome.of(record)
 
     def _unwrap(self, outcome: CallOutcome) -> Any:
         if outcome.error is None:
-            self.execution.note_success(self.spec.public_name, is_live=False)
+            self.execution.note_success(self.public_name, is_live=False)
             return decode_output(outcome.data, PastType(self.spec.output_type))
         kind = _FAILURES.get(outcome.error.kind, CallFailed)
         failure = kind(outcome.error.message, **outcome.error.fields)

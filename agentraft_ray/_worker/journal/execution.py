@@ -7,38 +7,47 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import NamedTuple, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths
 from agentraft_ray._protocol.messages import (
+    AskQuestion,
     BudgetRequest,
     CallAcknowledged,
-    InnerCall,
+    CallEvent,
+    EffectStatus,
+    FindEffect,
+    JournalRequest,
     LedgerView,
+    QuestionStatus,
+    ReadTrace,
     Replay,
     ReplayEntry,
+    TraceChanges,
     Usage,
 )
 from agentraft_ray._protocol.plan import BudgetSpec
-from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Wait
+from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Question, Wait
+from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._util.outages import OVERLOADS, Outage
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._worker.child_runs import ChildMode
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
-from agentraft_ray._worker.journal.delivery import DeliveryOrder
+from agentraft_ray._worker.journal.delivery import IDLE_TICK_S, DeliveryOrder
 from agentraft_ray._worker.journal.failures import cause_ids, unavailable_service
 from agentraft_ray._worker.journal.interception import Interceptor
 from agentraft_ray._worker.journal.live_trace import LiveTrace, TraceView
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.journal.step_budget import StepBudget
 from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
@@ -53,8 +62,7 @@ _SUSPEND_DELAY_S = 0.02
 # While a call's function is running, the idle limit is multiplied by this factor, because that
 # function may still request the next recorded outcome.
 _BUSY_IDLE_FACTOR = 15
-_MAX_STARTS = 64  # child runs started in one message
-_READ_TRACE = InnerCall(b"", "call", "began", "", b"")
+_MAX_REQUESTS = 1_000  # in one message
 _FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
 
 
@@ -62,12 +70,15 @@ class Recorder(Protocol):
     """The connection from a running step to its run's owner, used on the host's event loop."""
 
     async def record(
-        self, events: tuple[InnerCall, ...], cost: Cost, sequence: int, usage: Usage
+        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: Usage
     ) -> CallAcknowledged | None:
-        """Durably append journal events. Return None if the attempt was abandoned."""
+        """Send requests, and wait until they are durable. Return None if the attempt is over."""
 
     async def recorded(self, position: int) -> CallRecorded | None:
         """Return the record at a log position with its output, or None if the attempt is over."""
+
+    async def find_effect(self, request: FindEffect) -> EffectStatus | None:
+        """Return the status of an effect, or None if the attempt is over."""
 
     async def ledger(self, *, reads_logs: bool) -> LedgerView | None:
         """Return the result of `view_ledger` for the run, or None if the attempt is over."""
@@ -144,23 +155,10 @@ class _Failure(NamedTuple):
 
 @dataclass(slots=True)
 class _Write:
-    event: InnerCall | BudgetRequest
+    request: JournalRequest | BudgetRequest
+    is_delivered: bool
     done: asyncio.Future[None]
-    reply: CallAcknowledged | None = None
-
-
-def _may_extend(batch: list[_Write], event: InnerCall | BudgetRequest) -> bool:
-    """Return True if `event` can be sent in the same message as the events in `batch`.
-
-    The step waits for the coordinator's reply to the start of a call (stage "began"), so no event
-    may follow it in a message. Only the starts of child runs can be sent together.
-    """
-    last = batch[-1].event
-    if not isinstance(last, InnerCall) or not isinstance(event, InnerCall):
-        return False
-    return last.stage != "began" or (
-        last.kind == event.kind == "run" and event.stage == "began" and len(batch) < _MAX_STARTS
-    )
+    reply: Any = None
 
 
 def _plan_replay(entries: tuple[ReplayEntry, ...]) -> tuple[dict[bytes, ReplayEntry], set[bytes]]:
@@ -194,13 +192,13 @@ class Execution:
         interceptor: The interceptor of an evaluation, or None.
 
     Attributes:
-        arguments: The encoder for the arguments of calls.
+        digest_key: See `CallDetails.digest_key`.
         deliveries: A counter that increases whenever a call succeeds or is replayed.
         outcomes: The number of results and errors that step code has received from calls.
         has_generated: Whether the latest outcome that step code received came from a model.
         reply: That outcome, encoded, if it is a result.
         pause: The reason why the step was suspended, or None.
-        is_interrupted: Whether `interrupt` has ended the execution.
+        is_interrupted: Whether `interrupt` or `reject` has ended the execution.
     """
 
     def __init__(
@@ -217,6 +215,7 @@ class Execution:
         self.recorder = recorder
         self.limits = limits
         self.interceptor = interceptor
+        self.digest_key = digest((host.ctx.keys_of or host.ctx.run_id).encode())[:8]
         self.is_closed = False
         self.is_budget_spent = False
         self.budget = StepBudget(self, replay)
@@ -231,9 +230,6 @@ class Execution:
         self._entries, self._unordered = _plan_replay(replay.entries)
         expected = [entry for path, entry in self._entries.items() if path not in self._unordered]
         self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
-        self._around_effects = {
-            outer for effect in replay.effects for outer in enclosing_paths(effect.path)
-        }
         self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
         self._is_probing = replay.is_probing
         # Calls in progress, with the number of tasks that work on each.
@@ -284,21 +280,9 @@ class Execution:
         finally:
             self._running.discard(scope)
 
-    @contextmanager
-    def as_effect(self, scope: Scope) -> Iterator[None]:
-        """Mark a call as a running effect, which may finish even if the attempt ends."""
-        scope.is_effect = True
-        try:
-            yield
-        finally:
-            scope.is_effect = False
-
-    def pin_open_calls(self, scope: Scope) -> None:
-        """Mark the calls around the effect `scope`, so that `Journal.rewind` keeps them.
-
-        These are all calls in progress, and the agent turns that enclose the effect.
-        """
-        for other in (*self._open, *(outer for outer in scope.lineage() if outer.is_turn)):
+    def pin_open_calls(self) -> None:
+        """Mark the calls in progress during an effect, so that `Journal.rewind` keeps them."""
+        for other in list(self._open):
             other.is_pinned = True
 
     @property
@@ -313,9 +297,7 @@ class Execution:
 
     def _innermost_calls(self) -> set[Scope]:
         calls = set(self._open)
-        return calls - {
-            outer for call in calls if call.parent is not None for outer in call.parent.lineage()
-        }
+        return calls - {outer for call in calls for outer in call.ancestors}
 
     # --- replay ---
 
@@ -366,10 +348,7 @@ class Execution:
                     return None
                 # Record the outcome again, so that the next replay delivers it at this point too.
                 if is_late:
-                    is_pinned = record.is_pinned or self._shares_turn_with_effect(scope)
-                    await self._deliver_despite(
-                        cancellation, _as_reused(record, is_pinned=is_pinned)
-                    )
+                    await self._deliver_despite(cancellation, _as_reused(record))
         self.deliveries += 1
         if record.stage == "cancelled":
             self._failures.append(_Failure(path, None))
@@ -428,7 +407,7 @@ class Execution:
         if self._entries.pop(record.path, None) is not None:
             self._order.exempt([record.path])
             self.write_later(
-                InnerCall(b"", "call", "discarded", record.public_name, b"", path=record.path)
+                CallEvent(b"", "call", "discarded", record.public_name, b"", path=record.path)
             )
 
     async def read(self, position: int) -> CallRecorded:
@@ -441,15 +420,14 @@ class Execution:
     async def trace(self) -> TraceView:
         """Return the step's finished calls from the log. Runs on the host's event loop."""
         async with self._trace_lock:
-            reply = await self.request(replace(_READ_TRACE, trace_since=self._trace.version))
-            assert reply.trace_span is not None
-            for position in reply.trace:
+            changes: TraceChanges = await self.request(ReadTrace(self._trace.version))
+            for position in changes.positions:
                 if position not in self._traced:
                     self._traced[position] = await self.read(position)
-            start, end = reply.trace_span
-            if not start:
+            if not changes.start:
                 self._trace = LiveTrace()
-            self._trace.update(start, end, {at: self._traced[at] for at in reply.trace})
+            records = {at: self._traced[at] for at in changes.positions}
+            self._trace.update(changes.start, changes.end, records)
             return TraceView(self._trace)
 
     def _warn_skipped(self, entry: ReplayEntry) -> None:
@@ -471,72 +449,74 @@ class Execution:
 
     # --- writing ---
 
-    def outcome(self, scope: Scope, event: InnerCall) -> InnerCall:
-        """Return a copy of `event` that is marked as the outcome of the call `scope`."""
-        is_pinned = scope.is_pinned or self._shares_turn_with_effect(scope)
-        return replace(
-            event, path=scope.path, is_delivered=not scope.is_in_guard, is_pinned=is_pinned
-        )
+    async def write(self, request: JournalRequest | BudgetRequest) -> Any:
+        """Send a request and return its reply, or None if the attempt is over.
 
-    def _shares_turn_with_effect(self, scope: Scope) -> bool:
-        turns = (outer for outer in scope.lineage() if outer.is_turn)
-        return any(turn.is_pinned or turn.path in self._around_effects for turn in turns)
-
-    async def write(self, event: InnerCall | BudgetRequest) -> CallAcknowledged | None:
-        """Record an event and return the reply, or None if the attempt is over.
-
-        This must run on the host's event loop.
+        The reply to a `BudgetRequest` is the `CallAcknowledged`. This must run on the host's event
+        loop, like the other methods that write.
         """
-        write = self._enqueue(event)
+        write = self._enqueue(request)
         await write.done
         return write.reply
 
-    async def request(self, event: InnerCall | BudgetRequest) -> CallAcknowledged:
-        """Record an event and return the reply. If the attempt is over, this never returns."""
-        reply = await self.write(event)
+    async def request(self, request: JournalRequest | BudgetRequest) -> Any:
+        """Send a request and return its reply. If the attempt is over, this never returns."""
+        reply = await self.write(request)
         if reply is None or self.is_closed:
             await self.stop()
         return reply
 
     async def deliver_cancellation(
-        self, scope: Scope, event: InnerCall, error: asyncio.CancelledError
+        self, scope: Scope, event: CallEvent, error: asyncio.CancelledError
     ) -> None:
-        """Record that step code cancelled a call, and wait until earlier outcomes are delivered.
-
-        This must run on the host's event loop.
-        """
+        """Record that step code cancelled a call, and wait until earlier outcomes are delivered."""
         if not self.is_closed:
             await self._deliver_despite(
-                DeferredCancellation(lambda: self.is_closed, error), self.outcome(scope, event)
+                DeferredCancellation(lambda: self.is_closed, error), _as_outcome(scope, event)
             )
             self._failures.append(_Failure(scope.path, None))
 
-    async def deliver(self, scope: Scope, event: InnerCall) -> CallAcknowledged | None:
+    async def deliver(
+        self,
+        scope: Scope,
+        event: CallEvent,
+        as_request: Callable[[CallEvent], JournalRequest] | None = None,
+    ) -> bool:
         """Record an outcome, wait until earlier outcomes are delivered, and return the reply.
 
-        Return None if the attempt is over. As in a replay, a cancellation that arrives meanwhile is
-        delayed until the caller has received the outcome.
+        As in a replay, a cancellation that arrives meanwhile is delayed until the caller has
+        received the outcome. If the attempt is over, this returns only inside a running effect, so
+        that the effect can finish.
         """
-        cancellation = DeferredCancellation(lambda: self.is_closed)
-        reply = await self._write_despite(cancellation, self.outcome(scope, event))
+        cancellation, event = (
+            DeferredCancellation(lambda: self.is_closed),
+            _as_outcome(scope, event),
+        )
+        request = event if as_request is None else as_request(event)
+        reply = await self._write_despite(cancellation, request, is_delivered=event.is_delivered)
         cancellation.pass_on()
-        return reply
+        if (reply is None or self.is_closed) and not any(it.is_effect for it in scope.ancestors):
+            await self.stop()
+        return bool(reply)
 
-    async def _deliver_despite(self, cancellation: DeferredCancellation, event: InnerCall) -> None:
+    async def _deliver_despite(self, cancellation: DeferredCancellation, event: CallEvent) -> None:
         """Record an outcome and wait until it may be delivered, even if the task is cancelled.
 
         If the attempt is over, this never returns.
         """
-        if await self._write_despite(cancellation, event) is None:
+        if event.stage == "cancelled":
+            event = replace(event, elapsed_s=time.perf_counter() - self._began)
+        if await self._write_despite(cancellation, event, is_delivered=event.is_delivered) is None:
             await cancellation.wait(self._new_wait())
 
     async def _write_despite(
-        self, cancellation: DeferredCancellation, event: InnerCall
-    ) -> CallAcknowledged | None:
-        write = self._enqueue(event)
+        self, cancellation: DeferredCancellation, request: JournalRequest, *, is_delivered: bool
+    ) -> Any:
+        write = self._enqueue(request, is_delivered=is_delivered)
         if not cancellation.is_requested:
             with cancellation.caught():
                 await asyncio.shield(write.done)
+                return write.reply
         # The host will not cancel this task again, so `close` must cancel the wait.
         if not write.done.done():
             self._waits.add(write.done)
@@ -544,67 +524,69 @@ class Execution:
         await cancellation.wait(write.done)
         return write.reply
 
-    def write_later(self, event: InnerCall | BudgetRequest) -> None:
-        """Queue an event without waiting for it. It still precedes all later events."""
-        self._enqueue(event).done.cancel()
+    def write_later(self, request: JournalRequest | BudgetRequest) -> None:
+        """Queue a request without waiting for it. It still precedes all later requests."""
+        self._enqueue(request).done.cancel()
 
     async def flush(self) -> None:
-        """Wait until all queued events are recorded."""
+        """Wait until all queued requests are recorded."""
         if self._writer is not None:
             await asyncio.wait([self._writer])
 
-    def _enqueue(self, event: InnerCall | BudgetRequest) -> _Write:
-        is_late_result = False
-        if isinstance(event, InnerCall):
-            if event.stage == "cancelled":
-                event = replace(event, elapsed_s=time.perf_counter() - self._began)
-            if self.is_closed:
-                event = replace(event, is_delivered=False)
-            is_late_result = event.kind == "effect" and event.stage in EFFECT_END_STAGES
-        write = _Write(event, self.host.loop.create_future())
-        if self.is_closed and not is_late_result:
-            write.done.set_result(None)
-            return write
+    def _enqueue(
+        self, request: JournalRequest | BudgetRequest, *, is_delivered: bool = False
+    ) -> _Write:
+        write = _Write(request, is_delivered, self.host.loop.create_future())
+        if self.is_closed:  # Only the end of an effect is still recorded.
+            match request:
+                case CallEvent(kind="effect") if request.stage in EFFECT_END_STAGES:
+                    write.request = replace(request, is_delivered=False)
+                case _:
+                    write.done.set_result(None)
+                    return write
         self._queue.append(write)
         if self._writer is None:
             self._writer = self.host.loop.create_task(self._write_queue(self.recorder))
         return write
 
     async def _write_queue(self, recorder: Recorder) -> None:
-        """Send the queued events to the run's owner, one message at a time.
+        """Send the queued requests to the run's owner, one message at a time.
 
-        This keeps the log in the same order in which step code receives the outcomes.
+        This keeps the log in the same order in which step code receives the outcomes. A request for
+        budget is a message of its own.
         """
         try:
             while self._queue:
-                batch = [self._queue.popleft()]
-                while self._queue and _may_extend(batch, self._queue[0].event):
+                batch, requests, for_budget = list[_Write](), list[JournalRequest](), None
+                while self._queue and for_budget is None and len(batch) < _MAX_REQUESTS:
+                    if not isinstance(request := self._queue[0].request, BudgetRequest):
+                        requests.append(request)
+                    elif batch:
+                        break
+                    else:
+                        for_budget = request
                     batch.append(self._queue.popleft())
                 self._sequence += 1
-                events = tuple(it.event for it in batch if isinstance(it.event, InnerCall))
-                request = None if isinstance(first := batch[0].event, InnerCall) else first
                 # The usage is read before the bill, so a call that ends meanwhile is never missed.
-                usage = self.budget.usage(request, self._owner.in_flight())
+                usage = self.budget.usage(for_budget, self._owner.in_flight())
+                cost = self._owner.bill()
                 try:
-                    reply = await recorder.record(events, self._owner.bill(), self._sequence, usage)
+                    reply = await recorder.record(tuple(requests), cost, self._sequence, usage)
                 except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
                     self.abort(error)
                     reply = None
                 self.is_budget_spent = reply is not None and reply.is_budget_spent
-                replies = [None] if reply is None or reply.is_abandoned else [*reply.earlier, reply]
-                for write, own in zip(
-                    batch, replies[-1:] * (len(batch) - len(replies)) + replies, strict=True
-                ):
-                    self._acknowledge(write, own)
+                for index, write in enumerate(batch):
+                    if reply is not None and not reply.is_abandoned:
+                        write.reply = reply.replies[index] if requests else reply
+                    self._acknowledge(write)
         finally:
             self._writer = None
 
-    def _acknowledge(self, write: _Write, reply: CallAcknowledged | None) -> None:
+    def _acknowledge(self, write: _Write) -> None:
         if write.done.done():
             return
-        write.reply = reply
-        is_delivered = isinstance(write.event, InnerCall) and write.event.is_delivered
-        if reply is None or self.is_closed or not is_delivered:
+        if write.reply is None or self.is_closed or not write.is_delivered:
             write.done.set_result(None)
         else:
             self._waits.add(write.done)
@@ -747,6 +729,35 @@ class Execution:
         finally:
             wait.cancel()
 
+    async def wait_while_active(self, is_needed: Callable[[], bool]) -> None:
+        """Wait until `is_needed` returns False or the step becomes idle."""
+        idle_s = 0.0
+        while is_needed() and idle_s < self.idle_limit_s():
+            deliveries = self.deliveries
+            await self.sleep(IDLE_TICK_S)
+            is_active = self.is_replaying or deliveries != self.deliveries
+            idle_s = 0.0 if is_active else idle_s + IDLE_TICK_S
+
+    async def answer(self, scope: Scope, question_id: bytes, question: Question) -> str:
+        """Return the answer to a question, or suspend the step if there is none yet."""
+        status: QuestionStatus = await self.request(AskQuestion(question_id, question))
+        if status.answer is None:
+            await self.wait_outside(scope, Pause())
+        return status.answer
+
+    async def ask_to_continue(self, scope: Scope, about: Iterable[bytes], risk: str) -> None:
+        """Ask a human whether to continue despite the risk of repeating an effect.
+
+        The answer "fail" ends the step. `about` identifies the question.
+        """
+        question = Question(
+            f"{risk} Continue anyway?", ("continue", "fail"), cause="unknown_effect"
+        )
+        if await self.answer(scope, digest_of_parts(*about)[:16], question) == "fail":
+            await self.abort_with(
+                NonRetryableError("a reviewer stopped the step, because it could repeat an effect")
+            )
+
     async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:
         """Sleep for `delay_s` while the call `scope` waits for a running effect to finish.
 
@@ -782,10 +793,9 @@ class Execution:
         finally:
             del self._paused[scope]
 
-    async def leave_if_evicted(self, bridge: Bridge, scope: Scope) -> None:
-        """Suspend an evicted step before the call `scope`, unless that is part of an effect."""
-        if self._owner.is_evicted and not scope.is_in_effect:
-            await bridge.on_host(self.wait_outside(scope, Pause()))
+    def must_leave(self, scope: Scope) -> bool:
+        """Return True if the step was evicted, and the call `scope` is not part of an effect."""
+        return self._owner.is_evicted and not scope.is_in_effect
 
     def was_suspended_in(self, scope: Scope) -> bool:
         """Return True if the step was suspended while a call inside `scope` was waiting."""
@@ -820,7 +830,7 @@ class Execution:
             self.pause = Pause(error)
             self._owner.suspend()
 
-    def interrupt(self, question: InnerCall | BudgetRequest) -> NoReturn:
+    def interrupt(self, question: AskQuestion | BudgetRequest) -> NoReturn:
         """Send a last event, such as a question, from code that cannot wait, on any thread.
 
         The execution is closed first, so step code that catches the exception records nothing.
@@ -839,6 +849,13 @@ class Execution:
         else:
             self.host.loop.call_soon_threadsafe(ask)
         raise AttemptOver
+
+    def reject(self, error: Exception) -> NoReturn:
+        """Raise `error`, and end the attempt with it even if the caller catches it. Thread-safe."""
+        self.is_interrupted |= not self.is_closed
+        if not self.host.loop.is_closed():
+            self.host.loop.call_soon_threadsafe(self.abort, error)
+        raise error from None
 
     async def abort_with(self, error: BaseException) -> NoReturn:
         """End the attempt with `error`, and block the caller until the host has stopped it."""
@@ -904,10 +921,14 @@ class Execution:
         self._owner.suspend()
 
 
-def _as_reused(record: CallRecorded, *, is_pinned: bool) -> InnerCall:
+def _as_outcome(scope: Scope, event: CallEvent) -> CallEvent:
+    return replace(event, is_delivered=not scope.is_in_guard, is_pinned=scope.is_pinned)
+
+
+def _as_reused(record: CallRecorded) -> CallEvent:
     """Return an event that records a call's outcome again, at the end of the journal."""
     is_effect = record.kind in ("effect", "run") and record.stage in ("ended", "reused")
-    return InnerCall(
+    return CallEvent(
         record.id if is_effect else b"",
         record.kind if is_effect else "call",
         "cancelled" if record.stage == "cancelled" else "reused",
@@ -917,9 +938,8 @@ def _as_reused(record: CallRecorded, *, is_pinned: bool) -> InnerCall:
         record.error,
         path=record.path,
         is_delivered=True,
-        is_pinned=is_pinned,
+        is_pinned=record.is_pinned,
         seconds=record.seconds,
-        state=record.state,
         details=record.details,
         is_generated=record.is_generated,
         check=record.check and replace(record.check, is_copy=True),

@@ -41,13 +41,11 @@ class Substitute(NamedTuple):
         data: The encoded result.
         view: The result as the trace shows it; see `CallDetails.view`.
         error: The text of a failure that the result reports.
-        state: A snapshot of the agent's state to restore.
     """
 
     data: bytes
     view: Payload | None = None
     error: str = ""
-    state: bytes | None = None
 
 
 class ChangedArguments(NamedTuple):

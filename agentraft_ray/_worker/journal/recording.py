@@ -71,7 +71,6 @@ class TraceSpec:
             the same. It returns an `ErrorResult` if that value reports a failure.
         received: Returns the validated arguments and defaults, by which rules find the call.
         remote_calls: Returns the calls that a service made inside this call, after it has ended.
-        function: See `CallDetails`.
     """
 
     kind: TraceKind
@@ -80,7 +79,6 @@ class TraceSpec:
     result: Callable[[Any], Any] | None = None
     received: Callable[[], Mapping[str, Any]] | None = None
     remote_calls: Callable[[], Sequence[TracedCall]] = tuple
-    function: str = ""
 
     def digests(self, key: bytes) -> dict[str, bytes] | None:
         """Return the digest of each argument in `received`, or None if they are not known."""

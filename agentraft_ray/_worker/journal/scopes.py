@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -20,17 +19,17 @@ _counting = threading.RLock()  # a step may call from several threads
 
 
 class Scope:
-    """A node in the tree of a step's calls: the step, a call, an agent run or an agent's turn.
+    """A node in the tree of a step's calls: the step, a call, or a group of calls.
 
     Attributes:
         path: The identity of this node.
         parent: The enclosing node, or None for the step.
-        is_turn: Whether this is an agent's turn. If the turn contains an effect, `Journal.rewind`
-            keeps all its outcomes.
+        ancestors: The enclosing nodes, innermost first.
+        effect_id: The id of the effect that this call has started, or b"".
         is_effect: Whether this is an effect in flight.
         is_guarded: Whether this is an effect that has a guard.
-        is_fresh: Whether this is one check of a guard. The calls inside it are recorded, but never
-            replayed.
+        is_in_guard: Whether this is one check of a guard, or part of one. Such calls are recorded,
+            but never replayed.
         is_pinned: Whether this node was in progress while an effect ran, so that `Journal.rewind`
             keeps its outcome.
         is_sequential: Whether this call's function has made its own calls one at a time, without
@@ -47,29 +46,29 @@ class Scope:
         "_key",
         "_open_calls",
         "_ordinal",
+        "ancestors",
         "cost",
+        "effect_id",
         "holds_thread",
         "is_effect",
-        "is_fresh",
         "is_generated",
         "is_guarded",
+        "is_in_guard",
         "is_pinned",
         "is_queued",
         "is_sequential",
-        "is_turn",
         "parent",
         "path",
     )
 
-    def __init__(
-        self, path: bytes = b"", parent: Scope | None = None, *, is_turn: bool = False
-    ) -> None:
+    def __init__(self, path: bytes = b"", parent: Scope | None = None) -> None:
         self.path = path
         self.parent = parent
-        self.is_turn = is_turn
+        self.ancestors: tuple[Scope, ...] = () if parent is None else (parent, *parent.ancestors)
+        self.effect_id = b""
         self.is_effect = False
         self.is_guarded = False
-        self.is_fresh = False
+        self.is_in_guard: bool = parent is not None and parent.is_in_guard
         self.is_pinned = False
         self.is_sequential = True
         self._open_calls = 0
@@ -78,15 +77,15 @@ class Scope:
         self.is_generated = False
         self.cost: Cost | None = None
         self._key, self._ordinal = b"", 0
-        self._counts: Counter[bytes] = Counter()
+        self._counts: dict[bytes, int] = {}
 
-    def child(self, *identity: bytes, is_turn: bool = False) -> Scope:
+    def child(self, *identity: bytes) -> Scope:
         """Create the next child scope. Children with equal identities are numbered in order."""
         key = digest_of_parts(*identity)
         with _counting:
-            child = Scope(self._path_of(key), self, is_turn=is_turn)
-            child._key, child._ordinal = key, self._counts[key]
-            self._counts[key] += 1
+            child = Scope(self._path_of(key), self)
+            child._key, child._ordinal = key, self._counts.get(key, 0)
+            self._counts[key] = child._ordinal + 1
         return child
 
     def equal_paths(self) -> Iterator[bytes]:
@@ -107,7 +106,7 @@ class Scope:
         """Count this call as in progress inside `caller`, to detect overlapping calls."""
         # A child run inherits its parent's context variables, so `caller` may belong to another
         # run.
-        if caller is None or caller not in self.lineage():
+        if caller is None or caller not in self.ancestors:
             yield
             return
         with _counting:
@@ -125,9 +124,8 @@ class Scope:
     def mark_generated(self) -> None:
         """Mark this node and its ancestors as containing model-generated content."""
         for scope in self.lineage():
-            scope.is_generated = True
-            if scope.is_fresh:  # a guard's model does not contribute to the result of the effect
-                return
+            # A guard's model does not contribute to the result of the effect.
+            scope.is_generated |= scope.is_in_guard == self.is_in_guard
 
     def charge(self, cost: Cost) -> None:
         """Add `cost` to the innermost enclosing call that appears in the step's trace."""
@@ -140,24 +138,23 @@ class Scope:
                     return
 
     @property
-    def is_in_guard(self) -> bool:
-        """Whether this node is part of a guard's check."""
-        return any(scope.is_fresh for scope in self.lineage())
-
-    @property
     def is_in_effect(self) -> bool:
         """Whether this node is an effect in flight, or part of one."""
         return any(scope.is_effect for scope in self.lineage())
 
-    def lineage(self) -> Iterator[Scope]:
-        """Yield this scope and then its ancestors."""
-        scope: Scope | None = self
-        while scope is not None:
-            yield scope
-            scope = scope.parent
+    def enclosing_effect(self) -> bytes:
+        """Return the id of the effect whose function makes this call, or b""."""
+        for outer in self.ancestors:
+            if outer.effect_id:
+                return outer.effect_id
+        return b""
+
+    def lineage(self) -> tuple[Scope, ...]:
+        """Return this scope and then its ancestors."""
+        return self, *self.ancestors
 
     def _path_of(self, key: bytes) -> bytes:
-        return self.path + _segment(key, self._counts[key])
+        return self.path + _segment(key, self._counts.get(key, 0))
 
 
 def _segment(key: bytes, ordinal: int) -> bytes:

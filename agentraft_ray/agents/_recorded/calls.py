@@ -52,9 +52,7 @@ async def fail(journal: StepJournal, error: BaseException) -> NoReturn:
 
 def reject(journal: StepJournal, message: str) -> NoReturn:
     """Raise NonRetryableError and end the attempt. Unlike `fail`, this never waits."""
-    execution, error = journal.execution, NonRetryableError(message)
-    execution.host.loop.call_soon_threadsafe(execution.abort, error)
-    raise error from None
+    journal.execution.reject(NonRetryableError(message))
 
 
 def label(text: str) -> str:

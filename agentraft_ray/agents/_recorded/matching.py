@@ -6,11 +6,9 @@ import asyncio
 from collections.abc import Iterable
 from typing import NamedTuple, TypedDict
 
-from agentraft_ray._protocol.records import CallRecorded, Question
+from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray._worker.effects.effects import request_answer, wait_while_active
 from agentraft_ray._worker.journal.call import CallOutcome
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import StepJournal
@@ -112,18 +110,15 @@ class Matcher:
 
     async def _check_suspects(self, scope: Scope) -> None:
         """Ask a human before a new effect, if a conversation behind an effect has started over."""
-        await wait_while_active(self._execution, lambda: bool(self._suspects & self._unused.keys()))
+        await self._execution.wait_while_active(lambda: bool(self._suspects & self._unused.keys()))
         replaced, last = sorted(self._suspects & self._unused.keys()), self._last_effect()
         if lost := [path for path in replaced if self._unused[path].position < last]:
-            question = Question(
+            await self._execution.ask_to_continue(
+                scope,
+                (b"unmatched", *lost),
                 "The step's model requests have changed and cannot be matched to those before its "
-                "earlier effects, so a new effect may repeat one of them. Continue anyway?",
-                ("continue", "fail"),
+                "earlier effects, so a new effect may repeat one of them.",
             )
-            step = self._execution.host.ctx.step_name.encode()
-            question_id = digest_of_parts(b"unmatched", step, *lost)[:16]
-            if await request_answer(self._execution, scope, question_id, question) == "fail":
-                await self._fail("a reviewer stopped the step, because it could repeat an effect")
         self._discard(replaced)
 
     async def _fail(self, message: str) -> None:
@@ -141,7 +136,6 @@ class Matcher:
         """Return the log position of the last effect or child run in the journal, or -1."""
         replay, waived = self._journal.replay, self._journal.history.waived
         effects = {item.path: item.position for item in replay.effects if item.id not in waived}
-        effects |= {child.path: child.position for child in replay.children}
         effects |= {item.path: item.position for item in replay.entries if item.path in effects}
         return max((position for path, position in effects.items() if path), default=-1)
 

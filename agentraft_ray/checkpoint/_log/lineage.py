@@ -291,11 +291,11 @@ async def _missing_effects(
 def inherited(record: CallRecorded, source: Plan, plan: Plan, at: int) -> CallRecorded:
     """Return a copy of the record of an effect or child run for a run that has another plan.
 
-    If `plan` lacks the record's step, the copy is stored under step `at` and matches in any step.
+    If `plan` lacks the record's step, the copy is stored under step `at`.
     """
-    name = record.former_step if record.lineage == ORPHANED else source.name(record.step)
+    step = None if record.lineage == ORPHANED else plan.index_of(source.name(record.step))
     # Without a path, the effect counts as performed but is not part of any journal.
     record = replace(record, cost=FREE, path=b"", is_delivered=False, disproves=False)
-    if (step := plan.index_of(name)) is None:
-        return replace(record, step=at, lineage=ORPHANED, former_step=record.former_step or name)
-    return replace(record, step=step, lineage=max(record.lineage, 0))
+    if step is None:
+        return replace(record, step=at, lineage=ORPHANED)
+    return replace(record, step=step)

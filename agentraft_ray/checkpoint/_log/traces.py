@@ -10,6 +10,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import fields
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -366,7 +367,7 @@ class CallReader:
         return records
 
     async def _with_blobs(self, record: CallRecorded, position: int) -> CallRecorded:
-        if all(payload.data is not None for payload in record.payloads):
+        if None not in map(attrgetter("data"), record.payloads):
             return record
         details = record.details
         if details is not None:

@@ -299,7 +299,7 @@ class TrialInterceptor:
             )
         self.is_injected = True
         self._charge(call, record)
-        return Substitute(changed, view, state=record.state)
+        return Substitute(changed, view)
 
     def _charge(self, call: InterceptedCall, record: CallRecorded) -> None:
         assert record.details is not None
@@ -322,9 +322,7 @@ class TrialInterceptor:
                 self._charge(call, record)
                 if outcome.cause is not None:
                     raise outcome.cause
-                return Substitute(
-                    outcome.data, record.details.view, record.details.error, record.state
-                )
+                return Substitute(outcome.data, record.details.view, record.details.error)
         return None
 
     async def _stub(self, call: InterceptedCall) -> Substitute:

@@ -17,7 +17,7 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
-from agentraft_ray._worker.effects.fence import LineageFence
+from agentraft_ray._worker.effects.history import EffectHistory
 from tests.expiry import delete_finished
 from tests.worker.helpers import TASK, Service, coordinator_for
 
@@ -138,5 +138,5 @@ async def test_fork_of_a_running_run_repeats_no_effect(point: int) -> None:
 
 
 async def test_race_repeats_an_effect_without_the_fence(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(LineageFence, "confirm", lambda *_: asyncio.sleep(0, True))
+    monkeypatch.setattr(EffectHistory, "is_current", lambda *_: asyncio.sleep(0, True))
     assert (await race(1)).count("pay") == 2

@@ -23,8 +23,10 @@ def result_of(agent: Agent, error: Exception) -> str:
     return "error"
 
 
-async def work(agent: Agent, request: Callable[[str, Refund], Awaitable[str | None]]) -> str:
-    """Request each refund of an agent with `request`, which receives a name for the action."""
+async def work(
+    agent: Agent, request: Callable[[str, Refund], Awaitable[str | None]]
+) -> dict[str, str]:
+    """Return the results of an agent's calls. `request` receives a name for the action."""
     results: dict[str, str] = {}
 
     async def call(call_id: str, refund: Refund) -> None:
@@ -36,7 +38,7 @@ async def work(agent: Agent, request: Callable[[str, Refund], Awaitable[str | No
 
     while refunds := agent.next_refunds(results):
         await asyncio.gather(*map(call, refunds, refunds.values()))
-    return reply()
+    return results
 
 
 def step(way: str, agent: Agent, tool: Tool) -> StepFunction:
@@ -58,8 +60,13 @@ def step(way: str, agent: Agent, tool: Tool) -> StepFunction:
                 return "refused"
         return await tool.call(*refund)
 
+    def finish(ctx: StepContext | SyncStepContext, results: dict[str, str]) -> str:
+        told = [(agent.refunds[position_of(call)], text) for call, text in results.items()]
+        tool.ticket.told[ctx.run_id, ctx.step_name] = told
+        return reply()
+
     async def async_step(ctx: StepContext) -> str:
-        return await work(agent, partial(request, ctx))
+        return finish(ctx, await work(agent, partial(request, ctx)))
 
     def sync_step(ctx: SyncStepContext) -> str:
         results: dict[str, str] = {}
@@ -69,7 +76,7 @@ def step(way: str, agent: Agent, tool: Tool) -> StepFunction:
                     results[call_id] = tool.function(*refund) or "carried out"
                 except Exception as error:
                     results[call_id] = result_of(agent, error)
-        return reply()
+        return finish(ctx, results)
 
     async def parent(ctx: StepContext) -> str:
         await ctx.run(Pipeline([Step("pay", async_step)], "payments"), Task("Pay"))

@@ -19,7 +19,6 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     RunReopened,
-    StepCommitted,
 )
 from agentraft_ray.taxonomy import FailureCause
 
@@ -101,6 +100,7 @@ class History:
         # The latest token of each function since the last retry.
         self._produced: dict[Key, str] = {}
         self._effects: dict[Key, str] = {}  # the name of each requested effect or child run
+        self._started: set[str] = set()
         self._performed: set[str] = set()
         self._raised: set[str] = set()  # Effects that ended with an error are only listed.
         # Effects from before a rollback or fresh retry, until they are requested again.
@@ -237,6 +237,8 @@ class History:
         match record:
             case CallRecorded(kind="effect", stage="ended") if record.error is not None:
                 self._raised.add(record.name.split()[0])
+            case CallRecorded(kind="effect", stage="began"):
+                self._check_effects(record.name.split()[0])
             case CallRecorded(stage="waived"):
                 for key, name in self._effects.items():
                     # An outcome that this execution has received must still be replayed.
@@ -257,8 +259,6 @@ class History:
                 )
             case AttemptRejected() | RunReopened(steps=(_, *_)):
                 self._rewind()
-            case StepCommitted() if self._output is not None:
-                self._check_effects()
         if isinstance(record, RolledBack | AttemptRejected) or (
             isinstance(record, RunReopened) and record.steps
         ):
@@ -325,7 +325,7 @@ class History:
         )
 
     def _protected(self) -> Callable[[_Entry], bool]:
-        """Return a predicate that selects the entries up to the end of the last effect's turn."""
+        """Return a predicate that selects the entries up to the last effect."""
         done = [
             key
             for key, item in self._entries.items()
@@ -334,10 +334,7 @@ class History:
         ends = [self._entries[end] for key in done for end in (key, self._outermost(key))]
         first = max((entry.tick for entry in ends if not entry.has_failed), default=-1)
         latest = max((entry.latest for entry in ends if not entry.has_failed), default=-1)
-        return lambda item: (
-            (item.tick <= first and item.latest <= latest)
-            or any(_share_a_turn(item.request.key, key) for key in done)
-        )
+        return lambda item: item.tick <= first and item.latest <= latest
 
     def _follows_all_effects(self, entry: _Entry) -> bool:
         trace = entry.request.trace
@@ -367,7 +364,10 @@ class History:
             entry.order = None
         self._entries, self._produced, self._output, self.has_retried = kept, {}, None, True
 
-    def _check_effects(self) -> None:
+    def _check_effects(self, starting: str) -> None:
+        if starting in self._started:
+            return
+        self._started.add(starting)
         requested = self.trace.requested
         covered = {
             name
@@ -380,7 +380,7 @@ class History:
             if name not in self.waived
         ]
         if skipped:
-            self._fail("a skipped effect needs a human", f"the step commits without {skipped}")
+            self._fail("a skipped effect needs a human", f"{starting} starts without {skipped}")
 
 
 def _share_a_turn(first: Key, other: Key) -> bool:

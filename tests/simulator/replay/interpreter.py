@@ -15,9 +15,8 @@ from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
-from agentraft_ray.agents.agent_run import AgentRun, Turn
-
 from agentraft_ray import StepContext, Task
+from tests.simulator.replay.agent import Agent, Turn
 from tests.simulator.replay.history import CANCELLED, TOKEN, Key, Request
 from tests.simulator.replay.programs import Block, Node
 
@@ -253,7 +252,7 @@ class Interpreter:
 
     async def _agent(self, node: Node, frame: _Frame, seen: str) -> str:
         run, key, failures = (
-            AgentRun(self.ctx, node.name, guard=self._guard),
+            Agent(self.ctx, node.name, self._guard),
             frame.next_key(node.name),
             list[Key](),
         )

@@ -8,15 +8,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from itertools import count
-from types import SimpleNamespace
 from typing import Any
 
-from agentraft_ray.agents.agent_run import Turn
 from msgspec.structs import replace
 
 from agentraft_ray._protocol import calls, outage
 from agentraft_ray._protocol.journal import Journal
-from agentraft_ray._protocol.messages import InnerCall
+from agentraft_ray._protocol.messages import CallEvent
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -30,18 +28,18 @@ from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._worker import step_journal, step_runner
 from agentraft_ray._worker.child_runs import ChildRuns
-from agentraft_ray._worker.effects import effects
-from agentraft_ray._worker.effects.effects import EffectHistory
+from agentraft_ray._worker.effects import effect_call as effects
 from agentraft_ray._worker.effects.gate import Gate
-from agentraft_ray._worker.effects.guarded_effects import GuardedEffectCall
+from agentraft_ray._worker.effects.history import EffectHistory
+from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.journal.bridges import Bridge
-from agentraft_ray._worker.journal.call import StepCall
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.delivery import DeliveryOrder
-from agentraft_ray._worker.journal.execution import Execution
+from agentraft_ray._worker.journal.execution import Execution, _as_outcome
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray._worker.step_runner import RunningStep
+from agentraft_ray.agents._agent_run import AgentRun
 from agentraft_ray.guard import Guard, RuleVerdict
 from agentraft_ray.taxonomy import FailureCause
 from tests.simulator.mutants import Bug, always, forgets, planted
@@ -73,12 +71,15 @@ def omits_the_ordinal(path_of: Any) -> Any:
 
 
 def drops_errors(deliver: Any) -> Any:
-    return lambda self, event: deliver(self, event) if event.error is None else _nothing()
+    return lambda self, scope, event, *more: (deliver if event.error is None else _nothing)(
+        self, scope, event, *more
+    )
 
 
 def writes_behind(_: Any) -> Any:
-    async def deliver(self: StepCall, event: InnerCall) -> None:
-        self.execution.write_later(self.execution.outcome(self.scope, event))
+    async def deliver(self: Execution, scope: Scope, event: CallEvent, *_: Any) -> bool:
+        self.write_later(_as_outcome(scope, event))
+        return False
 
     return deliver
 
@@ -93,7 +94,7 @@ def records_cancellations_again(await_cancellation: Any) -> Any:
     ) -> Any:
         is_cancelled = await await_cancellation(self, entry, record, *args, **options)
         self.write_later(
-            InnerCall(
+            CallEvent(
                 b"",
                 "call",
                 "cancelled",
@@ -141,15 +142,6 @@ def awaits_the_end_of_the_child(run: Any) -> Any:
 # --- effects ---
 
 
-def forgets_approvals(approve: Any) -> Any:
-    async def approve_only(self: Turn, *args: Any) -> Any:
-        is_approved = await approve(self, *args)
-        self._approved.clear()
-        return is_approved
-
-    return approve_only
-
-
 def changes_the_key(idempotency_key: Any) -> Any:
     numbers = count()
     return lambda run, name, _: idempotency_key(run, name, next(numbers))
@@ -171,10 +163,13 @@ def passes_after(outcome: str) -> Any:
     return make
 
 
-def keeps_verdicts(start: Any) -> Any:
-    return lambda self, restarts: (effects.EffectCall.start if self._check.verdicts else start)(
-        self, restarts
-    )
+def keeps_verdicts(check: Any) -> Any:
+    async def cached(self: Any, *args: Any) -> Any:
+        if not hasattr(self, "passed") or not self.passed.allows(self._call.spec.arguments):
+            self.passed = await check(self, *args)
+        return self.passed
+
+    return cached
 
 
 def omits_verdicts(record: Any) -> Any:
@@ -183,9 +178,9 @@ def omits_verdicts(record: Any) -> Any:
     )
 
 
-def ignores_running_effects(held: Any) -> Any:
-    return lambda run, attempt, call, inner, reply: held(
-        SimpleNamespace(running_effects={}), attempt, call, inner, reply
+def ignores_running_effects(status: Any) -> Any:
+    return lambda run, step, call, request: status(
+        run, step, call, replace(request, guarded_path=None)
     )
 
 
@@ -238,8 +233,8 @@ BUGS: dict[str, Bug] = {
         (StepJournal, "scope", numbers_calls_per_attempt)
     ),
     "identity_ignores_the_ordinal": planted((Scope, "_path_of", omits_the_ordinal)),
-    "error_not_recorded": planted((StepCall, "deliver", drops_errors)),
-    "outcome_seen_before_it_is_recorded": planted((StepCall, "deliver", writes_behind)),
+    "error_not_recorded": planted((Execution, "deliver", drops_errors)),
+    "outcome_seen_before_it_is_recorded": planted((Execution, "deliver", writes_behind)),
     "replay_in_request_order": planted((DeliveryOrder, "replay", replays_immediately)),
     "overtaken_outcome_keeps_its_position": planted((DeliveryOrder, "is_overtaken", always(False))),
     "cancellation_not_recorded": planted((Execution, "deliver_cancellation", lambda _: _nothing)),
@@ -261,12 +256,18 @@ BUGS: dict[str, Bug] = {
     "final_error_retried": planted((step_runner, "is_final", always(False))),
     "invalid_key_spares_the_breaker": planted((outage, "wait", spares_the_breaker)),
     "waiting_child_holds_its_parent": planted((ChildRuns, "run", awaits_the_end_of_the_child)),
-    "approved_call_is_no_effect": planted((Turn, "approve", forgets_approvals)),
+    "approved_call_is_no_effect": planted(
+        (
+            AgentRun,
+            "_is_named_effect",
+            lambda _: lambda self, call: call.name in self.options.named_effects,
+        )
+    ),
     "effect_cancelled_with_its_caller": planted(
         (Bridge, "shielded", lambda _: lambda self, work, may_leave: work)
     ),
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
-    "skipped_effect_unnoticed": planted((EffectHistory, "check", lambda _: _nothing)),
+    "skipped_effect_unnoticed": planted((EffectHistory, "may_repeat", lambda _: _nothing)),
     "ambiguous_failure_repeats_the_effect": planted((effects, "was_refused", always(True))),
     "refusal_hides_an_earlier_write": planted(
         (effects.EffectCall, "_may_have_written", lambda _: False)
@@ -274,17 +275,17 @@ BUGS: dict[str, Bug] = {
     "refused_effect_is_unknown": planted(
         (effects, "declares_not_performed", always(False)), (effects, "was_refused", always(False))
     ),
-    "repeat_receives_the_receipt": planted((effects.EffectCall, "_is_repeat", always(False))),
+    "repeat_receives_the_receipt": planted((effects.EffectCall, "_is_own", always(True))),
     "keyed_effect_changes_its_key": planted((step_journal, "idempotency_key", changes_the_key)),
     "effect_starts_without_verdicts": planted((GuardCheck, "allows", always(True))),
     "failed_rule_passes": planted((Guard, "check", passes_after("error"))),
     "abstention_passes": planted((Guard, "check", passes_after("abstain"))),
     "unavailable_rule_passes": planted((Guard, "check", passes_after("unavailable"))),
     "verdict_not_recorded": planted((calls, "_record", omits_verdicts)),
-    "verdict_outlives_a_wait": planted((GuardedEffectCall, "start", keeps_verdicts)),
-    "guards_run_in_parallel": planted((Gate, "wait", lambda _: _nothing), _NO_SHARED_LEASE),
+    "verdict_outlives_a_wait": planted((RuleCheck, "check", keeps_verdicts)),
+    "guards_run_in_parallel": planted((Gate, "enter", lambda _: _nothing), _NO_SHARED_LEASE),
     "guard_overtakes_an_abandoned_effect": planted(
-        (calls, "_held_by_guard", ignores_running_effects), _NO_SHARED_LEASE
+        (calls, "effect_status", ignores_running_effects), _NO_SHARED_LEASE
     ),
     "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_blocks)),
     "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journals"))),
@@ -309,7 +310,7 @@ BUGS: dict[str, Bug] = {
             lambda _: lambda self, position: self.forget(list(self.outcomes), position),
         )
     ),
-    "rewind_splits_a_turn": planted((Execution, "pin_open_calls", always(None))),
+    "rewind_discards_parallel_calls": planted((Execution, "pin_open_calls", always(None))),
     "rollback_keeps_the_journal": planted((_APPLY, RolledBack, keeps_outcomes)),
     "fresh_retry_keeps_the_journal": planted((_APPLY, RunReopened, ignores_fresh)),
     "agent_not_told_about_earlier_effects": planted(

@@ -25,6 +25,7 @@ _OUTAGES_S = (0.1, 2.0, 50.0)
 _LONG_OUTAGE_S = 100.0
 _HANG_S = 2 * STEP_TIMEOUT_S
 _DRAIN_GRACE_S = 4.0  # 80% of the scheduler's `drain_s`
+_CHANGED_EFFECTS = "No step has requested"
 _UNKNOWN_OUTCOME = re.compile(r"The effect '(\w+)")
 
 
@@ -154,7 +155,7 @@ class Services:
         if found := _UNKNOWN_OUTCOME.match(text):
             effect = self._effects.get((run, found[1]))
             return "yes" if effect is not None and effect.has_happened else "no"
-        if "skips it" in text or "would replace" in text:
+        if _CHANGED_EFFECTS in text:
             return "continue"
         if self.world.verdicts is not None and (answer := self.world.verdicts.answer(run, text)):
             return answer
@@ -167,13 +168,11 @@ class Services:
     def check_question(self, run: str, text: str) -> None:
         """Check that a human is only asked about an effect when there is no other way."""
         world, history = self.world, self.world.history(run)
-        if "skips it" in text:
+        if _CHANGED_EFFECTS in text:
             world.seen["question about a skipped effect"] += 1
-            history.waived += text
+            history.waived += text.partition("A new call")[0]
             if not history.has_retried:
                 world.fail("replay takes the same course", text)
-        elif "would replace" in text and not history.has_retried:
-            world.fail("replay takes the same course", text)
         elif found := _UNKNOWN_OUTCOME.match(text):
             world.seen["question about an unknown outcome"] += 1
             effect = self._effects.get((run, found[1]))

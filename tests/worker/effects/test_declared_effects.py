@@ -15,7 +15,7 @@ import httpx
 import pytest
 
 from agentraft_ray import Guard, NonRetryableError, Pipeline, StepContext, wrap
-from agentraft_ray.errors import ActionBlocked, EffectRepeated, InvalidConfig
+from agentraft_ray.errors import ActionBlocked, EffectRepeated
 from agentraft_ray.evaluation import evaluate
 from agentraft_ray.testing import check_replay
 from agentraft_ray.verifier import MockVerifier
@@ -106,24 +106,74 @@ def test_call_outside_a_step_does_not_run(shadow: bool) -> None:
         Guard(shadow=shadow).effect(lambda: 1, name="pay")()
 
 
-async def test_call_that_cannot_be_recorded_does_not_run() -> None:
-    bank = Bank()
+def in_plain_thread(function: Any) -> None:
+    def hide_errors() -> None:
+        with contextlib.suppress(Exception):
+            function()
+
+    thread = threading.Thread(target=hide_errors)
+    thread.start()
+    thread.join()
+
+
+class Account:
+    balance = 0
+
+    @Guard().effect
+    async def credit(self, amount: int) -> None:
+        self.balance += amount
+
+
+UNGATED = {
+    "sync function": ("to_thread", lambda ctx, bank: bank.pay()),
+    "pool": ("to_thread", lambda ctx, bank: in_pool(bank.pay)),
+    "pool with a context": (
+        "to_thread",
+        lambda ctx, bank: in_pool(contextvars.copy_context().run, bank.pay),
+    ),
+    "plain thread": ("inside a running step", lambda ctx, bank: in_plain_thread(bank.pay)),
+    "argument": ("can be stored", lambda ctx, bank: bank.wire(threading.Lock())),
+    "argument in a thread": (
+        "can be stored",
+        lambda ctx, bank: asyncio.to_thread(bank.pay, ctx.host),
+    ),
+    "argument of once": ("Pass only", lambda ctx, bank: ctx.once("a", bank.pay, object())),
+    "original": ("undecorated", lambda ctx, bank: ctx.once("a", bank.pay.__wrapped__)),
+    "method": ("ctx.once", lambda ctx, bank: Account().credit(5)),
+}
+
+
+@pytest.mark.parametrize("then", ["returns", "raises", "acts"])
+@pytest.mark.parametrize("call", UNGATED)
+async def test_call_that_cannot_be_gated_ends_the_step(call: str, then: str) -> None:
+    bank, (reason, make) = Bank(), UNGATED[call]
 
     async def step(ctx: StepContext) -> str:
-        for call in (
-            (bank.pay,),
-            (in_pool, bank.pay),
-            (in_pool, contextvars.copy_context().run, bank.pay),
-        ):
-            with pytest.raises(NonRetryableError, match="to_thread"):
-                call[0](*call[1:])
-        with pytest.raises(NonRetryableError, match="can be stored"):
-            await bank.wire(object())
-        with pytest.raises(InvalidConfig, match="undecorated"):
-            await ctx.once("a", bank.pay.__wrapped__)
-        return "done"
+        with contextlib.suppress(Exception):  # A framework passes the error to its model.
+            if (pending := make(ctx, bank)) is not None:
+                await pending
+        if then == "raises":
+            raise ValueError("the framework's own error")
+        return await bank.wire(7) if then == "acts" else "done"
 
-    assert ((await run_with_answers(coordinator_for(step))).output, bank.paid) == ("done", [])
+    result = await run_with_answers(coordinator_for(step))
+    assert (result.error_kind, result.steps[0].attempts, bank.paid) == ("NonRetryableError", 1, [])
+    assert reason in str(result.error)
+
+
+@pytest.mark.parametrize("route", ["async", "thread", "call", "once"])
+async def test_block_that_escapes_the_step_is_a_rejection_with_the_hint(route: str) -> None:
+    bank, hints = Bank(), []
+
+    async def step(ctx: StepContext) -> str:
+        hints.append(ctx.hint)
+        try:
+            return await ROUTES[route](ctx, bank, 50 if "is_small" in str(ctx.hint) else 150)
+        except ActionBlocked as error:
+            raise RuntimeError("a framework's wrapper") from error
+
+    result = await run_with_answers(coordinator_for(step))
+    assert (result.output, bank.paid, len(hints), len(result.blocked)) == ("paid 50", [50], 2, 1)
 
 
 @pytest.mark.parametrize("repeatable", [False, True])
@@ -289,18 +339,9 @@ async def test_parameter_named_cls_identifies_a_call_of_a_function() -> None:
 
 
 async def test_calls_of_a_declared_method_need_names() -> None:
-    class Account:
-        balance = 0
-
-        @Guard().effect
-        async def credit(self, amount: int) -> None:
-            self.balance += amount
-
     ann, bob = Account(), Account()
 
     async def step(ctx: StepContext) -> str:
-        with pytest.raises(NonRetryableError, match="ctx.once"):
-            await ann.credit(5)
         await ctx.once("ann", ann.credit, 5)
         await ctx.once("bob", bob.credit, 5)
         return "done"

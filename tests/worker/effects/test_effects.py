@@ -168,29 +168,22 @@ async def test_effect_with_an_unstorable_result_is_not_repeated(keyed: bool) -> 
     assert "has happened, but its result cannot be stored" in (result.error or "")
 
 
-@pytest.mark.parametrize("replacement", ["effect", "nothing"])
 @pytest.mark.parametrize("answer", ["continue", "fail"])
-async def test_run_asks_human_when_retry_omits_an_earlier_effect(
-    replacement: str, answer: str
-) -> None:
+async def test_run_asks_human_when_retry_omits_an_earlier_effect(answer: str) -> None:
     service = Service()
 
     async def step(ctx: StepContext) -> str:
         if not ctx.hint:
             return f"draft {await ctx.once('book Astoria', service, 'Astoria')}"
-        return (
-            await ctx.once("book Carlton", service, "Carlton")
-            if replacement == "effect"
-            else "no booking"
-        )
+        return await ctx.once("book Carlton", service, "Carlton")
 
     async with coordinator_for(step, verifier=rejects_drafts()) as coordinator:
-        assert "'book Astoria' earlier" in (await coordinator.run(TASK)).waiting_for[0]
+        assert "again: 'book Astoria'" in (await coordinator.run(TASK)).waiting_for[0]
         assert service.calls == ["Astoria"]
         await coordinator.answer(TASK.id, answer)
         result = await coordinator.resume(TASK.id)
     assert result.status == ("succeeded" if answer == "continue" else "failed")
-    assert ("Carlton" in service.calls) is (answer == "continue" and replacement == "effect")
+    assert ("Carlton" in service.calls) is (answer == "continue")
 
 
 async def test_retry_succeeds_with_one_request_for_effect_requested_twice() -> None:
@@ -250,7 +243,5 @@ async def test_fork_with_new_keys_repeats_inherited_effects() -> None:
         first = await coordinator.fork(TASK.id, "book")
         assert (await coordinator.resume(first)).output == "pay 2"
         second = await coordinator.fork(first, "pay", new_keys=True)
-        await coordinator.resume(second)
-        await coordinator.answer(second, "continue")  # The kept step called the same function.
         assert (await coordinator.resume(second)).output == "pay 3"
     assert service.calls == ["book", "pay", "pay"]

@@ -8,7 +8,6 @@ import pickle
 from typing import Any
 
 import pytest
-from agentraft_ray.agents.agent_run import AgentRun
 from msgspec.structs import replace
 from pydantic import SecretStr
 
@@ -34,6 +33,7 @@ from agentraft_ray.taxonomy import Cost, FaultKind, VerifierFault
 from agentraft_ray.telemetry import metrics
 from agentraft_ray.testing import check_replay
 from agentraft_ray.verifier import CallableVerifier
+from tests.agents.plain_agent import agent_run, call_tool
 from tests.worker.helpers import (
     TASK,
     HttpError,
@@ -185,8 +185,7 @@ async def test_guard_waits_for_an_effect_that_outlives_its_caller(ending: str) -
         asyncio.get_running_loop().call_later(0.3, may_finish.set)
         return await shop.request(ctx, 70)
 
-    answers = ["continue"] if ending == "timeout" else []  # the retry skips the first refund
-    result = await run_with_answers(coordinator_for(Step("step", step, timeout_s=60)), *answers)
+    result = await run_with_answers(coordinator_for(Step("step", step, timeout_s=60)))
     assert (result.output, shop.paid) == (BLOCKED, [60])
 
 
@@ -484,9 +483,7 @@ async def test_log_lines_and_span_names_omit_the_arguments_of_an_effect(
     async def support(ctx: StepContext) -> str:
         if not has_started.is_set():
             call = asyncio.ensure_future(
-                AgentRun(ctx, "agent", effects=["refund"])
-                .next_turn()
-                .tool(0, "refund", {"to": "Quine"}, refund)
+                call_tool(agent_run(ctx, effects=["refund"]), "refund", {"to": "Quine"}, refund)
             )
             await has_started.wait()
             if course == "cancels":

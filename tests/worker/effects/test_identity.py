@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from agentraft_ray.agents.agent_run import AgentRun
 
 from agentraft_ray import (
     Guard,
@@ -20,6 +19,7 @@ from agentraft_ray import (
     Task,
 )
 from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
+from tests.agents.plain_agent import agent_run, call_tool, show_earlier_effects
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
 
 
@@ -29,17 +29,16 @@ def acting(
     """Return a step that calls one effect with each argument. The argument "?" asks a question."""
 
     async def step(ctx: StepContext) -> list[str]:
-        run, results = AgentRun(ctx, "agent", effects=["act"], repeatable=["act"] * repeatable), []
+        run, results = agent_run(ctx, effects=["act"], repeatable=["act"] * repeatable), []
+        if has_model:
+            await show_earlier_effects(run)
         for action in actions:
-            turn = run.next_turn()
-            if has_model:
-                await turn.hint()
             try:
                 if action == "?":
                     await ctx.ask("Go on?")
                 else:
                     results.append(
-                        await turn.tool(0, "act", {"action": action}, partial(service, action))
+                        await call_tool(run, "act", {"action": action}, partial(service, action))
                     )
             except (EffectRepeated, TimeoutError) as error:
                 results.append(type(error).__name__)
@@ -79,12 +78,12 @@ async def test_ordinals_survive_renames_and_other_positions() -> None:
     assert (result.output, len(service.calls)) == (["on 1", "on 2", "on 3"], 3)
 
 
-async def test_effect_of_a_removed_step_matches_in_one_step() -> None:
+@pytest.mark.parametrize("repeatable", [False, True])
+async def test_effect_of_a_removed_step_matches_in_one_step(repeatable: bool) -> None:
     service = Service()
-    await run_and_fork(
-        acting("a", service, "on"), [acting("b", service, "on"), acting("c", service, "on")]
-    )
-    assert service.calls == ["on", "on"]
+    first, *later = (acting(name, service, "on", repeatable=repeatable) for name in "abc")
+    assert (await run_and_fork(first, later)).success
+    assert service.calls == ["on"] * (1 + repeatable)
 
 
 @pytest.mark.parametrize("name", ["a", "renamed"])
@@ -256,33 +255,6 @@ async def test_receipt_covers_the_child_runs_inside_it() -> None:
     assert (await run_and_fork(Step("a", step), [Step("a", step)])).output == "new 2"
 
 
-@pytest.mark.parametrize("is_earlier", [False, True])
-@pytest.mark.parametrize("repeatable", [False, True])
-@pytest.mark.parametrize("answer", ["yes", "no"])
-async def test_move_to_another_step_needs_an_answer(
-    answer: str, repeatable: bool, is_earlier: bool
-) -> None:
-    service, store = Service(), InMemoryCheckpointStore()
-    first = acting("a", service, "on", "?", "on", repeatable=repeatable)
-    await run_with_answers(coordinator_for(first, store=store), "yes")
-    before = len(service.calls)
-    steps = [Step("a", lambda ctx: "ready"), replace(first, name="b")][:: -1 if is_earlier else 1]
-    async with coordinator_for(*steps, store=store) as coordinator:
-        fork = await coordinator.fork(TASK.id, steps[0].name)
-        assert "same action" in (await coordinator.resume(fork)).waiting_for[0]
-        for _ in range(2):
-            await coordinator.answer(fork, answer)
-            result = await coordinator.resume(fork)
-        assert not (await coordinator.client.audit(fork)).problems
-    assert (result.status, len(service.calls)) == ("succeeded", before * (1 + (answer == "no")))
-
-
-async def test_equal_call_of_an_added_step_is_a_new_action() -> None:
-    service = Service()
-    steps = [acting(name, service, "on") for name in "ab"]
-    assert (await run_and_fork(steps[0], steps, steps)).output == ["on 2"]
-
-
 @pytest.mark.parametrize("route", ["shown", "waived", "covered"])
 async def test_rules_see_the_effects_of_a_removed_step(route: str) -> None:
     service, guard, store = Service(), Guard(), InMemoryCheckpointStore()
@@ -298,7 +270,7 @@ async def test_rules_see_the_effects_of_a_removed_step(route: str) -> None:
 
     async def after(ctx: StepContext) -> str:
         if route == "shown":
-            await AgentRun(ctx, "agent").next_turn().hint()
+            await show_earlier_effects(agent_run(ctx))
         elif route == "covered":
             await before(ctx)
         with contextlib.suppress(ActionBlocked):

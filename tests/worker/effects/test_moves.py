@@ -1,4 +1,4 @@
-"""Tests of effects that an edit or a setting moves to another step."""
+"""Tests of effects that several steps share, or that an edit moves to another step."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import importlib
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from agentraft_ray import (
+    ErrorType,
     Guard,
     InMemoryCheckpointStore,
     NonRetryableError,
@@ -19,8 +21,12 @@ from agentraft_ray import (
     Step,
     StepContext,
     Task,
+    VerificationResult,
 )
-from tests.worker.helpers import TASK, coordinator_for
+from agentraft_ray.errors import ActionBlocked, EffectRepeated
+from agentraft_ray.verifier import CallableVerifier
+from tests.agents.plain_agent import agent_run, show_earlier_effects
+from tests.worker.helpers import TASK, coordinator_for, run_with_answers
 
 ROUTES = ("declared", "once", "child")
 
@@ -79,24 +85,6 @@ async def test_move_needs_an_answer(route: str, order: int, answer: str, paid: l
     assert (await bank.fork(steps[0].name, *steps, answer=answer), bank.paid) == (1, paid)
 
 
-@pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize("command", ["fork", "retry"])
-async def test_move_out_of_a_step_that_is_kept(route: str, command: str) -> None:
-    bank = Bank()
-    await bank.run(bank.step("a", 1, route), Step("b", broken))
-
-    def emptied(ctx: StepContext) -> str:
-        return "ready"
-
-    steps = Step("a", emptied), bank.step("b", 2, route)
-    if command == "fork":
-        assert await bank.fork("b", *steps) == 1
-    else:
-        async with coordinator_for(*steps, store=bank.store) as coordinator:
-            assert (await coordinator.retry(TASK.id)).status == "waiting"
-    assert bank.paid == [1]
-
-
 async def test_move_before_a_fresh_retry() -> None:
     bank = Bank()
 
@@ -111,30 +99,14 @@ async def test_move_before_a_fresh_retry() -> None:
         )
 
 
-async def test_dropped_effect_needs_one_answer_for_other_functions() -> None:
-    bank = Bank()
-    await bank.run(bank.step("a", 1))
-    steps = idle("a"), bank.step("b", 2, effect="refund"), bank.step("c", 3, effect="mail")
-    assert await bank.fork("a", *steps, answer="continue") == 1
-
-
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("at", ["a", "b"])
 async def test_two_steps_may_call_the_same_function(route: str, at: str) -> None:
     bank = Bank()
     await bank.run(bank.step("a", 1, route), Step("b", broken))
     steps = bank.step("a", 1, route), bank.step("b", 2, route)
-    # Only a step that runs again shows that it has kept its effect.
     questions = [await bank.fork(at, *steps, answer="continue") for _ in range(2)]
-    assert (questions, bank.paid) == ([int(at == "b"), 0], [1, 2])
-
-
-@pytest.mark.parametrize("route", ROUTES)
-async def test_another_function_may_be_added_before_an_effect(route: str) -> None:
-    bank = Bank()
-    await bank.run(bank.step("a", 1, route))
-    steps = bank.step("new", 2, effect="log"), bank.step("a", 1, route)
-    assert (await bank.fork("new", *steps), bank.paid) == (0, [1, 2])
+    assert (questions, bank.paid) == ([0, 0], [1, 2])
 
 
 async def test_parallel_steps_may_call_the_same_function() -> None:
@@ -175,74 +147,12 @@ def failing(step: Step) -> Step:
     return Step(step.name, fail)
 
 
-@pytest.mark.parametrize("route", ["declared", "once"])
-@pytest.mark.parametrize("effect", ["pay", "renamed"])
-async def test_permission_to_skip_is_not_permission_to_repeat(route: str, effect: str) -> None:
-    bank = Bank()
-    await bank.run(failing(bank.step("a", 1, route)), idle("b"))
-    steps = idle("a"), bank.step("b", 2, effect=effect)
-    async with coordinator_for(*steps, store=bank.store) as coordinator:
-        [wait] = (await coordinator.retry(TASK.id)).waits
-        assert "skips it" in wait.detail
-        await coordinator.answer(TASK.id, "continue")
-        assert (await coordinator.resume(TASK.id)).status == "waiting"
-    assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
-
-
 async def test_child_moves_out_of_the_step_that_failed() -> None:
     bank = Bank()
     await bank.run(failing(bank.step("a", 1, "child")), idle("b"))
     steps = idle("a"), bank.step("b", 2, "child")
     async with coordinator_for(*steps, store=bank.store) as coordinator:
         assert ((await coordinator.retry(TASK.id)).status, bank.paid) == ("waiting", [1])
-
-
-@pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize("command", ["fork", "retry"])
-async def test_move_that_the_code_does_not_show(route: str, command: str) -> None:
-    bank = Bank()
-    table = {"a": bank.step("a", 1, route), "b": Step("b", broken)}
-
-    async def look_up(ctx: StepContext) -> str:
-        return await table[ctx.step_name].fn(ctx)
-
-    steps = Step("a", look_up), Step("b", look_up)
-    await bank.run(*steps)
-    table.update(a=idle("a"), b=bank.step("b", 2, route))
-    if command == "fork":
-        assert await bank.fork("b", *steps) == 1
-    else:
-        async with coordinator_for(*steps, store=bank.store) as coordinator:
-            assert (await coordinator.retry(TASK.id)).status == "waiting"
-    assert bank.paid == [1]
-
-
-async def test_effect_moves_twice() -> None:
-    bank = Bank()
-    await bank.run(bank.step("a", 1), Step("b", broken), idle("c"))
-    steps = idle("a"), bank.step("b", 1), Step("c", broken)
-    async with coordinator_for(*steps, store=bank.store) as coordinator:
-        await coordinator.retry(TASK.id)
-        await coordinator.answer(TASK.id, "yes")
-        assert (await coordinator.resume(TASK.id)).status == "failed"
-    assert (await bank.fork("c", idle("a"), idle("b"), bank.step("c", 2)), bank.paid) == (1, [1])
-
-
-@pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize(("answer", "paid"), [("fail", [1]), ("continue", [1, 2, 3])])
-async def test_effect_is_renamed_and_moved_out_of_a_kept_step(
-    route: str, answer: str, paid: list[int]
-) -> None:
-    bank = Bank()
-    await bank.run(bank.step("a", 1, route), Step("b", broken), idle("c"))
-
-    @Guard().effect
-    def transfer(amount: int) -> str:
-        bank.paid.append(amount)
-        return "paid"
-
-    steps = idle("a"), Step("b", lambda ctx: transfer(2)), Step("c", lambda ctx: transfer(3))
-    assert (await bank.fork("b", *steps, answer=answer), bank.paid) == (1, paid)
 
 
 async def test_child_of_the_step_that_failed_becomes_another_effect() -> None:
@@ -253,161 +163,298 @@ async def test_child_of_the_step_that_failed_becomes_another_effect() -> None:
         assert ((await coordinator.retry(TASK.id)).status, bank.paid) == ("waiting", [1])
 
 
-async def test_kept_step_still_names_the_moved_effect() -> None:
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("effect", ["pay", "renamed"])
+async def test_step_that_drops_its_effect_makes_a_later_step_ask(route: str, effect: str) -> None:
     bank = Bank()
-    old = bank.step("a", 1)
-    await bank.run(old, Step("b", broken))
-
-    async def only_if_urgent(ctx: StepContext) -> str:
-        return await old.fn(ctx) if ctx.task.inputs.get("urgent") else "ready"
-
-    steps = Step("a", only_if_urgent), bank.step("b", 2)
+    await bank.run(failing(bank.step("a", 1, route)), idle("b"))
+    steps = idle("a"), bank.step("b", 2, effect=effect)
+    async with coordinator_for(*steps, store=bank.store) as coordinator:
+        [wait] = (await coordinator.retry(TASK.id)).waits
+        assert wait.detail.startswith("b: No step has requested")
     assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
 
 
-class Switch:
-    """Two steps with constant code, which pay if a setting or the task names them."""
-
-    def __init__(self, route: str) -> None:
-        self.paid = paid = list[int]()
-        self.payers = payers = [0]
-        self.faults = faults = [1]
-
-        async def transfer(amount: int) -> str:
-            paid.append(amount)
-            return "paid"
-
-        @Guard().effect(repeatable=route == "repeatable")
-        async def pay(amount: int) -> str:
-            return await transfer(amount)
-
-        async def inner(ctx: StepContext) -> str:
-            return await pay(1)
-
-        child = Pipeline([inner], "payment")
-
-        async def step(ctx: StepContext) -> str:
-            index = "ab".index(ctx.step_name)
-            if index in faults:
-                broken(ctx)
-            if index not in ctx.task.inputs.get("payers", payers):
-                return "ready"
-            match route.split()[-index]:
-                case "child":
-                    return await ctx.run(child, Task("Pay"))
-                case "once":
-                    return await ctx.once(ctx.step_name, transfer, 1)
-                case "named":
-                    return await ctx.once(ctx.step_name, pay, 1)
-            return await pay(1)
-
-        self.steps = Step("a", step), Step("b", step)
-
-
-SWITCHED = (
-    *ROUTES,
-    "repeatable",
-    "child declared",
-    "declared child",
-    "named declared",
-    "declared named",
-)
-
-
-@pytest.mark.parametrize("route", SWITCHED)
-@pytest.mark.parametrize("command", ["retry", "fresh", "a", "b"])
-@pytest.mark.parametrize("is_same", [True, False])
-async def test_move_by_a_setting(route: str, command: str, is_same: bool) -> None:
-    switch, run_id = Switch(route), TASK.id
-    async with coordinator_for(*switch.steps) as coordinator:
-        await coordinator.run(TASK)
-        switch.payers[:], switch.faults[:] = [1], []
-        if command in ("a", "b"):
-            result = await coordinator.resume(run_id := await coordinator.fork(run_id, command))
-        else:
-            result = await coordinator.retry(run_id, fresh=command == "fresh")
-        assert (result.status, switch.paid) == ("waiting", [1])
-        has_receipt = route in ("declared", "repeatable")
-        answers = ("no", "yes") if has_receipt else ("continue", "fail")
-        await coordinator.answer(run_id, answers[is_same])
-        assert (await coordinator.resume(run_id)).success == (has_receipt or not is_same)
-        assert not (await coordinator.client.audit(run_id)).problems
-    assert switch.paid == ([1] if is_same else [1, 1])
-
-
-@pytest.mark.parametrize("route", ROUTES)
-@pytest.mark.parametrize("cause", ["setting", "input"])
-async def test_move_in_a_batch_row(route: str, cause: str) -> None:
-    switch = Switch(route)
-
-    def rows(payer: int) -> list[Task]:
-        return [Task("Pay", {"payers": [payer]} if cause == "input" else {}, "row")]
-
-    async with coordinator_for(*switch.steps) as coordinator:
-        await coordinator.batch(rows(0), name="rows").aio.run()
-        switch.payers[:], switch.faults[:] = [1], []
-        status = await coordinator.batch(rows(1), name="rows").aio.retry(ids=["row"])
-    assert (status.waiting, switch.paid) == (1, [1])
-
-
-@pytest.mark.parametrize("route", SWITCHED)
-async def test_two_steps_may_perform_equal_effects(route: str) -> None:
-    switch = Switch(route)
-    switch.payers[:], switch.faults[:] = [0, 1], []
-    async with coordinator_for(*switch.steps) as coordinator:
-        assert (await coordinator.run(TASK)).success
-        for at in "ba":
-            assert (await coordinator.resume(await coordinator.fork(TASK.id, at))).success
-    assert switch.paid == [1, 1]
-
-
-@pytest.mark.parametrize(("effect", "status"), [("pay", "waiting"), ("mail", "succeeded")])
-async def test_resume_after_an_edit_of_a_later_step(effect: str, status: str) -> None:
+async def test_permission_to_skip_an_effect_holds_for_one_step() -> None:
     bank = Bank()
-    earlier = bank.step("a", 1), replace(idle("review"), needs_approval=True)
-    await bank.run(*earlier, idle("b"))
-    edited = bank.step("b", 2, effect=effect)
-    async with coordinator_for(*earlier, edited, store=bank.store) as coordinator:
-        await coordinator.approve(TASK.id, "review")
-        assert (await coordinator.resume(TASK.id)).status == status
+    await bank.run(bank.step("a", 1))
+    steps = bank.step("new", 2, effect="log"), bank.step("a", 3)
+    assert (await bank.fork("new", *steps, answer="continue"), bank.paid) == (2, [1, 2, 3])
+
+
+async def test_effect_of_a_removed_step_is_not_settled_by_the_model_of_another_step() -> None:
+    bank = Bank()
+
+    async def agent(ctx: StepContext) -> str:
+        return await show_earlier_effects(agent_run(ctx)) or "ready"
+
+    await bank.run(Step("agent", agent), bank.step("a", 1))
+    assert (await bank.fork("agent", Step("agent", agent), bank.step("b", 2)), bank.paid) == (
+        1,
+        [1],
+    )
+
+
+async def test_effect_that_its_model_has_seen_needs_no_answer_in_a_later_step() -> None:
+    bank = Bank()
+
+    async def agent(ctx: StepContext) -> str:
+        return await show_earlier_effects(agent_run(ctx))
+
+    await bank.run(bank.step("a", 1))
+    steps = Step("a", agent), bank.step("b", 2, effect="mail")
+    assert (await bank.fork("a", *steps), bank.paid) == (0, [1, 2])
+
+
+class Shop:
+    """Steps that call one declared effect with equal arguments, and return what they are told."""
+
+    def __init__(self, **options: Any) -> None:
+        self.paid: list[int] = []
+        self.store, self.guard = InMemoryCheckpointStore(), Guard()
+        self.errors: list[Exception] = []
+
+        @self.guard.effect(**options)
+        async def pay(order: int, amount: int) -> str:
+            self.paid.append(amount)
+            await asyncio.sleep(0.02)  # A parallel step makes its call meanwhile.
+            if self.errors:
+                raise self.errors.pop()
+            return "receipt"
+
+        self.pay = pay
+
+    async def call(self, ctx: StepContext) -> str:
+        try:
+            return await self.pay(17, 50) or "confirmed"
+        except EffectRepeated:
+            return "repeat"
+        except KeyError:
+            return "error"
+
+    def parallel(self) -> list[Step]:
+        calls = [Step(name, self.call, after=["root"]) for name in "ab"]
+        end = Step("end", lambda ctx: sorted(ctx.outputs[name] for name in "ab"), after=["a", "b"])
+        return [idle("root"), *calls, end]
+
+
+def outputs(result: Any) -> list[str]:
+    return [step.output for step in result.steps]
+
+
+@pytest.mark.parametrize("at", ["a", "b"])
+async def test_equal_call_of_a_later_step_is_a_repeat_also_in_a_fork(at: str) -> None:
+    shop = Shop()
+    async with coordinator_for(Step("a", shop.call), Step("b", shop.call)) as coordinator:
+        first = await coordinator.run(TASK)
+        fork = await coordinator.resume(await coordinator.fork(TASK.id, at))
+        assert not (await coordinator.client.audit(fork.run_id)).problems
+    assert (outputs(first), outputs(fork), shop.paid) == (["receipt", "repeat"],) * 2 + ([50],)
+    assert len(fork.effects) == 1
+
+
+async def test_repeatable_effect_runs_in_each_step() -> None:
+    shop = Shop(repeatable=True)
+    async with coordinator_for(Step("a", shop.call), Step("b", shop.call)) as coordinator:
+        await coordinator.run(TASK)
+        fork = await coordinator.resume(await coordinator.fork(TASK.id, "a"))
+    assert (outputs(fork), shop.paid) == (["receipt"] * 2, [50, 50])
+
+
+@pytest.mark.parametrize("entity", [(), "order"])
+async def test_equal_call_of_a_parallel_step_is_awaited_and_not_blocked(entity: Any) -> None:
+    shop = Shop(entity=entity)
+
+    @shop.guard.before(shop.pay)
+    async def is_unpaid() -> bool:
+        await asyncio.sleep(0)
+        return not shop.paid
+
+    async with coordinator_for(*shop.parallel()) as coordinator:
+        first = await coordinator.run(TASK)
+        fork = await coordinator.resume(await coordinator.fork(TASK.id, "root"))
+    assert (first.output, fork.output, shop.paid) == (["receipt", "repeat"],) * 2 + ([50],)
+    assert not first.blocked
+
+
+@pytest.mark.parametrize("entity", [(), "order"])
+@pytest.mark.parametrize(("answer", "told"), [("yes", "confirmed"), ("no", "receipt")])
+async def test_equal_call_after_the_unknown_outcome_of_another_step_asks(
+    entity: Any, answer: str, told: str
+) -> None:
+    shop = Shop(entity=entity)
+    shop.errors.append(KeyError("receipt"))
+    result = await run_with_answers(coordinator_for(*shop.parallel()), answer)
+    assert (result.output, len(shop.paid)) == (sorted(["error", told]), 1 + (answer == "no"))
+
+
+async def test_repeat_of_a_waiting_step_is_replayed() -> None:
+    shop = Shop()
+
+    async def asks(ctx: StepContext) -> str:
+        told = await shop.call(ctx)
+        await ctx.ask("Go on?")
+        return told
+
+    steps = [replace(step, fn=asks) if step.name in "ab" else step for step in shop.parallel()]
+    async with coordinator_for(*steps) as coordinator:
+        await coordinator.run(TASK)
+        for wait in (await coordinator.client.view(TASK.id)).waits:
+            await coordinator.answer(TASK.id, "yes", question=wait.id)
+        assert (await coordinator.resume(TASK.id)).output == ["receipt", "repeat"]
+
+
+@pytest.mark.parametrize("command", ["retry", "fresh", "fork", "rename"])
+async def test_equal_call_that_has_moved_receives_the_receipt_once(command: str) -> None:
+    shop = Shop()
+    first = failing(Step("a", shop.call)), idle("b"), idle("c")
+    await run_with_answers(coordinator_for(*first, store=shop.store))
+    steps = idle("new" if command == "rename" else "a"), Step("b", shop.call), Step("c", shop.call)
+    async with coordinator_for(*steps, store=shop.store) as coordinator:
+        if command in ("retry", "fresh"):
+            result = await coordinator.retry(TASK.id, fresh=command == "fresh")
+        else:
+            result = await coordinator.resume(await coordinator.fork(TASK.id, steps[0].name))
+    assert (outputs(result)[1:], shop.paid) == (["receipt", "repeat"], [50])
+
+
+@pytest.mark.parametrize("amount", [50, 45])
+async def test_effect_of_a_step_that_was_rolled_back(amount: int) -> None:
+    shop, blamed = Shop(), []
+
+    async def early(ctx: StepContext) -> str:
+        return await shop.pay(17, amount) if blamed else "draft"
+
+    def verify(request: Any) -> VerificationResult:
+        if not blamed and request.step.name == "late":
+            blamed.append(True)
+            return VerificationResult.fail(ErrorType.CONTRADICTION, blame="early")
+        is_rejected = request.is_suspect
+        return (
+            VerificationResult.fail(ErrorType.INCOMPLETE)
+            if is_rejected
+            else VerificationResult.ok()
+        )
+
+    steps = early, Step("late", shop.call)
+    result = await run_with_answers(coordinator_for(*steps, verifier=CallableVerifier(verify)))
+    assert (result.status, shop.paid) == ("succeeded" if amount == 50 else "waiting", [50])
+    assert not result.success or outputs(result) == ["receipt", "repeat"]
+
+
+async def test_step_that_replays_its_effect_after_a_retry_holds_it_again() -> None:
+    shop, faults = Shop(), [NonRetryableError("a bug")]
+
+    async def first(ctx: StepContext) -> str:
+        told = await ctx.call(partial(shop.call, ctx), name="node")
+        if faults:
+            raise faults.pop()
+        return told
+
+    async def second(ctx: StepContext) -> str:
+        return f"{await shop.call(ctx)} {await shop.pay(18, 5)}"
+
+    async with coordinator_for(first, second) as coordinator:
+        await coordinator.run(TASK)
+        assert outputs(await coordinator.retry(TASK.id)) == ["receipt", "repeat receipt"]
+
+
+async def test_step_that_skips_its_effect_in_a_later_attempt_gives_it_up() -> None:
+    shop = Shop()
+
+    async def first(ctx: StepContext) -> str:
+        if not ctx.attempt:
+            raise ValueError(await shop.call(ctx))
+        return "ready"
+
+    result = await run_with_answers(coordinator_for(first, Step("b", shop.call)))
+    assert (result.output, shop.paid) == ("receipt", [50])
+
+
+async def test_rule_sees_the_effect_that_its_step_was_told_about() -> None:
+    shop = Shop()
+    shop.guard.before(shop.pay, name="once")(lambda trace: not trace.results("pay"))
+
+    async def rephrases(ctx: StepContext) -> str:
+        assert await shop.call(ctx) == "repeat"
+        with pytest.raises(ActionBlocked, match="once"):
+            await shop.pay(17, 45)
+        return "blocked"
+
+    assert (await run_with_answers(coordinator_for(Step("a", shop.call), rephrases))).success
+
+
+@pytest.mark.parametrize("repeatable", [False, True])
+async def test_step_that_restarts_an_effect_receives_the_receipts_inside_it(
+    repeatable: bool,
+) -> None:
+    shop, errors = Shop(repeatable=repeatable), [KeyError("address")]
+
+    @Guard().effect
+    async def ship() -> str:
+        receipt = await shop.pay(17, 50)
+        if errors:
+            raise errors.pop()
+        return receipt
+
+    async def step(ctx: StepContext) -> str:
+        try:
+            return await ship()
+        except KeyError:
+            return "error"
+
+    result = await run_with_answers(coordinator_for(Step("a", step), Step("b", step)), "no")
+    assert (outputs(result), shop.paid) == (["error", "receipt"], [50])
+
+
+async def test_child_of_a_removed_step_is_followed_by_one_of_two_parallel_steps() -> None:
+    bank = Bank()
+
+    async def slow(ctx: StepContext) -> str:
+        await asyncio.sleep(0.05)
+        return "done" if bank.paid else broken(ctx)
+
+    async def parent(ctx: StepContext) -> str:
+        return await ctx.run(Pipeline([slow], "child"), Task("Work"))
+
+    await bank.run(idle("root"), Step("old", parent, max_retries=0))
+    bank.paid.append(0)
+    steps = [Step(name, parent, after=["root"]) for name in "ab"]
+    steps = [idle("root"), *steps, replace(idle("end"), after=["a", "b"])]
+    async with coordinator_for(*steps, store=bank.store) as coordinator:
+        assert (await coordinator.resume(await coordinator.fork(TASK.id, "root"))).success
 
 
 APPLICATION = """
 from agentraft_ray import Guard, NonRetryableError, Pipeline, Step
 
 @Guard().effect
-def {effect}(order):
+def refund(order):
     return "Paid."
 
-def prepare():
-    return {helper}
-
 def first(ctx):
-    return prepare()
+    return refund("A") + {suffix!r}
 
 def second(ctx):
     {second}
 
-pipeline = Pipeline([Step("first", first, version={version!r}), Step("second", second)])
+pipeline = Pipeline([first, second])
 """
 
 
-@pytest.mark.parametrize(("version", "status"), [("", "waiting"), ("1", "succeeded")])
-async def test_edited_helper_needs_an_answer_unless_the_step_declares_a_version(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, status: str
+async def test_edit_of_the_module_of_a_kept_step_needs_no_answer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    store, module = InMemoryCheckpointStore(), f"shop_{status}"
+    store = InMemoryCheckpointStore()
     monkeypatch.syspath_prepend(tmp_path)
 
     def release(**parts: str) -> Any:
-        (tmp_path / f"{module}.py").write_text(APPLICATION.format(version=version, **parts))
+        (tmp_path / "edited_shop.py").write_text(APPLICATION.format(**parts))
         importlib.invalidate_caches()
-        monkeypatch.delitem(sys.modules, module, raising=False)
-        return coordinator_for(*importlib.import_module(module).pipeline.steps, store=store)
+        monkeypatch.delitem(sys.modules, "edited_shop", raising=False)
+        return coordinator_for(*importlib.import_module("edited_shop").pipeline.steps, store=store)
 
-    failing = "raise NonRetryableError('a bug')"
-    async with release(effect="refund", helper="refund('A')", second=failing) as coordinator:
+    async with release(suffix="", second="raise NonRetryableError('a bug')") as coordinator:
         await coordinator.run(TASK)
-    moved = "return pay_back('A')"
-    async with release(effect="pay_back", helper="'Ready.'", second=moved) as coordinator:
-        assert (await coordinator.retry(TASK.id)).status == status
+    async with release(suffix=" Thanks.", second="return refund('B')") as coordinator:
+        assert len((await coordinator.retry(TASK.id)).effects) == 2

@@ -14,7 +14,7 @@ import pytest
 
 import agentraft_ray
 from agentraft_ray import SyncStepContext
-from agentraft_ray._protocol.messages import CallAcknowledged, StepAsked
+from agentraft_ray._protocol.messages import CallAcknowledged, QuestionStatus, StepAsked
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.worker import WorkerActor, WorkerSettings
 from tests.actors.hosted import Client, compiled
@@ -76,10 +76,10 @@ def test_run_started_by_script_resumes_when_script_is_imported(tmp_path: Path) -
 
 
 class Acknowledger:
-    """A coordinator that acknowledges every journal event."""
+    """A coordinator that has no answer to any question."""
 
     async def call(self, *_: object) -> bytes:
-        return encode(CallAcknowledged(0))
+        return encode(CallAcknowledged(0, (QuestionStatus(None),)))
 
 
 @pytest.mark.slow

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from agentraft_ray.agents.agent_run import AgentRun
 from msgspec.structs import replace
 
 from agentraft_ray import (
@@ -30,8 +29,10 @@ from agentraft_ray import (
 from agentraft_ray._protocol.records import CallRecorded, encode_record
 from agentraft_ray._protocol.state import fold
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import encode_arguments, encode_view
-from agentraft_ray.agents.transcript import ModelView
+from agentraft_ray._worker.step_journal import journal_of
+from agentraft_ray.agents.transcript import ConversationRecorder, ModelView
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import decode_view
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
@@ -400,7 +401,9 @@ async def test_call_succeeds_if_its_adapter_cannot_describe_it(
             (("user", message["text"]) for message in [{}]),
             lambda response: (response["text"], []),
         )
-        return await AgentRun(ctx, "agent").next_turn().model("model", lambda: echo("done"), view)
+        journal, trace = journal_of(ctx), ConversationRecorder(ctx.task).model_trace("model", view)
+        spec = CallSpec(name="model", fn=lambda: "done", trace=trace)
+        return await journal.invoke(journal.scope.child(b"model"), spec)
 
     verifier = Recording()
     assert (await run_with_answers(coordinator_for(step, verifier=verifier))).output == "done"

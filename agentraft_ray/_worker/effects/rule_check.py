@@ -1,0 +1,235 @@
+"""The rules of a guard, as one call of an effect runs them."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import time
+from functools import partial
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.messages import CallEvent, LedgerView
+from agentraft_ray._protocol.records import (
+    CallDetails,
+    CallRecorded,
+    ErrorInfo,
+    GuardCheck,
+    GuardVerdict,
+)
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._worker.effects.gate import Gate
+from agentraft_ray._worker.effects.identity import EffectSpec
+from agentraft_ray._worker.effects.lease_messages import LeaseReply
+from agentraft_ray._worker.journal.bridges import Bridge
+from agentraft_ray._worker.journal.call import StepCall, history_of
+from agentraft_ray._worker.journal.execution import Backoff
+from agentraft_ray._worker.journal.failures import unavailable_service
+from agentraft_ray._worker.journal.questions import as_json, checked_question
+from agentraft_ray._worker.journal.recording import (
+    bound_arguments,
+    encode_arguments,
+    encode_leniently,
+)
+from agentraft_ray._worker.journal.scopes import current_scope
+from agentraft_ray.checkpoint._log.outputs import task_copy
+from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.errors import CallFailed, VerifierUnavailable
+from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
+from agentraft_ray.taxonomy import FREE, MAX_HINT_CHARS
+from agentraft_ray.trace import TracedCall
+
+__all__ = ["REFUSAL_HINT", "RuleCheck"]
+
+_log = logging.getLogger("agentraft_ray")
+
+REFUSAL_HINT = "A reviewer refused it."
+_MAX_NAME_CHARS = 200
+
+
+class RuleCheck:
+    """The verdicts on one call of a declared effect. The public methods run on the host's loop.
+
+    Their `position` is that of the effect's latest record, or -1. It makes a human's approval
+    specific to one execution of the effect.
+    """
+
+    def __init__(self, call: StepCall, effect: EffectSpec, gate: Gate) -> None:
+        assert effect.declared is not None
+        self._call, self._execution, self._gate = call, call.execution, gate
+        self._guard, self._tool = effect.declared.guard, effect.declared.name
+        self._arguments = effect.arguments
+        self._unchecked = GuardCheck(
+            call.public_name, self._guard.rule_names(self._tool), is_shadow=self._guard.shadow
+        )
+        self._backoff = Backoff()
+        self._undecided: RuleVerdict | None = None  # The verdict that `wait` waits for.
+
+    async def refusal(self, position: int) -> GuardCheck | None:
+        """Return a human's refusal of the call, which stands even if the rule would now pass."""
+        gate, check = self._gate, self._unchecked
+        for rule in check.rules if (gate.asked or gate.refused) and not check.is_shadow else ():
+            # A refusal also applies to every restart of the effect.
+            first, question = self._question_id(rule, -1), self._question_id(rule, position)
+            if first in gate.refused or (
+                question in gate.asked and await self._ask(question, rule, "") == "no"
+            ):
+                gate.refused.add(first)
+                digest = self._call.spec.arguments
+                verdict = GuardVerdict(rule, "refused", digest, REFUSAL_HINT, first)
+                return replace(check, verdicts=(verdict,))
+        return None
+
+    async def check(
+        self, position: int, resumed: CallRecorded | None, lease: LeaseReply, ledger: LedgerView
+    ) -> GuardCheck:
+        """Run the rules, unless the effect resumes an unfinished execution with its verdicts.
+
+        The rules would see the changes that the effect itself has made. They still run if another
+        effect has used the entities since.
+        """
+        call, interceptor = self._call, self._execution.interceptor
+        if resumed is not None and resumed.check is not None and lease.is_unchanged:
+            return replace(resumed.check, is_copy=True)
+        if not self._unchecked.rules:
+            return self._unchecked
+        run_rules = partial(call.bridge.call, partial(self._run_rules, ledger), None)
+        verdicts: list[RuleVerdict] = await call.bridge.in_caller(
+            run_rules()
+            if interceptor is None
+            else interceptor.check(call, self._unchecked, run_rules)
+        )
+        recorded, self._undecided = [], None
+        for verdict in verdicts:
+            recorded.append(own := self._recorded(verdict, position))
+            is_first_doubt = own.outcome == "abstain" and self._undecided is None
+            if own.outcome == "unavailable" or is_first_doubt:
+                self._undecided = verdict
+        return replace(self._unchecked, verdicts=tuple(recorded))
+
+    async def wait(self, position: int) -> None:
+        """Wait for the service or the human that the latest check needs."""
+        verdict = self._undecided
+        if verdict is None:  # A rule was added since the call began.
+            self._unchecked = replace(self._unchecked, rules=self._guard.rule_names(self._tool))
+        elif verdict.outage is None:
+            await self._ask(self._question_id(verdict.rule, position), verdict.rule, verdict.hint)
+        else:
+            error = verdict.error or VerifierUnavailable(
+                f"the rule {verdict.rule!r} is unavailable ({verdict.outage.kind.value})"
+            )
+            await self._execution.wait_out(
+                self._call.scope, self._tool, error, verdict.outage, self._backoff
+            )
+
+    async def _run_rules(self, ledger: LedgerView) -> list[RuleVerdict]:
+        execution, ctx = self._execution, self._execution.host.ctx
+        call = TracedCall(kind="effect", name=self._tool, arguments=self._arguments)
+        limit_s = execution.limits.verifier_timeout_s
+        if not self._guard.needs_trace(self._tool):
+            trace = GuardTrace(call, (), ctx.task)
+        else:
+            calls = await execution.host.enter(lambda bridge: bridge.on_host(execution.trace()))
+            root = None if ledger.root_task is None else task_copy(ledger.root_task)
+            trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx), root_task=root)
+        token = current_scope.set(self._gate.fresh_scope(self._call.scope))
+        try:
+            verdicts = await self._guard.check(trace, use_threads=True, verifier_timeout_s=limit_s)
+            for index, verdict in enumerate(verdicts):
+                if verdict.cost is not FREE:
+                    ctx.add_cost(verdict.cost, is_extra=True)
+                if verdict.outcome != "pass":
+                    verdicts[index] = self._with_outage(verdict)
+        finally:
+            current_scope.reset(token)
+        return verdicts
+
+    def _with_outage(self, verdict: RuleVerdict) -> RuleVerdict:
+        """Treat an invalid key or an unknown model as an outage, and log any other error."""
+        if verdict.error is not None and (outage := unavailable_service(verdict.error)):
+            return dataclasses.replace(verdict, outcome="unavailable", outage=outage)
+        if verdict.outcome == "error":
+            ctx = self._execution.host.ctx
+            _log.warning(
+                "run %s: rule %r of step %r could not check a call of %r, so it does not pass. The "
+                "hint has the reason.",
+                ctx.run_id,
+                verdict.rule,
+                ctx.step_name,
+                self._tool,
+                extra={"run_id": ctx.run_id},
+            )
+        return verdict
+
+    def _recorded(self, verdict: RuleVerdict, position: int) -> GuardVerdict:
+        digest = self._call.spec.arguments
+        if verdict.outcome == "abstain" and not self._unchecked.is_shadow:
+            question = self._question_id(verdict.rule, position)
+            if question in self._gate.approved:
+                return GuardVerdict(verdict.rule, "approved", digest, question=question)
+        hint = verdict.hint and plain_text(verdict.hint, MAX_HINT_CHARS)
+        return GuardVerdict(verdict.rule, verdict.outcome, digest, hint)
+
+    def _question_id(self, rule: str, position: int) -> bytes:
+        """Return the id of the question in which a rule asks a human to approve this call.
+
+        It omits the rule's reason, which can differ in each check.
+        """
+        call = self._call
+        parts = (call.ctx.step_name.encode(), call.id, call.spec.arguments, rule.encode())
+        return digest_of_parts(b"guard", *parts, b"%d" % position)[:16]
+
+    async def _ask(self, question_id: bytes, rule: str, reason: str) -> str:
+        text = (
+            f"May {self._tool} run with {as_json(self._arguments)}? The rule {rule} could not "
+            f"decide. {reason[:MAX_HINT_CHARS]}"
+        )
+        max_chars = self._execution.limits.max_payload_bytes
+        question = checked_question(text.rstrip(), ("yes", "no"), None, None, None, max_chars)
+        self._gate.asked.add(question_id)
+        answer = await self._execution.answer(self._call.scope, question_id, question)
+        if answer == "yes":
+            self._gate.approved.add(question_id)
+        return answer
+
+    def _read(self, read: Read) -> Any:
+        return self._execution.host.enter(partial(self._recorded_read, read))
+
+    async def _recorded_read(self, read: Read, bridge: Bridge) -> Any:
+        """Run and record a lookup that a guard's rule makes. It is never replayed."""
+        execution, name, began = (
+            self._execution,
+            plain_text(read.name, _MAX_NAME_CHARS),
+            time.perf_counter(),
+        )
+        details = CallDetails(
+            "tool",
+            name,
+            encode_arguments(
+                bound_arguments(read.function, read.args, read.kwargs), execution.limits
+            ),
+        )
+
+        def record(data: bytes | None, error: ErrorInfo | None) -> None:
+            seconds = time.perf_counter() - began
+            event = CallEvent(
+                b"", "call", "ended", name, b"", data, error, seconds=seconds, details=details
+            )
+            bridge.soon(partial(execution.write_later, event))
+
+        try:
+            result = await bridge.call(partial(read.function, *read.args, **read.kwargs), None)
+        except Exception as error:
+            record(
+                None,
+                ErrorInfo(
+                    CallFailed.__name__,
+                    plain_text(brief(error)),
+                    {"call": name, "kind": type(error).__name__},
+                ),
+            )
+            raise
+        record(encode_leniently(result, execution.limits.max_payload_bytes), None)
+        return result
