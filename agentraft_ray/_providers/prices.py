@@ -1,7 +1,7 @@
 """Computes the cost of model calls.
 
-A price comes from the user's table or else from genai-prices (extra ``prices``). Otherwise it is
-unknown.
+The cost is the charge that the provider reports. Otherwise the price comes from the user's table or
+from genai-prices (extra ``prices``), or is unknown.
 """
 
 from __future__ import annotations
@@ -76,9 +76,11 @@ def checked_prices(prices: PriceTable | None) -> dict[str, Price]:
 def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
     """Return the cost of a call in US dollars, or None if it is unknown.
 
-    The price comes from the first of `tables` that lists the model, whatever the service tier. If
-    no table lists the model, the provider's list price is used.
+    A charge that the provider has reported takes precedence. Otherwise the price comes from the
+    first of `tables` that lists the model, whatever the service tier, or is the list price.
     """
+    if usage.usd:  # A charge of zero does not override the user's price.
+        return usage.usd
     if usage.parts:
         shares = [usd_of(_part_of(usage, part), *tables) for part in usage.parts]
         return None if None in shares else sum(filter(None, shares))
@@ -105,6 +107,8 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
             usage.cache_read_tokens,
             usage.cache_write_tokens,
         )
+    if usage.usd is not None:
+        return usage.usd
     return next((usd for model in models if (usd := _list_price(usage, model)) is not None), None)
 
 
@@ -301,6 +305,7 @@ class Billing:
             answer.tokens_cached,
             answer.tokens_cache_write,
         )
+        reported = answer.response and answer.response.usage
         return usd_of(
             ModelUsage(
                 self._provider,
@@ -309,6 +314,7 @@ class Billing:
                 answer.service_tier,
                 self._base_url,
                 self._model,
+                usd=reported.usd if reported else None,
             ),
             *tables,
         )

@@ -33,6 +33,7 @@ from agentraft_ray import (
     StepContext,
     Task,
     allow_incomplete,
+    recorded,
     wrap,
 )
 from agentraft_ray._providers.hooks import exchange
@@ -472,3 +473,43 @@ async def test_embeddings_are_charged_and_not_checked() -> None:
             lambda _: client.embeddings.create(model="m", input="Hi").data[0].embedding
         )
     assert (result.output, result.cost.tokens) == ([0.5], 7)
+
+
+@pytest.mark.parametrize(
+    ("usage", "tokens", "usd"),
+    [
+        ({"total_tokens": 250}, 250, USD + 0.2),
+        ({"total_tokens": 100}, 150, USD),
+        ({"prompt_tokens": 120.0, "completion_tokens": 30.0}, 150, USD),
+        ({"cost": 0.5}, 150, 0.5),
+        ({"cost": {"total_cost": 0.5}}, 150, 0.5),
+        ({"cost_in_usd_ticks": 5 * 10**9}, 150, 0.5),
+        ({"cost": 0.1, "is_byok": True, "cost_details": {"upstream_inference_cost": 2}}, 150, 2.1),
+        ({"cost": 0.1, "is_byok": True}, 150, USD),
+        ({"cost": 0}, 150, USD),
+        ({"cost": "a lot"}, 150, USD),
+    ],
+)
+async def test_provider_reports_its_own_total_and_charge(
+    usage: dict[str, Any], tokens: int, usd: float, server: ModelServer
+) -> None:
+    server.script = lambda _: Reply(verdict=PASS, fields={"usage": usage})
+    url = server.base_url("openai")
+    prices = {"m": Price(input=1000, output=2000)}
+    judge = LLMVerifier(provider="openai", model="m", base_url=url, api_key="key", prices=prices)
+    stream = CHAT._replace(is_streamed=True)
+    cost = (
+        await run(lambda ctx: ctx.call(lambda: stream.ask(server), name="ask", verify=judge))
+    ).cost
+    assert (cost.tokens, cost.usd) == (2 * tokens, pytest.approx(2 * usd))
+
+
+async def test_counts_with_a_decimal_point_are_recorded() -> None:
+    result = {"tokenCount": 28.0, "outputText": "Noon.", "completionReason": "FINISH"}
+    body = {"inputTextTokenCount": 6.0, "results": [result]}
+    url = "https://bedrock-runtime.us-east-1.amazonaws.com/model/m/invoke"
+    with httpx2.Client(
+        transport=httpx2.MockTransport(lambda _: httpx2.Response(200, json=body))
+    ) as http:
+        ended = await run(recorded(lambda _: http.post(url, json={"inputText": "When?"}).text))
+    assert (ended.success, repr(ended.cost.tokens)) == (True, "34")

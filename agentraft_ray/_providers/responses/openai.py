@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from agentraft_ray._providers.responses.stops import first_incomplete
@@ -27,6 +28,7 @@ _PROVIDER_TOOLS = {
     "shell_call_output": ("call_id", "output"),
 }
 _FINAL_EVENTS = ("response.completed", "response.incomplete", "response.failed")
+_TICKS_PER_USD = 10**10
 
 
 def read_chat(body: Json) -> ModelResponse:
@@ -75,11 +77,14 @@ def _usage(body: Json, input_key: str, output_key: str) -> ModelUsage | None:
     cache = usage.get(f"{input_key}_details") or {}
     lifetimes = cache.get("cache_write_tokens_details") or {}
     items = body.get("output") or ()
+    # The total of xAI and Gemini includes reasoning, which their output count omits.
+    total, written = int(usage.get("total_tokens") or 0), int(usage.get(output_key) or 0)
+    read = int(usage.get(input_key) or max(0, total - written))
     return ModelUsage(
         "openai",
         body.get("model") or "",
-        int(usage.get(input_key) or 0),
-        int(usage.get(output_key) or 0),
+        read,
+        max(written, total - read),
         cache.get("cached_tokens") or 0,
         cache.get("cache_write_tokens") or 0,
         body.get("service_tier"),
@@ -87,7 +92,20 @@ def _usage(body: Json, input_key: str, output_key: str) -> ModelUsage | None:
         cache_write_12h_tokens=lifetimes.get("ttl_12h_tokens") or 0,
         web_searches=sum(map(_is_web_search, items)),
         file_searches=sum(item.get("type") == "file_search_call" for item in items),
+        usd=_charge(usage),
     )
+
+
+def _charge(usage: Json) -> float | None:
+    """Return the dollars that OpenRouter, Perplexity or xAI reports for a call, or None."""
+    cost = usage.get("cost")
+    parts = [cost.get("total_cost") if isinstance(cost, Mapping) else cost]
+    if usage.get("is_byok"):  # With the user's own key, `cost` is only OpenRouter's fee.
+        parts.append((usage.get("cost_details") or {}).get("upstream_inference_cost"))
+    if isinstance(ticks := usage.get("cost_in_usd_ticks"), int):
+        parts = [ticks / _TICKS_PER_USD]
+    amounts = [part for part in parts if isinstance(part, int | float) and 0 <= part < math.inf]
+    return float(sum(amounts)) if len(amounts) == len(parts) else None
 
 
 def _is_web_search(item: Json) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Literal, NamedTuple, Protocol
 
 from agentraft_ray._providers.responses.stops import TOOL_STOPS, StopReason, stop_of
@@ -85,6 +85,7 @@ class ModelUsage:
         speed: The speed that served the call, such as "fast".
         parts: The shares of this usage that are priced separately, such as a compaction or an
             advisor model. If there are any, they add up to the token counts above.
+        usd: The charge in US dollars that the provider has reported, if any.
     """
 
     provider: str
@@ -103,6 +104,15 @@ class ModelUsage:
     file_searches: int = 0
     speed: str | None = None
     parts: tuple[ModelUsage, ...] = ()
+    usd: float | None = None
+
+    def __post_init__(self) -> None:
+        for name in _COUNTS:  # Some servers send counts such as 28.0.
+            if type(count := getattr(self, name)) is not int:
+                object.__setattr__(self, name, int(count))
+
+
+_COUNTS = [field.name for field in fields(ModelUsage) if field.type == "int"]
 
 
 class ToolCall(NamedTuple):

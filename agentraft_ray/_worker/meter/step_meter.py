@@ -241,7 +241,8 @@ class _Permit:
         if usage is None or not usage.input_tokens + usage.output_tokens:
             if response is not None and _is_refused(response):
                 return
-            usage = self._estimate(self._output_tokens(response))
+            estimate = self._estimate(self._output_tokens(response))
+            usage = replace(estimate, usd=None if usage is None else usage.usd)
             if response is not None and response.is_complete:
                 warn_estimated(self._request.model)
         cost = self._cost(usage)
