@@ -75,7 +75,7 @@ test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a 
 programs: ## Install the optional programs of the tests (needs apt and micromamba)
 	@.ci/programs
 
-test-agents: $(DEV) ## Test the CrewAI, Google ADK and LlamaIndex recipes in .venv-agents
+test-agents: $(DEV) ## Test further frameworks, LiteLLM and Logfire in .venv-agents
 	@$(RUN) benchmarks.environments agents
 	@.venv-agents/bin/python -m pytest tests/agents/apart $(ARGS)
 

@@ -244,14 +244,18 @@ async def test_sdk_does_not_wrap_a_rejection(sdk: Sdk, server: ModelServer) -> N
 
 # The retry loop of LiteLLM and of older SDKs. `tests/agents/apart` has the real LiteLLM.
 RETRYING = """
-async def complete(send, fallback):
-    for left in (2, 1, 0):
+async def complete(send, fallback, left=2):
+    try:
         try:
             return await send()
         except Exception:
-            if not left and not fallback:
-                raise ConnectionRefusedError
-    return fallback
+            raise ConnectionRefusedError
+    except ConnectionRefusedError:
+        if left:
+            return await complete(send, fallback, left - 1)
+        if fallback:
+            return fallback
+        raise
 """
 
 

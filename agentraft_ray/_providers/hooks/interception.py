@@ -173,6 +173,7 @@ def _raising(request: ModelRequest) -> Iterator[None]:
     try:
         yield
     except AgentRaftError as error:
+        error.__suppress_context__ = True  # The library may be handling an earlier outage.
         mark_for_sdk(error, request)
         if (meter := inherited(current_meter)) is not None:
             meter.note_raised(error)
