@@ -1,4 +1,7 @@
-"""The same agent in each framework, with a scripted model that reads one page per turn."""
+"""The same agent in each framework, with a scripted model that reads one page per turn.
+
+Each agent calls its model through the OpenAI SDK, whose transport answers in the same process.
+"""
 
 # ruff: noqa: PLC0415 - each framework takes seconds to import, and only the selected ones need to be installed
 
@@ -6,11 +9,12 @@ from __future__ import annotations
 
 import json
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
-from agentraft_ray import agents
+from agentraft_ray import agents, recorded
 from agentraft_ray.pipeline import StepFunction
+from agentraft_ray.testing._wire_streams import CHAT
 
 __all__ = ["ANSWER", "FRAMEWORKS", "PAGE_BYTES", "PROMPT", "Contestants"]
 
@@ -18,7 +22,8 @@ PAGE_BYTES = 4_000
 PROMPT = "Read the book."
 ANSWER = "I have read it."
 
-_INPUT_TOKENS, _OUTPUT_TOKENS = 100, 10
+_MODEL = "reader"
+_USAGE = {"prompt_tokens": 100, "completion_tokens": 10, "total_tokens": 110}
 
 
 class Contestants(NamedTuple):
@@ -34,42 +39,66 @@ async def read_page(number: int) -> str:
     return random.Random(number).randbytes(PAGE_BYTES // 2).hex()
 
 
+def _client(turns: int) -> Any:
+    """Return an OpenAI client whose model requests `turns` pages and then answers."""
+    import httpx2
+    from openai import AsyncOpenAI
+
+    def respond(request: httpx2.Request) -> httpx2.Response:
+        page = request.content.count(b'"tool_call_id"')
+        message: dict[str, Any] = {"role": "assistant", "content": ANSWER}
+        if page < turns:
+            function = {"name": "read_page", "arguments": json.dumps({"number": page})}
+            call = {"id": f"page{page}", "type": "function", "function": function}
+            message |= {"content": None, "tool_calls": [call]}
+        reason = "tool_calls" if page < turns else "stop"
+        body = {
+            "id": f"reply{page}",
+            "object": "chat.completion",
+            "created": 1,
+            "model": _MODEL,
+            "choices": [{"index": 0, "message": message, "finish_reason": reason}],
+            "usage": _USAGE,
+        }
+        if b'"stream":true' not in request.content:
+            return httpx2.Response(200, json=body)
+        content = b"".join(map(CHAT.encode, CHAT.events(body))) + CHAT.end
+        return httpx2.Response(200, headers={"content-type": CHAT.content_type}, content=content)
+
+    http = httpx2.AsyncClient(transport=httpx2.MockTransport(respond))
+    return AsyncOpenAI(base_url="http://reader/v1", api_key="key", http_client=http)
+
+
+def _recorded(turns: int) -> Contestants:
+    client = _client(turns)
+
+    async def bare() -> Any:
+        messages: list[Any] = [{"role": "user", "content": PROMPT}]
+        while True:
+            completion = await client.chat.completions.create(model=_MODEL, messages=messages)
+            if not (reply := completion.choices[0].message).tool_calls:
+                return reply.content
+            [call] = reply.tool_calls
+            page = await read_page(**json.loads(call.function.arguments))
+            messages += [
+                reply.to_dict(),
+                {"role": "tool", "tool_call_id": call.id, "content": page},
+            ]
+
+    async def step(_: object) -> Any:
+        return await bare()
+
+    return Contestants(bare, recorded(step))
+
+
 def _langgraph(turns: int) -> Contestants:
     from langchain.agents import create_agent
-    from langchain_core.language_models import BaseChatModel
-    from langchain_core.messages import AIMessage
-    from langchain_core.outputs import ChatGeneration, ChatResult
+    from langchain_openai import ChatOpenAI
 
-    usage = {
-        "input_tokens": _INPUT_TOKENS,
-        "output_tokens": _OUTPUT_TOKENS,
-        "total_tokens": _INPUT_TOKENS + _OUTPUT_TOKENS,
-    }
-
-    class Reader(BaseChatModel):  # type: ignore[misc]
-        @property
-        def _llm_type(self) -> str:
-            return "reader"
-
-        def bind_tools(self, *_: Any, **__: Any) -> Any:
-            return self
-
-        def _generate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
-            page = len(messages) // 2
-            requested = (
-                [{"name": "read_page", "args": {"number": page}, "id": f"page{page}"}]
-                if page < turns
-                else []
-            )
-            message = AIMessage(
-                "" if requested else ANSWER, tool_calls=requested, usage_metadata=usage
-            )
-            return ChatResult(generations=[ChatGeneration(message=message)])
-
-        async def _agenerate(self, messages: Any, *_: Any, **__: Any) -> ChatResult:
-            return self._generate(messages)
-
-    graph = create_agent(Reader(), [read_page]).with_config(recursion_limit=2 * turns + 10)
+    client = _client(turns)
+    clients = {"root_async_client": client, "async_client": client.chat.completions}
+    model = ChatOpenAI(model=_MODEL, api_key="key", **clients)
+    graph = create_agent(model, [read_page]).with_config(recursion_limit=2 * turns + 10)
 
     async def bare() -> Any:
         return (await graph.ainvoke({"messages": [{"role": "user", "content": PROMPT}]}))[
@@ -80,44 +109,11 @@ def _langgraph(turns: int) -> Contestants:
 
 
 def _openai_agents(turns: int) -> Contestants:
-    from agents import Agent, Model, ModelResponse, RunConfig, Runner, Usage, function_tool
-    from openai.types.responses import (
-        ResponseFunctionToolCall,
-        ResponseOutputMessage,
-        ResponseOutputText,
-    )
+    from agents import Agent, OpenAIChatCompletionsModel, RunConfig, Runner, function_tool
 
-    def respond(page: int) -> Any:
-        if page < turns:
-            return ResponseFunctionToolCall(
-                type="function_call",
-                call_id=f"page{page}",
-                name="read_page",
-                arguments=_arguments(page),
-            )
-        content: Any = [ResponseOutputText(type="output_text", text=ANSWER, annotations=[])]
-        return ResponseOutputMessage(
-            type="message", id="answer", role="assistant", status="completed", content=content
-        )
-
-    class Reader(Model):  # type: ignore[misc]
-        async def get_response(
-            self,
-            system_instructions: Any,
-            input: Any,  # noqa: A002
-            *_: Any,
-            **__: Any,
-        ) -> ModelResponse:
-            usage = Usage(requests=1, input_tokens=_INPUT_TOKENS, output_tokens=_OUTPUT_TOKENS)
-            return ModelResponse([respond(len(input) // 2)], usage, None)
-
-        def stream_response(self, *_: Any, **__: Any) -> Any:
-            raise TypeError("the benchmark's model does not stream")
-
-    agent, config = (
-        Agent[Any]("reader", model=Reader(), tools=[function_tool(read_page)]),
-        RunConfig(tracing_disabled=True),
-    )
+    model = OpenAIChatCompletionsModel(_MODEL, _client(turns))
+    agent = Agent[Any]("reader", model=model, tools=[function_tool(read_page)])
+    config = RunConfig(tracing_disabled=True)
 
     async def bare() -> Any:
         return (
@@ -129,25 +125,12 @@ def _openai_agents(turns: int) -> Contestants:
 
 def _pydantic_ai(turns: int) -> Contestants:
     from pydantic_ai import Agent
-    from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
-    from pydantic_ai.models.function import FunctionModel
-    from pydantic_ai.usage import RequestUsage, UsageLimits
+    from pydantic_ai.models.openai import OpenAIChatModel
+    from pydantic_ai.providers.openai import OpenAIProvider
+    from pydantic_ai.usage import UsageLimits
 
-    async def respond(messages: Any, _: Any) -> ModelResponse:
-        page = len(messages) // 2
-        part = (
-            ToolCallPart("read_page", _arguments(page), f"page{page}")
-            if page < turns
-            else TextPart(ANSWER)
-        )
-        return ModelResponse(
-            [part], usage=RequestUsage(input_tokens=_INPUT_TOKENS, output_tokens=_OUTPUT_TOKENS)
-        )
-
-    agent, limits = (
-        Agent(FunctionModel(respond), tools=[read_page]),
-        UsageLimits(request_limit=turns + 1),
-    )
+    model = OpenAIChatModel(_MODEL, provider=OpenAIProvider(openai_client=_client(turns)))
+    agent, limits = Agent(model, tools=[read_page]), UsageLimits(request_limit=turns + 1)
 
     async def bare() -> Any:
         return (await agent.run(PROMPT, usage_limits=limits)).output
@@ -157,23 +140,9 @@ def _pydantic_ai(turns: int) -> Contestants:
 
 def _strands(turns: int) -> Contestants:
     from strands import Agent, tool
-    from strands.models import Model
+    from strands.models.openai import OpenAIModel
 
-    class Reader(Model):  # type: ignore[misc]
-        def get_config(self) -> dict[str, Any]:
-            return {"model_id": "reader"}
-
-        def update_config(self, **_: Any) -> None:
-            raise TypeError("the benchmark's model has no settings")
-
-        def structured_output(self, *_: Any, **__: Any) -> Any:
-            raise TypeError("the benchmark's model returns only text")
-
-        async def stream(self, messages: Any, *_: Any, **__: Any) -> AsyncIterator[Any]:
-            for chunk in _strands_chunks(len(messages) // 2, turns):
-                yield chunk
-
-    model, page_tool = Reader(), tool(read_page)
+    model, page_tool = OpenAIModel(client=_client(turns), model_id=_MODEL), tool(read_page)
 
     def make_agent() -> Agent:
         return Agent(model, tools=[page_tool], callback_handler=None, context_manager=False)
@@ -184,32 +153,8 @@ def _strands(turns: int) -> Contestants:
     return Contestants(bare, agents.strands(make_agent))
 
 
-def _strands_chunks(page: int, turns: int) -> list[dict[str, Any]]:
-    start = {"toolUse": {"name": "read_page", "toolUseId": f"page{page}"}} if page < turns else {}
-    usage = {
-        "inputTokens": _INPUT_TOKENS,
-        "outputTokens": _OUTPUT_TOKENS,
-        "totalTokens": _INPUT_TOKENS + _OUTPUT_TOKENS,
-    }
-    return [
-        {"messageStart": {"role": "assistant"}},
-        {"contentBlockStart": {"start": start}},
-        {
-            "contentBlockDelta": {
-                "delta": {"toolUse": {"input": _arguments(page)}} if start else {"text": ANSWER}
-            }
-        },
-        {"contentBlockStop": {}},
-        {"messageStop": {"stopReason": "tool_use" if start else "end_turn"}},
-        {"metadata": {"usage": usage, "metrics": {"latencyMs": 1, "timeToFirstByteMs": 1}}},
-    ]
-
-
-def _arguments(page: int) -> str:
-    return json.dumps({"number": page})
-
-
 FRAMEWORKS: dict[str, Callable[[int], Contestants]] = {
+    "recorded": _recorded,
     "langgraph": _langgraph,
     "openai_agents": _openai_agents,
     "pydantic_ai": _pydantic_ai,
