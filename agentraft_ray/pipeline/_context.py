@@ -92,7 +92,7 @@ class BaseContext:
         Call this inside the function that you pass to `call`, so that a replay does not charge it
         again. Usage that is charged after the attempt has timed out or been cancelled is lost.
 
-        Calls through the openai, anthropic, boto3 and Gemini SDKs are charged automatically. A
+        Model calls through httpx, aiohttp, requests and boto3 are charged automatically. A
         report of the same number of tokens is not charged again, but can supply or raise the price.
 
         Args:

@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
+import json
 import threading
-import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import accumulate
+from functools import cached_property
 from typing import Any
 
 from agentraft_ray._providers.hooks import WireData
 from agentraft_ray._providers.responses import ModelResponse
-from agentraft_ray.agents._recorded.clocks import without_clock
-from agentraft_ray.agents._recorded.prompts import Hint, Prompt, as_text, digest_of
+from agentraft_ray.agents._recorded.prompts import Hint, PartCache, Prompt, as_text, digest_of
 from agentraft_ray.agents.transcript import by_name
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False)
 class Position:
     """The place of one request in its conversation.
 
@@ -36,7 +35,7 @@ class Position:
         shared: The keys that a concurrent request had too.
         may_replace: Whether the request may be a changed form of a recorded call.
         path: The journal path of the call.
-        marks: The hashes of the values in the response, which the next request repeats.
+        reply: The response as JSON text. The next request repeats its values.
         is_continued: Whether a request that continues this one has been answered.
     """
 
@@ -52,15 +51,20 @@ class Position:
     shared: set[bytes] = field(default_factory=set)
     may_replace: bool = False
     path: bytes = b""
-    marks: frozenset[int] = frozenset()
+    reply: str = ""
     is_continued: bool = False
+
+    @cached_property
+    def marks(self) -> frozenset[int]:
+        """The hashes of the values in `reply`."""
+        return frozenset(_marks(json.loads(self.reply)))
 
 
 class Conversations:
     """A tracker that links each request to the response that it continues. It is thread-safe."""
 
     def __init__(self) -> None:
-        self._began = time.time()
+        self.cache = PartCache()
         self._lock = threading.Lock()
         self._by_history: defaultdict[bytes, list[Position]] = defaultdict(list)
         self._by_id: dict[str, Position] = {}
@@ -73,24 +77,20 @@ class Conversations:
         `agent` is the path of the running adapter, or None. An adapter records the tool results, so
         the instructions of its requests may change freely, and so may its prompt before an effect.
         """
-        said = (
-            self._digest([message for message in item if message[0] != "system"])
-            for item in prompt.messages
-        )
-        histories = list(accumulate(said, digest_of, initial=digest_of(prompt.previous_id)))
-        system = self._digest(prompt.instructions, prompt.texts("system"))
+        history = prompt.history()
+        system = self.cache.timeless(prompt.instructions, prompt.texts("system"))
         with self._lock:
-            previous, start = self._previous(prompt, histories, system)
+            previous, start = self._previous(prompt, system)
             is_first = not self._by_history and not self._in_flight
             keys = self._keys(prompt, scope, previous, system)
             if agent is not None:
                 keys = _agent_keys(
-                    keys, prompt, histories[-1], scope, is_root=scope == agent and previous is None
+                    keys, prompt, history, scope, is_root=scope == agent and previous is None
                 )
             position = Position(
                 previous,
                 start,
-                histories[-1],
+                history,
                 system,
                 keys,
                 exact_keys=0 if agent is None else 2,
@@ -112,7 +112,7 @@ class Conversations:
 
     def answered(self, position: Position, data: WireData, response: ModelResponse) -> None:
         """Note a response, which later requests may continue."""
-        position.marks = frozenset(_marks((data, response.text, response.tool_calls)))
+        position.reply = as_text((data, response.text, response.tool_calls))
         first = data[0] if isinstance(data, list) and data else data
         with self._lock:
             self._by_history[position.history].append(position)
@@ -123,15 +123,16 @@ class Conversations:
                     if isinstance(part, Mapping) and part.get("id"):
                         self._by_id[part["id"]] = position
 
-    def _previous(
-        self, prompt: Prompt, histories: list[bytes], system: bytes
-    ) -> tuple[Position | None, int]:
+    def _previous(self, prompt: Prompt, system: bytes) -> tuple[Position | None, int]:
         if prompt.previous_id:
             return self._by_id.get(prompt.previous_id), 0
         starts = reversed(range(1, len(prompt.items)))
-        start = next((count for count in starts if histories[count] in self._by_history), 0)
+        start = next((count for count in starts if prompt.history(count) in self._by_history), 0)
         if not start or not prompt.texts("assistant", start=start):
             return None, 0
+        candidates = self._by_history[prompt.history(start)]
+        if len(candidates) == 1:
+            return candidates[0], start
         marks = set(_marks(prompt.items[start:]))
         scores = {
             earlier: (
@@ -139,7 +140,7 @@ class Conversations:
                 earlier.system == system,
                 not earlier.is_continued,
             )
-            for earlier in self._by_history[histories[start]]
+            for earlier in candidates
         }
         highest = max(scores.values())
         best = [earlier for earlier, score in scores.items() if score == highest]
@@ -150,29 +151,29 @@ class Conversations:
         self, prompt: Prompt, scope: bytes, previous: Position | None, system: bytes
     ) -> tuple[bytes, ...]:
         request = prompt.request
+        body = b"".join([part.timeless for part in (prompt.settings, *prompt.parts)])
         if previous is None:
-            pairs = zip(prompt.items, prompt.messages, strict=True)
-            opening = [item for item, messages in pairs if messages[0][0] != "system"]
-            place = self._digest(opening or prompt.body, prompt.tools, prompt.previous_id)
+            opening = [part.timeless for part in prompt.parts if part.messages[0][0] != "system"]
+            place = digest_of(opening or body, prompt.tools, prompt.previous_id)
         else:
             place = previous.path
         place = digest_of(place, scope, request.wire, request.is_streamed)
         return (
-            self._digest(place, request.model, prompt.body),
+            digest_of(place, request.model, body),
             digest_of(place, request.model, system),
             place,
         )
-
-    def _digest(self, *values: Any) -> bytes:
-        return digest_of(without_clock(as_text(values), self._began))
 
 
 def _agent_keys(
     keys: tuple[bytes, ...], prompt: Prompt, history: bytes, scope: bytes, *, is_root: bool
 ) -> tuple[bytes, ...]:
     """Add the keys of a request with other instructions, and of an agent with another prompt."""
-    request, pairs = prompt.request, zip(prompt.items, prompt.messages, strict=True)
-    first = next((item for item, messages in pairs if messages[0][0] != "system"), prompt.body)
+    request, others = (
+        prompt.request,
+        (p.exact for p in prompt.parts if p.messages[0][0] != "system"),
+    )
+    first = next(others, None) or prompt.identity
     place = digest_of(scope, request.wire, request.is_streamed, prompt.tools)
     same_messages = digest_of(place, request.model, first, history)
     return keys[0], same_messages, *keys[1:], *([place] if is_root else [])

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
+
+import msgspec
 
 from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.identity import digest
+from agentraft_ray.agents._recorded.clocks import without_clock
 from agentraft_ray.agents.transcript import Message, text_of
 
 _MESSAGE_FIELDS = ("messages", "contents", "input", "prompt", "inputText", "message")
 _SYSTEM_FIELDS = ("system", "instructions", "systemInstruction")
+_MAX_PARTS = 10_000
+_encode = msgspec.json.Encoder(order="sorted").encode
 
 
 class Hint(NamedTuple):
@@ -39,33 +45,98 @@ def as_text(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=convert)
 
 
+class Part(NamedTuple):
+    """One item of a request.
+
+    Attributes:
+        messages: The roles and texts in the item.
+        exact: The digest of the item.
+        timeless: The digest of the item without the current time.
+        said: The digest of `messages`, without system prompts and the current time.
+    """
+
+    messages: list[Message]
+    exact: bytes
+    timeless: bytes
+    said: bytes
+
+
+class PartCache:
+    """The parts of one execution's requests, each of which repeats its whole conversation."""
+
+    def __init__(self) -> None:
+        self._began = time.time()
+        self._parts: dict[bytes, Part] = {}
+        self._latest: list[tuple[Json, Part]] = []
+
+    def parts_of(self, items: list[Json]) -> list[Part]:
+        """Return the description of each item. A comparison is much faster than a digest."""
+        pairs = zip(items, self._latest, strict=False)
+        parts = [part if item == old else self.part_of(item) for item, (old, part) in pairs]
+        parts += map(self.part_of, items[len(parts) :])
+        self._latest = list(zip(items, parts, strict=True))
+        return parts
+
+    def part_of(self, item: Json) -> Part:
+        """Return the description of an item."""
+        try:
+            data = _encode(item)
+        except UnicodeEncodeError:  # a lone surrogate
+            data = as_text(item).encode()
+        if (part := self._parts.get(exact := digest(data))) is None:
+            if len(self._parts) >= _MAX_PARTS:
+                self._parts.clear()
+            messages = list(_messages_in(item))
+            said = self.timeless([message for message in messages if message[0] != "system"])
+            part = self._parts[exact] = Part(messages, exact, self.timeless(item), said)
+        return part
+
+    def timeless(self, *values: Any) -> bytes:
+        """Return a digest of request data without the current time."""
+        return digest(without_clock(as_text(values), self._began).encode())[:16]
+
+
 class Prompt:
     """A view of a request.
 
     Attributes:
         body: The request's JSON data.
         items: The messages in the provider's format.
+        parts: The description of each of `items`.
+        settings: The description of the rest of `body`.
         messages: The roles and texts in each of `items`.
         instructions: The system prompts outside `items`.
         previous_id: The id of the stored response that the request continues, or None.
     """
 
-    def __init__(self, request: ModelRequest) -> None:
+    def __init__(self, request: ModelRequest, cache: PartCache) -> None:
         self.request = request
         body = self.body = request.body
         self._field = next((name for name in _MESSAGE_FIELDS if name in body), "")
         given = body.get(self._field) or ()
         self.items: list[Json] = [
-            item if isinstance(item, Mapping) else {"role": "user", "content": item}
+            item if isinstance(item, dict) else {"role": "user", "content": item}
             for item in (given if isinstance(given, list | tuple) else [given])
         ]
-        self.messages = [list(_messages_in(item)) for item in self.items]
+        self.parts = cache.parts_of(self.items)
+        self.settings = cache.part_of({"settings": {**body, self._field: None}})
+        self.messages = [part.messages for part in self.parts]
         self.instructions = [_text(body[name]) for name in _SYSTEM_FIELDS if body.get(name)]
         self.previous_id = _previous_id(body)
 
     def texts(self, *roles: str, start: int = 0) -> list[str]:
         """Return the texts with these roles, from the message at index `start` on."""
         return [text for item in self.messages[start:] for role, text in item if role in roles]
+
+    @property
+    def identity(self) -> bytes:
+        """The digest of the whole request."""
+        body = b"".join([part.exact for part in (self.settings, *self.parts)])
+        return digest_of(self.request.operation, self.request.model, body)
+
+    def history(self, count: int | None = None) -> bytes:
+        """Return the digest of what the first `count` items say, without system prompts."""
+        return digest_of(self.previous_id, b"".join([part.said for part in self.parts[:count]]))
 
     @property
     def tools(self) -> list[str]:
@@ -78,8 +149,8 @@ class Prompt:
         if self.request.wire == "invoke_model" and self._field != "messages":
             return None
         # A final assistant message is the start of the reply.
-        ends = (n for n, item in enumerate(self.messages, 1) if item[-1][0] in ("user", "tool"))
-        return max(ends, default=None)
+        counts = range(len(self.messages), 0, -1)
+        return next((n for n in counts if self.messages[n - 1][-1][0] in ("user", "tool")), None)
 
     def with_hints(self, hints: Sequence[Hint]) -> Json:
         """Return the body to send."""

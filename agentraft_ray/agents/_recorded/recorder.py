@@ -114,10 +114,10 @@ class StepRecorder:
             return None
         if request.wire is None:
             return await self._embed(request, send)
-        prompt = Prompt(request)
+        prompt = Prompt(request, self._conversations.cache)
         agent = agent_of_step()
         if agent is not None and (admitted := agent.admit(prompt)) is not request:
-            prompt = Prompt(admitted)
+            prompt = Prompt(admitted, self._conversations.cache)
         scope, root = self._journal.scope.path, None if agent is None else agent.root.path
         with self._conversations.entered(prompt, scope, root) as position:
             return await self._converse(prompt, position, send)
@@ -206,7 +206,7 @@ class StepRecorder:
 
     async def _converse(self, prompt: Prompt, position: Position, send: Send) -> WireData:
         request, execution = prompt.request, self._journal.execution
-        identity = digest_of(request.operation, request.model, request.body)
+        identity = prompt.identity
         scope = await on_host(
             self._journal, self._matcher.scope_for(self._journal.scope, identity, position)
         )
