@@ -57,6 +57,18 @@ def without_encoding(headers: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name, value in headers.items() if name.lower() not in _ENCODING_HEADERS}
 
 
+def remove_query(error: BaseException, url: str) -> None:
+    """Remove a URL's query, which may contain a key, from an error that quotes the URL."""
+
+    def cleaned(value: object) -> object:
+        return value.replace(f"?{query}", "") if isinstance(value, str) else value
+
+    if query := url.partition("?")[2]:
+        for cause in causes_of(error):
+            cause.args = tuple(map(cleaned, cause.args))
+            vars(cause).update({name: cleaned(value) for name, value in vars(cause).items()})
+
+
 def origins_of(error: BaseException) -> Iterator[int]:
     """Yield the `id` of each `ErrorResponse` for which an SDK has raised `error`."""
     for cause in causes_of(error):

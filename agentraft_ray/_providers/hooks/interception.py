@@ -9,7 +9,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
-from agentraft_ray._providers.hooks.errors import ErrorResponse, mark_for_sdk
+from agentraft_ray._providers.hooks.errors import ErrorResponse, mark_for_sdk, remove_query
 from agentraft_ray._providers.hooks.event_streams import StreamTap, codec_of
 from agentraft_ray._providers.hooks.exchange import (
     Exchange,
@@ -162,6 +162,7 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
             else:  # Audio may be played while it arrives.
                 exchange.received({})
         except BaseException as error:
+            remove_query(error, call.url)
             exchange.failed(error)
             raise
     exchange.finish()

@@ -16,6 +16,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from agentraft_ray._providers.hooks.exchange import ModelRecorder, current_recorder, inherited
+from agentraft_ray._providers.hooks.model_apis import PATH_ENDINGS
 from agentraft_ray.errors import NonRetryableError
 
 _SIGNATURE = re.compile(r"AWS4-\S+ Credential=([^,]+), ?SignedHeaders=([^,]+)")
@@ -31,7 +32,9 @@ def hook(auth: ModuleType) -> None:
     @functools.wraps(original)
     def add_auth(signer: Any, request: Any) -> None:
         original(signer, request)
-        recorder = inherited(current_recorder)
+        recorder = request.url.partition("?")[0].endswith(PATH_ENDINGS) and inherited(
+            current_recorder
+        )
         if recorder and (found := _SIGNATURE.match(request.headers.get("Authorization", ""))):
             _signers.setdefault(recorder, {})[found[1]] = signer
 

@@ -18,6 +18,7 @@ import httpx
 import httpx2
 import openai
 import pytest
+import requests
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
@@ -321,7 +322,26 @@ async def test_error_response_is_replayed_with_its_type(shop: Shop, api: str) ->
     assert (await shop.decide(recorded(step), "yes")).output == "yes"
     assert (errors[0], len(shop.sent)) == (errors[1], 1)
     assert errors[0][0] in ("BadRequestError", "ValidationException", "ClientError")
-    assert "SECRET" not in str(vars(shop.store))
+    assert (b"No such tool." in await log_of(shop), b"SECRET" in await log_of(shop)) == (
+        True,
+        False,
+    )
+
+
+async def log_of(shop: Shop) -> bytes:
+    return b"".join(await shop.store.read("run"))
+
+
+async def test_key_in_a_url_is_not_recorded(shop: Shop) -> None:
+    def step(_: StepContext) -> str:
+        url = f"{shop.server.address}/v1beta/models/m:generateContent?key=SECRET"
+        with pytest.raises(requests.Timeout):
+            requests.post(url, json={"contents": [{"parts": [{"text": GOAL}]}]}, timeout=(60, 0.01))
+        return "Done."
+
+    shop.server.script = lambda _: Reply(delay_s=60)
+    assert (await shop.run(recorded(step))).success
+    assert (b"ReadTimeout" in await log_of(shop), b"SECRET" in await log_of(shop)) == (True, False)
 
 
 async def test_retries_of_the_sdk_are_replayed(shop: Shop) -> None:
