@@ -272,7 +272,7 @@ class ActionBlocked(CallFailed):
 
 
 class EffectRepeated(ActionBlocked):
-    """An effect did not run, because the step has already performed it with the same arguments.
+    """An effect did not run, because this or another current step has performed an equal call.
 
     Declare the effect as repeatable if equal calls are separate actions. `rule` is "".
     """

@@ -168,7 +168,7 @@ def _execution_options(command: Command) -> Command:
             multiple=True,
             type=click.Choice(RISKS),
             metavar="RISK",
-            help=f"Accept a risk that stops the plan: {', '.join(RISKS)}. May be repeated.",
+            help=f"Accept a risk of the plan: {', '.join(RISKS)}. May be repeated.",
         ),
         quiet_option,
     )

@@ -316,6 +316,7 @@ async def fork(
     by: str = "",
     task: TaskRecord | None = None,
     changed: Collection[str] = (),
+    may_skip_effects: bool = False,
 ) -> RunState:
     """Create a run that copies the log of `run_id` up to the point where `step` started.
 
@@ -333,6 +334,7 @@ async def fork(
         by: The name to record in the log.
         task: A corrected task. The fork then copies only the effects.
         changed: Steps whose outputs must not be kept, although `plan` shows no difference.
+        may_skip_effects: See `RunAdmitted`.
 
     Raises:
         RunNotFound: The original run does not exist.
@@ -363,6 +365,7 @@ async def fork(
         "" if new_keys else origin.keys_of or run_id,
         step,
         plain_text(by, MAX_BY_CHARS),
+        may_skip_effects,
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
     admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index, changed)

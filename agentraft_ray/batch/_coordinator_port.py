@@ -9,7 +9,6 @@ from agentraft_ray._engine.connection import ManagerConnection
 from agentraft_ray._engine.observers import EventHook
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.client import Client
-from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline
 
 
@@ -26,5 +25,4 @@ class CoordinatorPort(Protocol):
     def on_event(self) -> EventHook | None: ...
     @property
     def rewrap(self) -> Callable[[Pipeline | str], CoordinatorPort] | None: ...
-    async def reopen(self, run_id: str, *, budget: Budget | None, by: str, fresh: bool) -> None: ...
     async def close(self) -> None: ...

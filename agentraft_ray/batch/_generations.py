@@ -25,7 +25,7 @@ from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
 from agentraft_ray.batch._versions import PipelineVersion, version_after
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo
-from agentraft_ray.checkpoint._log.commands import budget_spec
+from agentraft_ray.checkpoint._log.commands import budget_spec, reopen
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import require_task
 from agentraft_ray.checkpoint._log.run_log import is_partial
@@ -170,8 +170,17 @@ class Generations:
         elif state.index > entry.log_index:
             return
         try:
-            await self.coordinator.reopen(
-                state.run_id, budget=self.budget, by=redo.by, fresh=redo.fresh
+            await self.coordinator.connection.check_code()
+            await self.coordinator.client.check_pipeline_unchanged(
+                state.run_id, self.coordinator.compiled, even_finished=True
+            )
+            await reopen(
+                logs,
+                state.run_id,
+                budget=self.budget,
+                by=redo.by,
+                fresh=redo.fresh,
+                may_skip_effects=redo.may_skip_effects,
             )
         except AgentRaftError:
             # If the log has grown, another process has already reopened the run.
@@ -205,7 +214,15 @@ class Generations:
             generation += 1
         async with Owner(client.store, client.lease_ttl_s, "client-") as owner:
             await fork(
-                client.logs, origin.run_id, step, new_id, plan, owner.id, task=task, changed=changed
+                client.logs,
+                origin.run_id,
+                step,
+                new_id,
+                plan,
+                owner.id,
+                task=task,
+                changed=changed,
+                may_skip_effects=redo.may_skip_effects,
             )
         return generation
 

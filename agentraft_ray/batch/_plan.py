@@ -11,9 +11,17 @@ from agentraft_ray.errors import InvalidConfig, PlanRejected
 __all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "reject"]
 
 Risk = Literal[
-    "expired_name", "mixed_versions", "partial_input", "repeated_effects", "stored_input"
+    "changed_effects",
+    "expired_name",
+    "mixed_versions",
+    "partial_input",
+    "repeated_effects",
+    "stored_input",
 ]
-"""A reason why a plan stops, unless it is passed as `allow`."""
+"""A risk that the user accepts by passing it as `allow`.
+
+Without "changed_effects", each affected row asks a human. The other risks stop the plan.
+"""
 
 Allow = Risk | Collection[Risk]
 
@@ -38,6 +46,10 @@ class BatchPlan:
         again: The number of rows that will run again.
         held: The number of changed or gone rows that run again only if they are selected by id.
         held_ids: The ids of the first ten held rows.
+        with_effects: The number of rows that will run again, and have effects. A row asks a human
+            if it starts a new effect without requesting an earlier one again.
+        with_effects_ids: The ids of the first ten such rows.
+        effects: The number of such rows that have each effect, by its name.
         up_to_date: The number of selected rows that do not run, because they have succeeded with
             this input and version.
         skipped: The files of the input that were not read.
@@ -53,6 +65,9 @@ class BatchPlan:
     again: int = 0
     held: int = 0
     held_ids: tuple[str, ...] = ()
+    with_effects: int = 0
+    with_effects_ids: tuple[str, ...] = ()
+    effects: dict[str, int] = field(default_factory=dict)
     up_to_date: int = 0
     skipped: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
@@ -82,6 +97,12 @@ class BatchPlan:
                 f"{self.held:,} rows are held, because they are gone or invalid, or have changed "
                 "after an effect or a cancellation. Check them, and retry them by id."
             )
+        if self.with_effects:
+            yield (
+                f"{self.with_effects:,} rows that run again have effects. Equal calls receive "
+                "their receipts. A row that starts another effect in place of one asks a human, "
+                "unless you pass allow='changed_effects' (--allow changed_effects)."
+            )
         if self.up_to_date:
             yield (
                 f"{self.up_to_date:,} selected rows do not run again, because no change was found "
@@ -89,8 +110,12 @@ class BatchPlan:
             )
 
     def __str__(self) -> str:
-        held = [f"Held: {', '.join(map(repr, self.held_ids))}"] if self.held_ids else []
-        return "\n".join([self.summary, *self.warnings(), *held, *_stop_texts(self.stops)])
+        rows = [f"Held: {', '.join(map(repr, self.held_ids))}"] if self.held_ids else []
+        if self.with_effects:
+            names = [f"{name!r} in {count:,}" for name, count in self.effects.items()]
+            rows += [f"With effects: {', '.join(map(repr, self.with_effects_ids))}"]
+            rows += [f"Effects: {', '.join(names[:_MAX_LISTED])}"]
+        return "\n".join([self.summary, *self.warnings(), *rows, *_stop_texts(self.stops)])
 
 
 def _stop_texts(stops: dict[Risk, str]) -> list[str]:

@@ -36,7 +36,7 @@ from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
 __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
-_MAX_HELD_IDS = 10
+_MAX_LISTED_IDS = 10
 _CONTENT_ID = re.compile(r"[0-9a-f]{24}")  # The form of an id without an id column.
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
@@ -69,6 +69,8 @@ class Planner:
         self._counts = Counter[str]()  # The fields of `BatchPlan`.
         self._risks = Counter[str]()
         self._held_ids: list[str] = []
+        self._with_effects_ids: list[str] = []
+        self._effects = Counter[str]()
         self._has_input = False
         self._has_reference = False
         self._unreadable = ""
@@ -132,6 +134,8 @@ class Planner:
         return BatchPlan(
             **self._counts,
             held_ids=tuple(self._held_ids),
+            with_effects_ids=tuple(self._with_effects_ids),
+            effects=dict(self._effects.most_common()),
             skipped=self._skipped,
             stops=self._stops(),
         )
@@ -147,7 +151,10 @@ class Planner:
         return compared(entry, row)
 
     def _queued(self, entry: Entry, *, is_selected: bool) -> Entry:
-        return queued(entry, self._request.redo if is_selected else None, self._request.version)
+        redo = self._request.redo if is_selected else None
+        if redo is not None and entry.has_effects and self._allows("changed_effects"):
+            redo = replace(redo, may_skip_effects=True)
+        return queued(entry, redo, self._request.version)
 
     async def _classify(self, old: Entry, *, is_selected: bool) -> None:
         if old.is_erased:
@@ -170,12 +177,21 @@ class Planner:
         self._counts[kind] += 1
         if new.redo is not None:
             self._counts["again"] += 1
+            self._count_effects(new)
         elif new.input_changed or (is_selected and new.is_gone):
             self._counts["held"] += 1
-            self._held_ids += [str(new.id)][: _MAX_HELD_IDS - len(self._held_ids)]
+            self._held_ids += [str(new.id)][: _MAX_LISTED_IDS - len(self._held_ids)]
         elif is_selected and new.status == "succeeded":
             self._counts["up_to_date"] += 1
         self._count_risks(old, new, row)
+
+    def _count_effects(self, entry: Entry) -> None:
+        if entry.has_effects:
+            self._counts["with_effects"] += 1
+            self._with_effects_ids += [str(entry.id)][
+                : _MAX_LISTED_IDS - len(self._with_effects_ids)
+            ]
+            self._effects.update({it.name for it in entry.effects if it.status != "failed"})
 
     def _kind(self, entry: Entry, *, is_missing: bool, is_startable: bool) -> str:
         if is_missing or entry.is_gone:

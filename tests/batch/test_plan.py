@@ -11,7 +11,16 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Coordinator, NonRetryableError, Pipeline, Step, StepContext, Task
+from agentraft_ray import (
+    Coordinator,
+    Guard,
+    Limits,
+    NonRetryableError,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+)
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.batch import AsyncBatch, Batch
 from agentraft_ray.errors import (
@@ -397,3 +406,39 @@ async def test_new_duplicate_before_its_original_is_reported(pays: int, causes: 
             blocks = [await batch.process(tickets(1, amount=n), job=job) for n in (2, 1)]
             assert [block["cause"][0].as_py() or None for block in blocks] == causes
     assert shop.refunds.total() == pays
+
+
+@pytest.mark.parametrize("command", ["retry", "fork"])
+@pytest.mark.parametrize("allow", [(), "changed_effects"])
+async def test_plan_lists_the_effects_of_its_rows_and_one_option_answers_for_all(
+    command: str, allow: Any
+) -> None:
+    paid, fee = list[int](), [0]
+
+    @Guard().effect
+    async def pay(amount: int) -> int:
+        paid.append(amount)
+        if amount == 30:
+            raise KeyError("receipt")
+        return amount
+
+    async def step(ctx: StepContext) -> int:
+        amount = ctx.task.inputs["amount"]
+        if amount:
+            await pay(amount + fee[0])
+        if not fee[0]:
+            raise NonRetryableError("a bug")
+        return amount
+
+    limits = Limits(replay_idle_s=0.05)
+    async with coordinator_of(Step("pay", step, max_retries=0), limits=limits) as coordinator:
+        batch = batch_of(coordinator, amounts(0, 10, 20, 30))
+        await batch.run()
+        fee[0], arguments = 1, ["pay"] * (command == "fork")
+        plan = await batch.plan(command, *arguments, allow=allow)
+        assert (plan.with_effects_ids, plan.effects) == (("1", "2", "3"), {"pay": 3})
+        assert "'pay' in 3" in str(plan)
+        status = await getattr(batch, command)(*arguments, allow=allow)
+    # The option never covers an effect whose outcome is unknown.
+    expected = (1, [10, 11, 20, 21, 30]) if allow else (3, [10, 20, 30])
+    assert (status.waiting, sorted(paid)) == expected

@@ -171,7 +171,7 @@ BUGS = {
     ),
     "moved_effect_counts_as_a_repeat": Mutant(
         "receipt",
-        planted((RunState, "_note_holder", holds_copies)),
+        planted((RunState, "_note_holder", holds_copies), (RunState, "_release", always(None))),
         chain(start(paying(20)), call("rearrange", "moved")),
     ),
     "direct_call_unguarded": Mutant(

@@ -98,13 +98,15 @@ class ChildCall(StepCall):
         execution, history, scope = self.execution, self._history, self.scope
         await history.ledger()
         while True:
-            self.id = history.ids.earlier(self._key, scope.path) or child_record_id(self._own_id)
+            self.id = own = child_record_id(self._own_id)
+            if own not in history.known:
+                self.id = history.ids.earlier(self._key, scope.path) or own
             history.note_request(self.id, scope.path)
             run_id = self._own_id
             if self.id not in history.known:
                 while await history.may_repeat(scope):
                     await history.account_for(scope, f"a child run of {self._pipeline.name!r}")
-            elif self.id != child_record_id(run_id):
+            elif self.id != own:
                 run_id = (await execution.read(history.known[self.id].position)).name
             self.spec = dataclasses.replace(self.spec, name=run_id)
             if self.ctx.keys_of:

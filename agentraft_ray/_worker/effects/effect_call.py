@@ -366,7 +366,7 @@ class EffectCall(StepCall):
         history.started.add(self.id)
         history.ids.take(self.id, scope.path)
         try:
-            outcome = await self.bridge.in_caller(self.attempt(self.spec.fn))
+            outcome = await self.bridge.in_caller(partial(self.attempt, self.spec.fn))
         except BaseException as error:
             if isinstance(error, self.spec.passthrough) and not self._may_have_written:
                 await lease.end("withdraw")

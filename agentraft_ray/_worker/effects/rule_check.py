@@ -97,9 +97,9 @@ class RuleCheck:
             return self._unchecked
         run_rules = partial(call.bridge.call, partial(self._run_rules, ledger), None)
         verdicts: list[RuleVerdict] = await call.bridge.in_caller(
-            run_rules()
+            run_rules
             if interceptor is None
-            else interceptor.check(call, self._unchecked, run_rules)
+            else partial(interceptor.check, call, self._unchecked, run_rules)
         )
         recorded, self._undecided = [], None
         for verdict in verdicts:

@@ -198,9 +198,9 @@ class Bridge:
         """Run `work` on the host's event loop and return its result."""
         return await work
 
-    async def in_caller(self, work: Coroutine[Any, Any, T]) -> T:
+    async def in_caller(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run `work` in the caller's thread. Only the work of `on_host` may await this."""
-        return await work
+        return await work()
 
     def soon(self, callback: Callable[[], object]) -> None:
         """Call `callback` on the host's event loop, before any later work of this caller."""
@@ -280,10 +280,10 @@ class _OtherLoopBridge(_RemoteBridge):
         cancellation.pass_on()
         return result
 
-    async def in_caller(self, work: Coroutine[Any, Any, T]) -> T:
+    async def in_caller(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         async def guest() -> T:
             self._guest = asyncio.current_task()
-            return await work
+            return await work()
 
         return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(guest(), self._loop))
 
@@ -318,10 +318,10 @@ class _ThreadBridge(_RemoteBridge):
             self._jobs.get()()
         return _result(done, None)
 
-    async def in_caller(self, work: Coroutine[Any, Any, T]) -> T:
+    async def in_caller(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         done: concurrent.futures.Future[_ThreadResult] = concurrent.futures.Future()
         done.set_running_or_notify_cancel()  # A thread cannot be cancelled.
-        self._jobs.put(lambda: done.set_result(_ThreadResult.of(partial(run_blocking, work))))
+        self._jobs.put(lambda: done.set_result(_ThreadResult.of(lambda: run_blocking(work()))))
         result: T = (await asyncio.wrap_future(done)).unwrap()
         return result
 

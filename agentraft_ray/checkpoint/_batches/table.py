@@ -196,6 +196,7 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
         discards: Whether to discard an output or question that waits for a human.
         origin: The source of the request: the user, a changed input, or a stop by the budget.
         is_named: Whether the user selected the row explicitly, so that it is not held.
+        may_skip_effects: Whether its steps may start new effects in place of the completed ones.
     """
 
     status: RowStatus = "failed"
@@ -205,6 +206,7 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
     by: str = ""
     origin: Literal["user", "input", "budget"] = "user"
     is_named: bool = False
+    may_skip_effects: bool = False
 
 
 class Correction(msgspec.Struct, frozen=True, array_like=True):

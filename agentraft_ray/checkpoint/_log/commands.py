@@ -345,6 +345,7 @@ async def reopen(
     by: str = "",
     anew: bool = True,
     fresh: bool = False,
+    may_skip_effects: bool = False,
 ) -> None:
     """Reopen a failed or cancelled run so that it can be resumed with its committed steps.
 
@@ -355,6 +356,7 @@ async def reopen(
         by: Who requested the retry.
         anew: Whether to reset the retry counters of the failed steps.
         fresh: Whether to discard recorded calls instead of replaying them.
+        may_skip_effects: See `RunReopened`.
 
     Raises:
         AgentRaftError: The run has succeeded, or is running or waiting.
@@ -375,6 +377,7 @@ async def reopen(
             else _merged_budget(state.plan.policies.budget, budget_spec(budget)),
             plain_text(by, MAX_BY_CHARS),
             fresh,
+            may_skip_effects,
         )
         stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
         head = chain(state.head, stored)
