@@ -706,13 +706,14 @@ spec:
               allow:
                 items:
                   enum:
+                  - changed_effects
                   - expired_name
                   - mixed_versions
                   - partial_input
                   - repeated_effects
                   - stored_input
                   type: string
-                maxItems: 4
+                maxItems: 6
                 type: array
                 description: The risks to accept if the batch continues with another input or image.
               schedule:
