@@ -282,14 +282,14 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
     definition: PickledDefinition = decode(data, PickledDefinition)
     by_value = _unpickled(definition.value) if definition.value else {}
     pipeline = pipeline or by_value.get("pipeline") or import_object(definition.pipeline)
+    _check_kind(pipeline, Pipeline, definition.pipeline)
     verifier = by_value.get("verifier")
     if verifier is None and definition.verifier:
         verifier = import_object(definition.verifier)
     elif verifier is None:
         from agentraft_ray.coordinator._wrap import default_verifier  # noqa: PLC0415 - rarely needed, and slows worker startup
 
-        verifier = default_verifier()
-    _check_kind(pipeline, Pipeline, definition.pipeline)
+        verifier = default_verifier(pipeline)
     _check_kind(verifier, Verifier, definition.verifier)
     compiled = compile_pipeline(
         pipeline, verifier, definition.settings, versions=by_value.get("versions")

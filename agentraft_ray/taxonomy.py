@@ -280,8 +280,9 @@ class FaultKind(str, Enum):
     QUOTA = "quota"  # The credit, or a daily or monthly quota, is exhausted.
     AUTH = "auth"
     UNAVAILABLE = "unavailable"  # The client package or the credentials are missing.
-    BAD_REQUEST = "bad_request"  # Includes an unknown model.
-    TOO_LONG = "too_long"  # The prompt exceeds the model's context window.
+    UNKNOWN_MODEL = "unknown_model"  # The server has no such model or deployment.
+    BAD_REQUEST = "bad_request"
+    TOO_LONG = "too_long"  # The prompt exceeds the context window or the account's token limit.
     REFUSED = "refused"  # The model declined to respond.
     FILTERED = "filtered"  # The provider's content filter blocked the request or response.
     TRUNCATED = "truncated"  # The response exceeded max_tokens.
@@ -306,6 +307,7 @@ _ADVICE = {
     FaultKind.QUOTA: Advice.FIX,
     FaultKind.AUTH: Advice.FIX,
     FaultKind.UNAVAILABLE: Advice.FIX,
+    FaultKind.UNKNOWN_MODEL: Advice.FIX,
     FaultKind.BAD_REQUEST: Advice.FIX,
     FaultKind.TOO_LONG: Advice.ASK_ANOTHER,
     FaultKind.REFUSED: Advice.ASK_ANOTHER,

@@ -70,7 +70,7 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
         ) from None
     # A cluster's workers may lack the variable, and would send the rows to the provider instead.
     options.setdefault("base_url", base_url_in(options["model"].partition(":")[0], os.environ))
-    step = Step("answer", llm(template, output=output, **options), may_be_empty=schema is not None)
+    step = Step("answer", llm(template, output=output, **options))
     pipeline = Pipeline([step], name="prompt")
     goal = None if "goal" in names_in(template) else _GOAL
     return PromptJob(pipeline, goal, ascii((template, output, options["model"])))

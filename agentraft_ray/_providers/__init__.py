@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import importlib
 import os
-import re
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason
+from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason, fault_of
 from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.connections import (
     ProviderConnections,
@@ -27,6 +26,7 @@ from agentraft_ray._providers.connections import (
 from agentraft_ray._providers.context_window import Probe, filled_context, truncation_of
 from agentraft_ray._providers.models import (
     DEFAULT_MODELS,
+    TOOL_PROVIDERS,
     Mechanism,
     ModelTraits,
     Thinking,
@@ -46,7 +46,9 @@ from agentraft_ray._providers.registry import (
     find,
     secrets_of,
 )
+from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import AgentRaftError, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
@@ -78,29 +80,17 @@ __all__ = [
 
 T = TypeVar("T")
 
-# The number of request options that a server may reject before the request fails. Each rejected
-# option is omitted from later requests.
-MAX_ADAPTATIONS = 8
-# Matches the start of a tag such as <think>, if the server leaves the reasoning in the text.
-_THINKING_TAG = re.compile(r"\s*[<\[◁]")
-
 
 async def complete(
     config: ProviderConfig, system: str, user: str, left_s: float, max_tokens: int = 0
 ) -> Completion | VerifierFault:
     """Send one request to a model, and return its reply or a fault within `left_s` seconds.
 
-    If the server rejects an option, the request is repeated immediately without it, and later
-    requests omit it too. `max_tokens` is an upper bound on the tokens used, for rate limits.
+    `max_tokens` is an upper bound on the tokens used, for rate limits.
     """
 
-    async def send(client: Any, timeout_s: float) -> Completion | VerifierFault:
-        connections = current_verdict_scope().connections
-        try:
-            return await _send(client, connections, config, system, user, timeout_s)
-        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
-            fault: VerifierFault = client.fault_of(error, config.endpoint)
-            return fault
+    def send(client: Any, timeout_s: float) -> Awaitable[Completion | VerifierFault]:
+        return _send(client, current_verdict_scope().connections, config, system, user, timeout_s)
 
     return await call(config, send, left_s, max_tokens)
 
@@ -115,12 +105,16 @@ async def generate(config: ProviderConfig, system: str, user: str) -> Completion
         AgentRaftError: The response is unreadable.
     """
     connections = loop_connections()
-    client = await connections.client(config.client_key, partial(_open, config))
-    send = partial(_send, client, connections, timeout_s=config.limits.call_timeout_s)
-    reply = await send(config, system, user)
-    if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG:
-        probe = partial(_probe, client, partial(send, replace(config, is_probe=True)))
-        reply = await truncation_of(config, system, user, reply, probe) or reply
+
+    async def ask(client: Any) -> Completion | VerifierFault:
+        send = partial(_send, client, connections, timeout_s=config.limits.call_timeout_s)
+        reply = await send(config, system, user)
+        if isinstance(reply, Completion) and reply.stop is not StopReason.TOO_LONG:
+            probe = partial(_probe, partial(send, replace(config, is_probe=True)))
+            reply = await truncation_of(config, system, user, reply, probe) or reply
+        return reply
+
+    reply = await connections.use(config.client_key, partial(_open, config), ask)
     if isinstance(reply, Completion):
         return reply
     if reply.kind is FaultKind.TOO_LONG:
@@ -128,11 +122,11 @@ async def generate(config: ProviderConfig, system: str, user: str) -> Completion
     raise AgentRaftError(f"{config.endpoint}: {reply.message}")
 
 
-async def _probe(client: Any, send: Probe, system: str, user: str) -> Completion | VerifierFault:
+async def _probe(send: Probe, system: str, user: str) -> Completion | VerifierFault:
     try:
         return await send(system, user)
     except Exception as error:
-        fault: VerifierFault = client.fault_of(error, "")
+        fault = fault_of(error, "")
         if fault.kind is not FaultKind.TOO_LONG:
             raise
         return fault
@@ -146,14 +140,24 @@ async def call(
 ) -> T | VerifierFault:
     """Run ``send(client, timeout_s)`` under the endpoint's rate limits and breaker.
 
-    `client` is the provider's shared client.
+    `client` is the provider's shared client. An exception of `send` becomes a fault.
     """
     scope = current_verdict_scope()
     connections = scope.connections
-    started = time.monotonic()
+    started, key, make = time.monotonic(), config.client_key, partial(_open, config)
+
+    async def attempt(timeout_s: float) -> T | VerifierFault:
+        try:
+            return await connections.use(key, make, lambda client: send(client, timeout_s))
+        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
+            return fault_of(error, config.endpoint)
+
     with scope.waiting():
         try:
-            client = await connections.client(config.client_key, partial(_open, config))
+            # The SDK's import must not count as a timeout. A later client is created only when a
+            # request may be sent, because the credentials may change while the breaker is open.
+            if key not in connections.renewed:
+                await connections.client(key, make)
         except Exception as error:  # noqa: BLE001 - an SDK may reject its settings with any exception
             return VerifierFault(FaultKind.UNAVAILABLE, brief(error), config.endpoint)
         endpoint, left_s = (
@@ -161,7 +165,7 @@ async def call(
             max(0.0, left_s - (time.monotonic() - started)),
         )
         return await endpoint.ask(
-            connections.guard, partial(send, client), left_s, config.limit_names, max_tokens
+            connections.guard, attempt, left_s, config.limit_names, max_tokens
         )
 
 
@@ -191,20 +195,26 @@ async def _send(
     user: str,
     timeout_s: float,
 ) -> Completion | VerifierFault:
+    """Send a request, and repeat it with weaker options while the server rejects it.
+
+    The options are remembered only if they succeed, because the fault may be in one input.
+    """
     answer: Completion | VerifierFault
-    for adaptations in range(MAX_ADAPTATIONS + 1):
-        traits = _traits(connections, config)
+    traits, rejected = _traits(connections, config), set[ModelTraits]()
+    while True:
         prompts = (system, user) if traits.system or not system else ("", f"{system}\n\n{user}")
         try:
             with allow_incomplete():
                 answer = await client.send(config, traits, *prompts, timeout_s)
             break
         except Exception as error:
-            fault = client.fault_of(error, config.endpoint)
-            may_adapt = fault.kind is FaultKind.BAD_REQUEST and adaptations < MAX_ADAPTATIONS
-            if not may_adapt or (other := adapted(config.provider, traits, fault.message)) is None:
+            rejected.add(traits)
+            other = adapted(config.provider, traits, str(error))
+            if model_fault(error) is not FaultKind.BAD_REQUEST or not other or other in rejected:
                 raise
-            connections.traits[config.traits_key] = other
+            traits = other
+    if rejected:
+        connections.traits[config.traits_key] = traits
     if (
         isinstance(answer, VerifierFault)
         or answer.stop is not StopReason.TRUNCATED
@@ -223,7 +233,7 @@ async def _send(
         answer.has_thinking
         or answer.tokens_reasoning
         or is_hidden
-        or _THINKING_TAG.match(answer.text)
+        or without_reasoning(answer.text) != answer.text
     ):
         connections.traits[config.traits_key] = _traits(connections, config)._replace(
             ran_out_thinking=True
@@ -235,9 +245,17 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
     found = connections.traits.get(config.traits_key)
     if found is None:
         found = traits_of(config.provider, config.model, compatible=config.is_third_party)
-        if config.reply != VERDICT:  # Only verdicts are too short for reasoning.
-            mechanism = found.mechanism if config.reply.schema_json else Mechanism.PROMPT
-            found = found._replace(mechanism=mechanism, thinking=Thinking.AS_IS)
+        reply, mechanism = config.reply, found.mechanism
+        if not reply.schema_json or mechanism is Mechanism.PROMPT:
+            mechanism = Mechanism.PROMPT
+        elif not reply.is_strict and config.provider in TOOL_PROVIDERS:
+            mechanism = Mechanism.TOOL
+        found = found._replace(
+            mechanism=mechanism,
+            # Only verdicts are too short for reasoning.
+            thinking=found.thinking if reply == VERDICT else Thinking.AS_IS,
+            string_formats=bool(reply.plain_json) and mechanism is not Mechanism.PROMPT,
+        )
         connections.traits[config.traits_key] = found
     return found
 

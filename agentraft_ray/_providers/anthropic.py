@@ -9,13 +9,11 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     SdkClient,
-    fault_of_raise,
-    fault_of_status,
     read_sdk_response,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.registry import api_key_for
-from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
 
@@ -45,50 +43,19 @@ class AnthropicClient(SdkClient):
         )
         return read_sdk_response("anthropic", message, config.endpoint)
 
-    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
-        """Convert an exception of `send` to a fault."""
-        import anthropic  # noqa: PLC0415
-
-        if isinstance(error, anthropic.APIStatusError):
-            error_message, code = _error_details(error.body)
-            return fault_of_status(
-                error.status_code,
-                error_message or error.message,
-                endpoint,
-                error.response.headers,
-                code=code,
-            )
-        fault = fault_of_raise(error, endpoint)
-        # The SDK reports missing credentials only when a request is made.
-        lacks_credentials = isinstance(error, TypeError) and "authentication" in str(error)
-        return (
-            VerifierFault(FaultKind.UNAVAILABLE, fault.message, endpoint)
-            if lacks_credentials
-            else fault
-        )
-
-
-def _error_details(body: Any) -> tuple[str, str]:
-    """Return the message and code of an error body.
-
-    The body is parsed here because SDK versions expose these fields under different names.
-    """
-    error = body.get("error") if isinstance(body, dict) else None
-    if not isinstance(error, dict):
-        return "", ""
-    details = error.get("details")
-    code = details.get("error_code") if isinstance(details, dict) else None
-    return str(error.get("message") or ""), str(code or error.get("type") or "")
-
 
 def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     options: dict[str, Any] = {}
     output: dict[str, Any] = {}
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        output["format"] = {"type": "json_schema", "schema": reply.schema}
+        output["format"] = {"type": "json_schema", "schema": reply.schema(traits)}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
-        tool = {"name": reply.name, "description": reply.purpose, "input_schema": reply.schema}
+        tool = {
+            "name": reply.name,
+            "description": reply.purpose,
+            "input_schema": reply.schema(traits),
+        }
         options["tools"] = [
             {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool
         ]

@@ -6,7 +6,6 @@ The list of providers is in `registry.py`.
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -22,7 +21,8 @@ from agentraft_ray._providers.responses import (
     Wire,
     interpret,
 )
-from agentraft_ray._util.outages import outage_of, retry_after_s
+from agentraft_ray._util.model_errors import SHARED_CONTEXT_FULL
+from agentraft_ray._util.outages import http_response_of, model_fault, outage_of, requested_delay_s
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.errors import ErrorType, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
@@ -39,8 +39,7 @@ __all__ = [
     "SdkClient",
     "StopReason",
     "completion_of",
-    "fault_of_raise",
-    "fault_of_status",
+    "fault_of",
     "is_shared_context_full",
     "read",
     "read_sdk_response",
@@ -54,16 +53,27 @@ _PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
 
 @dataclass(frozen=True)
 class ReplyFormat:
-    """The structure of a reply: a strict JSON Schema as text, or "" for any text."""
+    """The structure of a reply.
+
+    Attributes:
+        schema_json: A JSON Schema of an object, or "" for any text.
+        is_strict: Whether every provider's strict mode accepts the schema.
+        plain_json: The schema without string formats, or "" if it has none.
+    """
 
     name: str
     purpose: str
     schema_json: str
+    is_strict: bool = True
+    plain_json: str = ""
+
+    def schema(self, traits: ModelTraits) -> dict[str, Any]:
+        """Return the schema for a request with these options."""
+        return self._schemas[bool(self.plain_json) and not traits.string_formats]
 
     @cached_property
-    def schema(self) -> dict[str, Any]:
-        """The parsed schema."""
-        return dict(json.loads(self.schema_json))
+    def _schemas(self) -> list[dict[str, Any]]:
+        return [json.loads(text) for text in (self.schema_json, self.plain_json) if text]
 
 
 @dataclass(frozen=True)
@@ -236,12 +246,6 @@ VERDICT: ReplyFormat = ReplyFormat(
 )
 
 
-# Provider errors map to a `VerifierFault` through one table of HTTP statuses, refined by error
-# bodies and exception classes.
-#
-# SDKs raise their own exceptions for error responses, and let their HTTP library's exceptions
-# through if there was no response.
-
 MAY_BE_BILLED = frozenset(
     {
         FaultKind.TIMEOUT,
@@ -254,118 +258,38 @@ MAY_BE_BILLED = frozenset(
 """Faults after which the provider may still bill the request, so its cost is unknown."""
 
 _MAX_MESSAGE_CHARS = 300
-_STATUSES = {
-    400: FaultKind.BAD_REQUEST,
-    401: FaultKind.AUTH,
-    402: FaultKind.QUOTA,
-    403: FaultKind.AUTH,
-    404: FaultKind.BAD_REQUEST,
-    408: FaultKind.TIMEOUT,
-    409: FaultKind.SERVER_ERROR,
-    413: FaultKind.TOO_LONG,
-    424: FaultKind.SERVER_ERROR,  # Bedrock: the model failed
-    425: FaultKind.SERVER_ERROR,
-    429: FaultKind.RATE_LIMITED,
-    499: FaultKind.TIMEOUT,
-    503: FaultKind.OVERLOADED,
-    504: FaultKind.TIMEOUT,
-    529: FaultKind.OVERLOADED,
-}
-# Error codes and types in response bodies that are more specific than the status.
-_CODES = {
-    "insufficient_quota": FaultKind.QUOTA,
-    "billing_hard_limit_reached": FaultKind.QUOTA,
-    "billing_error": FaultKind.QUOTA,
-    "enforced_spend_limit_reached": FaultKind.QUOTA,
-    "contract_spend_limit_reached": FaultKind.QUOTA,
-    "ServiceQuotaExceededException": FaultKind.QUOTA,
-    "ModelNotReadyException": FaultKind.OVERLOADED,
-    "ExpiredTokenException": FaultKind.AUTH,
-    "ExpiredToken": FaultKind.AUTH,
-    "API_KEY_INVALID": FaultKind.AUTH,
-    "overloaded_error": FaultKind.OVERLOADED,
-    "context_length_exceeded": FaultKind.TOO_LONG,
-    "exceed_context_size_error": FaultKind.TOO_LONG,
-    "request_too_large": FaultKind.TOO_LONG,
-    "content_filter": FaultKind.FILTERED,
-    "content_policy_violation": FaultKind.FILTERED,
-}
-_TOO_LONG = re.compile(
-    r"prompt is too long|input is too long|too many (?:input )?tokens|context (?:length|window|"
-    r"size)|exceeds? the maximum number of tokens",
-    re.IGNORECASE,
-)
-# llama.cpp sends this message with varying statuses.
-_PROMPT_EXCEEDS_CONTEXT = re.compile(r"exceeds the available context size")
-_SHARED_CONTEXT_FULL = re.compile(r"context size has been exceeded", re.IGNORECASE)
 _SHARED_CONTEXT_PAUSE_S = 1.0
 _TRANSPORTS = ("aiohttp", "httpx", "httpx2", "httpcore", "httpcore2", "anyio", "ssl", "urllib3")
 
 
-def fault_of_status(
-    status: int,
-    body_message: str,
-    source: str,
-    headers: Mapping[str, str],
-    *,
-    code: str = "",
-    after_s: float | None = None,
-) -> VerifierFault:
-    """Convert an HTTP error response to a fault.
+def fault_of(error: BaseException, source: str) -> VerifierFault:
+    """Convert the exception of a request to a model to a fault."""
+    status, _ = http_response_of(error) or (0, None)
+    kind = model_fault(error) or _kind_without_response(error)
+    message = _line(f"{status} {error}" if status else brief(error))
+    delay_s = _SHARED_CONTEXT_PAUSE_S if SHARED_CONTEXT_FULL in message.lower() else None
+    if kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED):
+        delay_s = requested_delay_s(error) or delay_s
+    return VerifierFault(kind, message, source, delay_s, status)
 
-    `body_message` and `code` are the message and error code in the body. `after_s` is the retry
-    delay in the body. A header takes precedence over it, and a time in the past is ignored.
-    """
-    kind = (
-        FaultKind.TOO_LONG
-        if _PROMPT_EXCEEDS_CONTEXT.search(body_message)
-        else _CODES.get(code) or _STATUSES.get(status)
-    )
-    if kind is None and status >= 500 and _SHARED_CONTEXT_FULL.search(body_message):
-        kind, after_s = FaultKind.OVERLOADED, _SHARED_CONTEXT_PAUSE_S
-    if kind is None:
-        kind = (
-            FaultKind.SERVER_ERROR
-            if status >= 500
-            else FaultKind.BAD_REQUEST
-            if status >= 400
-            else FaultKind.MALFORMED
-        )
-    if kind is FaultKind.BAD_REQUEST and _TOO_LONG.search(body_message):
-        kind = FaultKind.TOO_LONG
-    may_have_retry_delay = kind in (FaultKind.RATE_LIMITED, FaultKind.QUOTA, FaultKind.OVERLOADED)
-    found_s = (
-        retry_after_s({name.lower(): value for name, value in headers.items()})
-        if may_have_retry_delay
-        else None
-    )
-    message = _line(" ".join(filter(None, (str(status), code, body_message))))
-    return VerifierFault(kind, message, source, found_s or after_s or None, status)
+
+def _kind_without_response(error: BaseException) -> FaultKind:
+    name, module = type(error).__name__, type(error).__module__.partition(".")[0]
+    if (outage := outage_of(error, is_model_call=True)) is not None:
+        return outage.kind
+    if isinstance(error, VerifierUnavailable):
+        return FaultKind.UNAVAILABLE
+    # boto3 tries to parse a truncated body as if it were complete.
+    is_broken = "connection" in name.lower() or name == "ResponseParserError"
+    if isinstance(error, OSError) or module in _TRANSPORTS or is_broken:
+        return FaultKind.CONNECTION
+    is_unparsable = isinstance(error, (ValueError, AttributeError, LookupError, TypeError))
+    return FaultKind.MALFORMED if is_unparsable else FaultKind.OTHER
 
 
 def is_shared_context_full(fault: VerifierFault) -> bool:
-    """Return whether llama.cpp aborted a request because its shared context was full.
-
-    In llama.cpp, concurrent requests share one context window.
-    """
-    return fault.kind is FaultKind.OVERLOADED and bool(_SHARED_CONTEXT_FULL.search(fault.message))
-
-
-def fault_of_raise(error: BaseException, source: str) -> VerifierFault:
-    """Convert an exception to a fault, for requests without a readable response."""
-    name, module = type(error).__name__.lower(), type(error).__module__.partition(".")[0]
-    outage = outage_of(error, is_model_call=True)
-    kind = FaultKind.OTHER
-    if outage is not None:
-        kind = outage.kind
-    elif isinstance(error, VerifierUnavailable):
-        kind = FaultKind.UNAVAILABLE
-    elif isinstance(error, OSError) or module in _TRANSPORTS or "connection" in name:
-        kind = FaultKind.CONNECTION
-    elif isinstance(error, (ValueError, AttributeError, LookupError, TypeError)):
-        # The SDK could not parse the response.
-        kind = FaultKind.MALFORMED
-    return VerifierFault(kind, _line(brief(error)), source)
+    """Return whether llama.cpp aborted a request because its shared context was full."""
+    return fault.kind is FaultKind.OVERLOADED and SHARED_CONTEXT_FULL in fault.message.lower()
 
 
 def read(reader: Callable[[Any], T], answer: Any, source: str) -> T | VerifierFault:

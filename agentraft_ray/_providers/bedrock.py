@@ -5,6 +5,7 @@ boto3 is synchronous, so calls run in a bounded thread pool.
 
 from __future__ import annotations
 
+import json
 import os
 from functools import cache, partial
 from typing import Any
@@ -13,8 +14,6 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     completion_of,
-    fault_of_raise,
-    fault_of_status,
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
@@ -25,17 +24,6 @@ from agentraft_ray.taxonomy import FaultKind, VerifierFault
 __all__ = ["BedrockClient", "open_client"]
 
 _THREAD_IDLE_S = 1.0  # The idle timeout is short, so that a run leaves no thread behind.
-_KINDS = {
-    "CredentialRetrievalError": FaultKind.UNAVAILABLE,
-    "NoAuthTokenError": FaultKind.UNAVAILABLE,
-    "NoCredentialsError": FaultKind.UNAVAILABLE,
-    # The installed boto3 is too old for a request parameter.
-    "ParamValidationError": FaultKind.BAD_REQUEST,
-    "PartialCredentialsError": FaultKind.UNAVAILABLE,
-    "ProfileNotFound": FaultKind.UNAVAILABLE,
-    # boto3 tries to parse a truncated body as if it were complete.
-    "ResponseParserError": FaultKind.CONNECTION,
-}
 
 
 async def open_client(config: ProviderConfig) -> BedrockClient:
@@ -110,7 +98,7 @@ class BedrockClient:
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send one Converse request. The endpoint enforces `timeout_s`."""
-        response = await self._call(
+        response = await self.invoke(
             "converse", _request(config, traits, system, user), "stopReason", config.endpoint
         )
         return (
@@ -127,14 +115,6 @@ class BedrockClient:
         After a cancellation, the thread keeps running until the call returns. A response without
         `required_key` counts as truncated.
         """
-        try:
-            return await self._call(operation, parameters, required_key, endpoint)
-        except Exception as error:  # noqa: BLE001 - any SDK error becomes a fault
-            return self.fault_of(error, endpoint)
-
-    async def _call(
-        self, operation: str, parameters: dict[str, Any], required_key: str, endpoint: str
-    ) -> dict[str, Any] | VerifierFault:
         call = partial(getattr(self._sdk, operation), **parameters)
         response: dict[str, Any] = await self._threads.run(call)
         return (
@@ -142,23 +122,6 @@ class BedrockClient:
             if required_key in response
             else VerifierFault(FaultKind.CONNECTION, "the response was truncated", endpoint)
         )
-
-    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
-        """Convert an exception of `send` to a fault."""
-        from botocore.exceptions import ClientError  # noqa: PLC0415
-
-        if isinstance(error, ClientError):
-            details, metadata = (
-                error.response.get("Error", {}),
-                error.response.get("ResponseMetadata", {}),
-            )
-            status, headers = metadata.get("HTTPStatusCode", 0), metadata.get("HTTPHeaders", {})
-            return fault_of_status(
-                status, details.get("Message", ""), endpoint, headers, code=details.get("Code", "")
-            )
-        fault = fault_of_raise(error, endpoint)
-        kind = _KINDS.get(type(error).__name__)
-        return fault if kind is None else VerifierFault(kind, fault.message, endpoint)
 
     async def close(self) -> None:
         """Close the client. Calls in flight run to completion."""
@@ -178,13 +141,13 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
     request["messages"] = [{"role": "user", "content": [{"text": user}]}]
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        structure = {"jsonSchema": {"schema": reply.schema_json, "name": reply.name}}
+        structure = {"jsonSchema": {"schema": json.dumps(reply.schema(traits)), "name": reply.name}}
         request["outputConfig"] = {"textFormat": {"type": "json_schema", "structure": structure}}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
         tool: dict[str, Any] = {
             "name": reply.name,
             "description": reply.purpose,
-            "inputSchema": {"json": reply.schema},
+            "inputSchema": {"json": reply.schema(traits)},
         }
         tool = {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool
         request["toolConfig"] = {

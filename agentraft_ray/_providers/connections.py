@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuard
 from agentraft_ray._providers.models import ModelTraits
+from agentraft_ray._util.outages import CREDENTIAL_FAULTS, model_fault
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.limits import ProviderLimits
 
@@ -26,6 +28,10 @@ __all__ = [
     "in_verdict_scope",
     "loop_connections",
 ]
+
+T = TypeVar("T")
+
+_MAX_REQUEST_S = 600.0  # A discarded client stays open this long, for its requests in flight.
 
 
 class ProviderClient(Protocol):
@@ -51,6 +57,8 @@ class ProviderConnections:
         self._guard = guard
         self._own = LocalGuard()
         self._clients: dict[Hashable, asyncio.Future[ProviderClient]] = {}
+        self.renewed: set[Hashable] = set()  # The keys whose credentials have been rejected.
+        self._discarded: dict[ProviderClient, float] = {}  # The values are monotonic times.
         self._keeper: AsyncGenerator[None, None] | None = None
 
     @property
@@ -81,9 +89,37 @@ class ProviderConnections:
             found.add_done_callback(lambda creation: self._forget_failed(key, creation))
         return await asyncio.shield(found)
 
+    async def use(
+        self,
+        key: Hashable,
+        make: Callable[[], Awaitable[ProviderClient]],
+        send: Callable[[Any], Awaitable[T]],
+    ) -> T:
+        """Return the result of ``send(client)``.
+
+        A client reads its credentials only once, so later calls get a new client if they fail.
+        """
+        client = await self.client(key, make)
+        try:
+            return await send(client)
+        except Exception as error:
+            if model_fault(error) in CREDENTIAL_FAULTS and client not in self._discarded:
+                self._discarded[client] = time.monotonic()
+                self._clients.pop(key, None)
+                self.renewed.add(key)
+                await self._close_discarded(_MAX_REQUEST_S)
+            raise
+
+    async def _close_discarded(self, min_age_s: float) -> None:
+        for client, since in list(self._discarded.items()):
+            if time.monotonic() - since >= min_age_s:
+                await client.close()
+                self._discarded.pop(client, None)
+
     async def close(self) -> None:
         """Close all clients. Later calls create new ones."""
         clients, self._clients = list(self._clients.values()), {}
+        await self._close_discarded(0.0)
         for creation in clients:
             if creation.done() and not creation.cancelled() and creation.exception() is None:
                 await creation.result().close()

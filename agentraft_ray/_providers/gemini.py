@@ -8,14 +8,11 @@ from typing import Any
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
-    fault_of_raise,
-    fault_of_status,
     read_sdk_response,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.registry import api_key_for
-from agentraft_ray._util.outages import duration_s
-from agentraft_ray.taxonomy import FaultKind, VerifierFault
+from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["GeminiClient", "open_client"]
 
@@ -56,14 +53,6 @@ class GeminiClient:
         )
         return read_sdk_response("gemini", response, config.endpoint)
 
-    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
-        """Convert an exception of `send` to a fault."""
-        from google.genai import errors  # noqa: PLC0415
-
-        if isinstance(error, errors.APIError):
-            return _fault(error, endpoint)
-        return fault_of_raise(error, endpoint)
-
     async def close(self) -> None:
         """Close the SDK's connections."""
         await self._sdk.aio.aclose()
@@ -81,7 +70,7 @@ class GeminiClient:
                 response_mime_type=None
                 if traits.mechanism is Mechanism.PROMPT
                 else "application/json",
-                response_json_schema=config.reply.schema
+                response_json_schema=config.reply.schema(traits)
                 if traits.mechanism is Mechanism.SCHEMA
                 else None,
                 thinking_config=self._thinking(traits),
@@ -97,27 +86,3 @@ class GeminiClient:
                 return self._types.ThinkingConfig(thinking_level=self._types.ThinkingLevel.MINIMAL)
             case _:
                 return None
-
-
-def _fault(error: Any, endpoint: str) -> VerifierFault:
-    """Convert an API error to a fault, using the reason, quota and delay in its details."""
-    body = error.details.get("error", {}) if isinstance(error.details, dict) else {}
-    details = [item for item in body.get("details") or () if isinstance(item, dict)]
-    delays = [duration_s(str(detail["retryDelay"])) for detail in details if "retryDelay" in detail]
-    reasons = [str(detail["reason"]) for detail in details if "reason" in detail]
-    headers = getattr(error.response, "headers", None) or {}
-    code = reasons[0] if reasons else error.status or ""
-    fault = fault_of_status(
-        error.code or 0,
-        error.message or "",
-        endpoint,
-        headers,
-        code=code,
-        after_s=delays[0] if delays else None,
-    )
-    quotas = str([detail.get("violations") for detail in details])
-    if fault.kind is FaultKind.RATE_LIMITED and "PerDay" in quotas:
-        return VerifierFault(
-            FaultKind.QUOTA, fault.message, endpoint, fault.retry_after_s, fault.status
-        )
-    return fault

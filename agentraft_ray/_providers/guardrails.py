@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from agentraft_ray._providers import call
-from agentraft_ray._providers.base import ProviderConfig, read
+from agentraft_ray._providers.base import ProviderConfig, fault_of, read
 from agentraft_ray._providers.bedrock import BedrockClient
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
@@ -108,18 +108,19 @@ async def apply_guardrail(
     }
 
     async def send(client: BedrockClient, _timeout_s: float) -> Assessment | VerifierFault:
-        response = await client.invoke("apply_guardrail", parameters, "action", config.endpoint)
-        if not isinstance(response, VerifierFault):
-            return read(_assessment, response, config.endpoint)
-        if (
-            response.status in (400, 429)
-            and _TOO_LARGE.search(response.message)
-            and not _RATE.search(response.message)
-        ):
+        try:
+            response = await client.invoke("apply_guardrail", parameters, "action", config.endpoint)
+        except Exception as error:
+            fault = fault_of(error, config.endpoint)
+            is_too_large = _TOO_LARGE.search(fault.message) and not _RATE.search(fault.message)
+            if fault.status not in (400, 429) or not is_too_large:
+                raise
             return VerifierFault(
-                FaultKind.TOO_LONG, response.message, response.source, None, response.status
+                FaultKind.TOO_LONG, fault.message, fault.source, None, fault.status
             )
-        return response
+        if isinstance(response, VerifierFault):
+            return response
+        return read(_assessment, response, config.endpoint)
 
     return await call(config, send, timeout_s)
 

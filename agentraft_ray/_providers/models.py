@@ -1,7 +1,7 @@
 """The default model of each provider, and the request options that each model needs.
 
 No other module names a model. An unknown model gets the options of the newest related models. If
-its server rejects an option with status 400, `adapted` removes that option from later requests.
+its server rejects a request, `adapted` selects the options to try next.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import NamedTuple
 __all__ = [
     "BEDROCK_ID",
     "DEFAULT_MODELS",
+    "TOOL_PROVIDERS",
     "Mechanism",
     "ModelTraits",
     "Thinking",
@@ -64,6 +65,7 @@ class ModelTraits(NamedTuple):
             `thinking`.
         template_options: Whether the server may accept ``chat_template_kwargs``, as llama.cpp and
             vLLM do.
+        string_formats: Whether to send a schema with the keyword ``format``.
     """
 
     mechanism: Mechanism
@@ -73,6 +75,7 @@ class ModelTraits(NamedTuple):
     new_limit: bool = False
     ran_out_thinking: bool = False
     template_options: bool = False
+    string_formats: bool = False
 
     @property
     def needs_thinking_tokens(self) -> bool:
@@ -153,28 +156,16 @@ _MODEL_TRAITS["compatible"] = (
     ("", _SCHEMA._replace(thinking=Thinking.OFF, template_options=True)),
 )
 
-# Patterns that identify the rejected option in the message of a 400 response.
-_FORMAT_WORDS = re.compile(
-    r"response_?format|json_?schema|output_?(?:config|format)|text_?format|structured.?output|"
-    r"guided|response_?mime",
-    re.IGNORECASE,
-)
-_TOOL_WORDS = re.compile(r"tool", re.IGNORECASE)
 _THINKING_WORDS = re.compile(r"think|reasoning|effort", re.IGNORECASE)
-_LESS_STRICT: dict[str, dict[Mechanism, Mechanism]] = {
-    "openai": {Mechanism.SCHEMA: Mechanism.JSON, Mechanism.JSON: Mechanism.PROMPT},
-    "gemini": {Mechanism.SCHEMA: Mechanism.JSON, Mechanism.JSON: Mechanism.PROMPT},
-    "anthropic": {
-        Mechanism.SCHEMA: Mechanism.STRICT_TOOL,
-        Mechanism.STRICT_TOOL: Mechanism.TOOL,
-        Mechanism.TOOL: Mechanism.PROMPT,
-    },
-    "bedrock": {
-        Mechanism.SCHEMA: Mechanism.STRICT_TOOL,
-        Mechanism.STRICT_TOOL: Mechanism.TOOL,
-        Mechanism.TOOL: Mechanism.PROMPT,
-    },
+_SYSTEM_WORDS = re.compile(r"system|developer instruction", re.IGNORECASE)
+_WEAKER_MODE = {Mechanism.SCHEMA: Mechanism.JSON, Mechanism.JSON: Mechanism.PROMPT}
+_WEAKER_TOOL = {
+    Mechanism.SCHEMA: Mechanism.STRICT_TOOL,
+    Mechanism.STRICT_TOOL: Mechanism.TOOL,
+    Mechanism.TOOL: Mechanism.PROMPT,
 }
+# These providers have no JSON mode, and their structured output accepts only strict schemas.
+TOOL_PROVIDERS = ("anthropic", "bedrock")
 
 
 def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTraits:
@@ -187,16 +178,17 @@ def traits_of(provider: str, model: str, *, compatible: bool = False) -> ModelTr
 
 
 def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | None:
-    """Return the traits without the option that a 400 response rejects.
+    """Return the options to try after a request was rejected, or None if none are left.
 
-    Return None if the error message mentions no known option.
+    They omit the option that the error message names, or else have a weaker output format.
     """
     if traits.temperature and "temperature" in message:
         return traits._replace(temperature=False)
-    if "max_completion_tokens" in message or (
-        "max_tokens" in message and "not supported" in message
+    if provider == "openai" and (
+        "max_completion_tokens" in message
+        or ("max_tokens" in message and "not supported" in message)
     ):
-        return traits._replace(new_limit=not traits.new_limit) if provider == "openai" else None
+        return traits._replace(new_limit=not traits.new_limit)
     if (
         traits.template_options
         and traits.ran_out_thinking
@@ -207,15 +199,12 @@ def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | N
         return traits._replace(
             thinking=Thinking.LEAST if traits.thinking is Thinking.OFF else Thinking.AS_IS
         )
-    is_about_form = _FORMAT_WORDS.search(message) or (
-        traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL) and _TOOL_WORDS.search(message)
-    )
-    weaker = _LESS_STRICT[provider].get(traits.mechanism)
-    if is_about_form and weaker is not None:
-        return traits._replace(mechanism=weaker)
-    if traits.system and "system" in message.lower():
+    if traits.system and _SYSTEM_WORDS.search(message):
         return traits._replace(system=False)
-    return None
+    if traits.string_formats:
+        return traits._replace(string_formats=False)
+    weaker = (_WEAKER_TOOL if provider in TOOL_PROVIDERS else _WEAKER_MODE).get(traits.mechanism)
+    return None if weaker is None else traits._replace(mechanism=weaker)
 
 
 def bills_search_per_prompt(model: str) -> bool:

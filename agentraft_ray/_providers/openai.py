@@ -13,8 +13,6 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     SdkClient,
-    fault_of_raise,
-    fault_of_status,
     read_sdk_response,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
@@ -47,7 +45,8 @@ class OpenAIClient(SdkClient):
             else "max_tokens": config.output_token_limit(traits)
         }
         if traits.mechanism is Mechanism.SCHEMA:
-            schema = {"name": config.reply.name, "schema": config.reply.schema, "strict": True}
+            reply = config.reply
+            schema = {"name": reply.name, "schema": reply.schema(traits), "strict": reply.is_strict}
             options["response_format"] = {"type": "json_schema", "json_schema": schema}
         elif traits.mechanism is Mechanism.JSON:
             options["response_format"] = {"type": "json_object"}
@@ -67,22 +66,3 @@ class OpenAIClient(SdkClient):
             **options,
         )
         return read_sdk_response("openai_chat", response, config.endpoint)
-
-    def fault_of(self, error: Exception, endpoint: str) -> VerifierFault:
-        """Convert an exception of `send` to a fault."""
-        import openai  # noqa: PLC0415
-
-        if isinstance(error, openai.APIStatusError):
-            # Some servers repeat the HTTP status as the error code.
-            code = next(
-                (value for value in (error.code, error.type) if value and not str(value).isdigit()),
-                "",
-            )
-            return fault_of_status(
-                error.status_code,
-                error.message,
-                endpoint,
-                error.response.headers,
-                code=str(code),
-            )
-        return fault_of_raise(error, endpoint)

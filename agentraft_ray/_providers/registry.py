@@ -29,6 +29,7 @@ __all__ = [
     "base_url_in",
     "check_base_url",
     "choose",
+    "default_model_problem",
     "find",
     "is_default_server",
     "secrets_of",
@@ -162,8 +163,22 @@ def is_default_server(config: ProviderConfig, environ: Mapping[str, str]) -> boo
         return True
     if (url := _url_in(config.provider, environ)) is not None:
         return config.base_url.rstrip("/") == url.rstrip("/")
-    host = urlsplit(config.base_url).hostname
-    return f".{host}".endswith(f".{_DOMAINS[config.provider]}")
+    return _is_official(config.provider, config.base_url)
+
+
+def _is_official(provider: str, url: str) -> bool:
+    return f".{urlsplit(url).hostname}".endswith(f".{_DOMAINS[provider]}")
+
+
+def default_model_problem(provider: str, environ: Mapping[str, str]) -> str:
+    """Return an error message if `environ` redirects a provider to another server, or else ""."""
+    url = _url_in(provider, environ) if provider in PROVIDERS else None
+    if url is None or _is_official(provider, url):
+        return ""
+    return (
+        f"needs the name of a model, because {' or '.join(_URL_VARIABLES[provider])} selects "
+        f"another server: set {MODEL_VARIABLE} or pass model="
+    )
 
 
 def api_key_for(config: ProviderConfig, environ: Mapping[str, str]) -> str | None:
@@ -213,6 +228,9 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
         _warn_once(name)
         return None
     found = _found(name, environ)
+    if not found.model and (problem := default_model_problem(name, environ)):
+        _log_once(f"Outputs are verified by rules only. The {name} verifier {problem}.")
+        return None
     _warn_about_destination(found, environ)
     return found
 
@@ -269,6 +287,8 @@ def _check_forced(name: str, environ: Mapping[str, str]) -> None:
         )
     else:
         problem = provider.missing(environ, has_key=base_url_in(name, environ) is not None)
+        if not problem and not _found(name, environ).model:
+            problem = default_model_problem(name, environ)
     if not problem:
         return
     raise VerifierUnavailable(f"{setting} {problem}", provider=name)
@@ -278,15 +298,18 @@ def _warn_about_destination(found: FoundModel, environ: Mapping[str, str]) -> No
     """Warn once per destination that outputs go to an automatically selected provider."""
     model = found.model or DEFAULT_MODELS[found.provider]
     destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
-    if destination in _warned:
-        return
-    _warned.add(destination)
-    _log.warning(
-        "No verifier was specified, and credentials for %s are in the environment. Task inputs, "
-        "step outputs and tool calls will be sent to %s for verification. To keep them local, set "
-        "%s=none or pass verifier= to wrap(). To accept this and hide the warning, set %s=%s.",
-        *(found.provider, destination, PROVIDER_VARIABLE, PROVIDER_VARIABLE, found.provider),
+    _log_once(
+        f"No verifier was specified, and credentials for {found.provider} are in the environment. "
+        f"Task inputs, step outputs and tool calls will be sent to {destination} for verification. "
+        f"To keep them local, set {PROVIDER_VARIABLE}=none or pass verifier= to wrap(). To accept "
+        f"this and hide the warning, set {PROVIDER_VARIABLE}={found.provider}."
     )
+
+
+def _log_once(warning: str) -> None:
+    if warning not in _warned:
+        _warned.add(warning)
+        _log.warning("%s", warning)
 
 
 def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:

@@ -22,20 +22,22 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from agentraft_ray._util.model_errors import CLIENT_ERRORS, kind_of_response, status_of_code
 from agentraft_ray.taxonomy import FaultKind
 
 __all__ = [
+    "CREDENTIAL_FAULTS",
+    "FINAL_FAULTS",
     "OVERLOADS",
     "SCOPE",
     "Outage",
     "causes_of",
     "duration_s",
-    "endpoint_of",
     "http_response_of",
-    "is_bedrock_error",
     "is_model_error",
-    "is_overload_status",
+    "model_fault",
     "outage_of",
+    "requested_delay_s",
     "retry_after_s",
 ]
 
@@ -47,6 +49,10 @@ OVERLOADS = frozenset(
     {FaultKind.RATE_LIMITED, FaultKind.OVERLOADED, FaultKind.TIMEOUT, FaultKind.BUSY}
 )
 """The faults that fewer concurrent requests can prevent."""
+CREDENTIAL_FAULTS = frozenset({FaultKind.AUTH, FaultKind.UNAVAILABLE})
+"""The faults that other credentials can prevent."""
+FINAL_FAULTS = frozenset({FaultKind.TOO_LONG, FaultKind.FILTERED})
+"""The faults that recur whenever a model receives the same input."""
 
 
 class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -70,8 +76,8 @@ class Outage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def needs_operator(self) -> bool:
-        """Whether waiting cannot help, because the key is invalid or the model is unknown."""
-        return self.kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST)
+        """Whether waiting cannot help, because the credentials or the model name are wrong."""
+        return self.kind in {*CREDENTIAL_FAULTS, FaultKind.UNKNOWN_MODEL, FaultKind.BAD_REQUEST}
 
 
 # The kind of fault that an exception class indicates, and whether the request may have been sent.
@@ -157,25 +163,8 @@ _GRPC = {
 }
 
 _REFUSED = {429: FaultKind.RATE_LIMITED, 503: FaultKind.OVERLOADED}
-# Other services use these statuses differently. For example, 402 is a declined card.
-_REFUSED_BY_MODELS = {**_REFUSED, 402: FaultKind.QUOTA, 529: FaultKind.OVERLOADED}
-# The codes, in lower case, of the outages that model providers report after HTTP status 200.
-_STREAM_CODES = {
-    code: kind
-    for kind, codes in {
-        FaultKind.RATE_LIMITED: "429 rate_limit_error rate_limit_exceeded throttlingexception",
-        FaultKind.QUOTA: "402 billing_error insufficient_quota",
-        FaultKind.OVERLOADED: (
-            "503 529 overloaded_error server_is_overloaded service_unavailable_error "
-            "serviceunavailableexception"
-        ),
-        FaultKind.TIMEOUT: "408 504 timeout_error vector_store_timeout modeltimeoutexception",
-        FaultKind.SERVER_ERROR: (
-            "500 502 api_error server_error internalserverexception modelstreamerrorexception"
-        ),
-    }.items()
-    for code in codes.split()
-}
+_MAY_HAVE_ACTED = (FaultKind.TIMEOUT, FaultKind.SERVER_ERROR)
+_NO_OUTAGES = FINAL_FAULTS | {FaultKind.BAD_REQUEST, FaultKind.MALFORMED, FaultKind.REFUSED}
 _MODEL_CLIENTS = (
     "agentraft_ray._providers",
     "anthropic",
@@ -193,6 +182,7 @@ _BEDROCK_OPERATIONS = ("Converse", "InvokeModel")
 _TIMEOUT_STATUSES = frozenset({408, 504})
 _PERMANENT_STATUSES = frozenset({501, 505, 511})  # Retrying never helps with these statuses.
 _QUOTA = re.compile(r"quota|billing|spend_limit", re.IGNORECASE)
+_RETRY_DELAY = re.compile(r"""retryDelay['"]: ?['"]([\d.]+s)""")  # in the body of Gemini's errors
 _THROTTLED = re.compile(
     r"throttl|too ?many ?requests|slow ?down|request ?limit ?exceeded|"
     r"provisionedthroughputexceeded",
@@ -215,21 +205,27 @@ _MAX_CAUSES = 10
 _MAX_RETRY_AFTER_S = 24 * 3600.0
 
 
-def is_bedrock_error(error: BaseException) -> bool:
-    """Return True if boto3 raised the exception for a model call."""
-    return str(getattr(error, "operation_name", "")).startswith(_BEDROCK_OPERATIONS)
-
-
 def is_model_error(error: BaseException) -> bool:
     """Return True if the client of a model provider raised the exception."""
-    return is_bedrock_error(error) or any(
+    return str(_read(error, "operation_name")).startswith(_BEDROCK_OPERATIONS) or any(
         kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__
     )
 
 
-def is_overload_status(status: int) -> bool:
-    """Return True if a model server's HTTP status means that it has too many requests."""
-    return _REFUSED_BY_MODELS.get(status) in OVERLOADS
+def model_fault(error: BaseException) -> FaultKind | None:
+    """Classify the exception of a model call, or return None unless the provider reported it."""
+    code, response = _code_of(error), http_response_of(error)
+    if response is None and not (code and is_model_error(error)):
+        # Anthropic's SDK reports missing credentials only when a request is made.
+        lacks_key = isinstance(error, TypeError) and "resolve authentication" in str(error)
+        return FaultKind.UNAVAILABLE if lacks_key else CLIENT_ERRORS.get(type(error).__name__)
+    body = _read(error, "body") or _read(_read(error, "response"), "text")
+    return kind_of_response(
+        status_of_code(code) if response is None else response[0],
+        code,
+        str(error),
+        str(body) if isinstance(body, str | Mapping) else "",
+    )
 
 
 def outage_of(
@@ -238,8 +234,9 @@ def outage_of(
     """Return the outage that caused `error`, or None if `error` has another cause.
 
     Bugs in the code and permanently rejected requests are not outages. Neither are the exceptions
-    whose `id` is in `ignored`. The statuses of model providers apply if `is_model_call` is set or a
-    provider's client raised the error.
+    whose `id` is in `ignored`. `model_fault` decides if `is_model_call` is set or a provider's
+    client raised the error. An invalid key or unknown model is an outage, because it affects every
+    run.
 
     >>> outage_of(ConnectionRefusedError(111, "Connection refused")).is_harmless
     True
@@ -258,12 +255,12 @@ def outage_of(
             )
         if isinstance(cause, ssl.SSLCertVerificationError):
             return None
-        endpoint = endpoint or endpoint_of(cause)
-        is_model_call = is_model_call or is_model_error(cause)
-        answer = http_response_of(cause)
-        if answer is not None:
-            refused = _REFUSED_BY_MODELS if is_model_call else _REFUSED
-            return _outage_of_response(cause, *answer, endpoint, refused)
+        endpoint = endpoint or _endpoint_of(cause)
+        classify = model_fault if is_model_call or is_model_error(cause) else _service_fault
+        if reported := classify(cause):
+            is_harmless = reported not in _MAY_HAVE_ACTED
+            outage = Outage(reported, is_harmless, endpoint, requested_delay_s(cause))
+            return None if reported in _NO_OUTAGES else outage
         classification = _classify(cause)
         if classification is not None and (found is None or classification[1] is not None):
             found = cause, classification
@@ -272,7 +269,7 @@ def outage_of(
     if found is None:
         return None
     kind, was_sent = found[1]
-    return Outage(kind, was_sent is False, endpoint or endpoint_of(found[0]))
+    return Outage(kind, was_sent is False, endpoint or _endpoint_of(found[0]))
 
 
 def _most_severe(parts: list[Outage | None]) -> Outage | None:
@@ -311,19 +308,15 @@ def causes_of(error: BaseException, ignored: Collection[int] = ()) -> Iterator[B
         current = cause
 
 
-def _stream_fault(error: BaseException) -> FaultKind | None:
-    """Return the kind of outage that a model provider reported inside a response, or None."""
+def _code_of(error: BaseException) -> str:
+    """Return the service's code for an error, or ""."""
     response = _read(error, "response")
-    codes = [_read(error, "code"), _read(error, "type")]
-    if isinstance(response, Mapping):  # botocore
-        codes.append((response.get("Error") or {}).get("Code"))
-    return next(filter(None, (_STREAM_CODES.get(str(code).lower()) for code in codes)), None)
+    if isinstance(response, Mapping) and isinstance(details := response.get("Error"), Mapping):
+        return str(details.get("Code", ""))  # botocore
+    return str(_read(error, "code") or _read(error, "type") or "")
 
 
 def _classify(error: BaseException) -> _Classification | None:
-    if is_model_error(error) and (fault := _stream_fault(error)):
-        # The provider has rejected the request, as it does with the corresponding HTTP status.
-        return fault, fault not in _REFUSED_BY_MODELS.values()
     if isinstance(error, OSError) and error.errno in _UNSENT_ERRNOS:
         return _UNSENT
     name = _grpc_status(error)
@@ -387,41 +380,40 @@ def http_response_of(error: BaseException) -> tuple[int, Any] | None:
     return None
 
 
-def _outage_of_response(
-    error: BaseException, status: int, headers: Any, endpoint: str, refused: Mapping[int, FaultKind]
-) -> Outage | None:
-    """Return the outage that an HTTP error response indicates, or None if it is permanent."""
-    response = _read(error, "response")
-    error_body = response.get("Error") if isinstance(response, Mapping) else None
-    code = str(
-        error_body.get("Code", "")
-        if isinstance(error_body, Mapping)
-        else _read(error, "code") or ""
-    )
-    kind = refused.get(status)
+def _service_fault(error: BaseException) -> FaultKind | None:
+    """Classify the error response of a service other than a model, or return None if it has none.
+
+    Such services use statuses differently. For example, 402 is a declined card.
+    """
+    if (response := http_response_of(error)) is None:
+        return None
+    status, code = response[0], _code_of(error)
     if _THROTTLED.search(code):
-        kind = FaultKind.RATE_LIMITED
-    elif kind is not None and _QUOTA.search(code):
-        kind = FaultKind.QUOTA
-    if kind is None:
-        if (status < 500 and status not in _TIMEOUT_STATUSES) or status in _PERMANENT_STATUSES:
-            return None
-        kind = FaultKind.TIMEOUT if status in _TIMEOUT_STATUSES else FaultKind.SERVER_ERROR
-    wait_s = None
-    if headers is not None:
-        with contextlib.suppress(AttributeError, TypeError, ValueError):
-            wait_s = retry_after_s(
-                {str(name).lower(): str(value) for name, value in headers.items()}
-            )
-    requested_s = min(wait_s, _MAX_RETRY_AFTER_S) if wait_s else None
-    return Outage(kind, status in refused or kind is FaultKind.RATE_LIMITED, endpoint, requested_s)
+        return FaultKind.RATE_LIMITED
+    if status in _REFUSED:
+        return FaultKind.QUOTA if _QUOTA.search(code) else _REFUSED[status]
+    if status in _TIMEOUT_STATUSES:
+        return FaultKind.TIMEOUT
+    is_permanent = status < 500 or status in _PERMANENT_STATUSES
+    return FaultKind.BAD_REQUEST if is_permanent else FaultKind.SERVER_ERROR
+
+
+def requested_delay_s(error: BaseException) -> float | None:
+    """Return the retry delay in seconds that an error's headers or body request, or None."""
+    wait_s, response = None, http_response_of(error)
+    headers: Any = response and response[1]
+    with contextlib.suppress(AttributeError, TypeError, ValueError):
+        wait_s = retry_after_s({str(name).lower(): str(value) for name, value in headers.items()})
+    if not wait_s and is_model_error(error) and (delay := _RETRY_DELAY.search(str(error))):
+        wait_s = duration_s(delay[1])
+    return min(wait_s, _MAX_RETRY_AFTER_S) if wait_s else None
 
 
 def _is_status(value: Any) -> TypeGuard[int]:
     return isinstance(value, int) and not isinstance(value, bool) and 400 <= value < 600
 
 
-def endpoint_of(error: BaseException) -> str:
+def _endpoint_of(error: BaseException) -> str:
     """Return the host and port of the failed request, or "" if they are unknown."""
     holders = (
         _read(error, "request"),

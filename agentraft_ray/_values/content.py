@@ -7,6 +7,7 @@ import functools
 import json
 import math
 import re
+import sys
 import unicodedata
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any
@@ -242,8 +243,17 @@ def composed(text: str) -> str:
     return text if text.isascii() else unicodedata.normalize("NFC", text).translate(_HYPHENS)
 
 
-def strict_json(text: str, *, control_characters: bool = False) -> Any:
-    """Parse JSON strictly.
+class _WrittenFloat(float):
+    """A float whose `str` is its JSON text, so that a `Decimal` made from it has every digit."""
+
+    digits: str
+
+    def __str__(self) -> str:
+        return self.digits
+
+
+def strict_json(text: str, *, control_characters: bool = False, keeps_digits: bool = False) -> Any:
+    """Parse JSON strictly. With `keeps_digits`, the `str` of a float has all its digits.
 
     Raises:
         ValueError: The text is invalid JSON, is nested too deeply, or contains NaN, an infinity or
@@ -254,14 +264,14 @@ def strict_json(text: str, *, control_characters: bool = False) -> Any:
             text,
             strict=not control_characters,
             parse_constant=_reject_constant,
-            parse_float=_finite,
+            parse_float=_written if keeps_digits else _finite,
             object_pairs_hook=_unique_keys,
         )
     except RecursionError:
         raise ValueError("the JSON is nested too deeply") from None
 
 
-def data_of(text: str) -> Any:
+def data_of(text: str, *, keeps_digits: bool = False) -> Any:
     """Parse JSON, allowing a surrounding code fence and raw line breaks in strings.
 
     Raises:
@@ -270,7 +280,7 @@ def data_of(text: str) -> Any:
     text = text.removeprefix("\N{BYTE ORDER MARK}").strip()
     if text.startswith("```") and text.endswith("```"):
         text = re.sub(r"\A(?:[\w ]*\r?\n|(?i:json))", "", text.strip("`"))
-    return strict_json(text, control_characters=True)
+    return strict_json(text, control_characters=True, keeps_digits=keeps_digits)
 
 
 def structured(output: Any) -> Any:
@@ -292,6 +302,14 @@ def _finite(digits: str) -> float:
     value = float(digits)
     if not math.isfinite(value):
         raise ValueError(f"the number {digits} is too large for a float")
+    return value
+
+
+def _written(digits: str) -> float:
+    if len(digits) <= sys.float_info.dig:
+        return _finite(digits)
+    value = _WrittenFloat(_finite(digits))
+    value.digits = digits
     return value
 
 

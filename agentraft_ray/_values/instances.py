@@ -436,13 +436,27 @@ class _Pydantic(Family):
         from pydantic import ValidationError  # noqa: PLC0415 - already loaded, because a model exists
 
         try:
-            instance = kind.model_validate(arguments, by_alias=True, by_name=True)
+            instance = _validated_model(kind, arguments)
         except ValidationError as error:
             raise TypeMismatch(
                 *map(_flaw, error.errors(include_url=False, include_context=False))
             ) from None
         _reject_misread(instance, arguments)
         return instance
+
+
+def _validated_model(kind: Any, data: Any) -> Any:
+    """Create a pydantic model. A strict model accepts a date, enum or tuple only as JSON text."""
+    try:
+        return kind.model_validate(data, by_alias=True, by_name=True)
+    except ValueError as error:
+        try:
+            text = json.dumps(data)
+        except (TypeError, ValueError):
+            raise error from None
+    kind.model_validate_json(text, by_alias=True, by_name=True)
+    # The JSON validator rounds decimals to floats.
+    return kind.model_validate(data, strict=False, by_alias=True, by_name=True)
 
 
 def _private_of(kind: Any, known: Mapping[str, Any] | None) -> dict[str, Any]:

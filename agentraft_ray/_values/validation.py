@@ -623,6 +623,7 @@ def _of_data(kind: Any, value: Any) -> Any:
             and not isinstance(value, bool)
             and (isinstance(value, str) or kind is decimal.Decimal)
         ):
+            value = str(value) if isinstance(value, float) else value
             return _duration(value) if kind is dt.timedelta else msgspec.convert(value, kind)
     except msgspec.ValidationError as error:
         raise TypeMismatch(("", str(error).replace("`", ""))) from None

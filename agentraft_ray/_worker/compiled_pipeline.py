@@ -55,6 +55,7 @@ from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
+from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier
 
 __all__ = [
     "ROLLBACK_DEPTH",
@@ -108,12 +109,14 @@ class StepFunction:
     Attributes:
         is_async: Whether the function runs on the event loop.
         key: The `Vote.key` of the step, if it has one.
+        voters_by_model: The voters whose responses have reported each model in this process.
     """
 
     fn: Callable[[StepContext], Any]
     output_type: OutputType
     is_async: bool
     key: Callable[[Any, Any], object] | None
+    voters_by_model: dict[str, set[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -329,6 +332,8 @@ def _own_identity(step: Step) -> str:
 
 
 def _combined(step: Step, general: Verifier) -> Verifier:
+    if isinstance(general, ImplicitVerifier) and not general.judges(step):
+        general = TieredVerifier(l1=general.l1)
     own = step.verifier
     if own is None:
         return general
@@ -387,7 +392,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 step.vote.max_samples if step.vote and not stages else 0,
                 step.version,
                 output.schema,
-                step.may_be_empty,
+                step.may_be_empty or step.is_typed,
                 stages,
                 output.keys_digest,
             )
@@ -477,7 +482,8 @@ def _check_models(high: Mapping[str, Verifier], require_model: bool) -> None:
     )
     if require_model:
         raise InvalidConfig(
-            f"{problem}. Pass verifier=TieredVerifier(l2=...), or set a provider's API key."
+            f"{problem}. Pass verifier=TieredVerifier(l2=...), or set AGENTRAFT_VERIFIER_PROVIDER "
+            "and that provider's API key."
         )
     if "high" not in _warned:
         _warned.add("high")

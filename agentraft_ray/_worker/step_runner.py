@@ -46,6 +46,7 @@ from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._providers.responses import ModelResponse
 from agentraft_ray._util.blocking import default_executor, in_thread
 from agentraft_ray._util.in_evaluation import in_evaluation
+from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
 from agentraft_ray._values.codec import encode_output
@@ -54,7 +55,7 @@ from agentraft_ray._worker.child_runs import ChildDefinitions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.journal.bridges import AttemptOver, HostLoop
 from agentraft_ray._worker.journal.execution import Execution, Recorder
-from agentraft_ray._worker.journal.failures import is_final, unavailable_service
+from agentraft_ray._worker.journal.failures import is_final
 from agentraft_ray._worker.journal.interception import Interceptor, current_interceptor
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.loop_watchdog import WatchedLoop
@@ -303,6 +304,19 @@ class RunningStep:
             await meter.budgeted.execution.budget.report_releases()
         if rejection is not None:
             raise rejection
+        if self._ctx.voter and meter.served_model:
+            self._note_voter(self._ctx.voter, meter.served_model)
+
+    def _note_voter(self, voter: str, model: str) -> None:
+        voters = self._function.voters_by_model.setdefault(model, set())
+        if len(voters) == 1 and voter not in voters:
+            _log.warning(
+                "step %r: the voters %r and %r were both answered by the model %r, so their "
+                "agreement is not independent. A local server may answer any name with the model "
+                "that it has loaded.",
+                *(self._ctx.step_name, *voters, voter, model),
+            )
+        voters.add(voter)
 
     async def _wait_if_interrupted(self) -> None:
         """Block until the host stops the step, after `Execution.interrupt` or `reject`."""
@@ -571,7 +585,7 @@ class RunningStep:
         outage = (
             None
             if error is None or final
-            else unavailable_service(error)
+            else outage_of(error)
             if execution is None
             else execution.outage_in(error)
         )

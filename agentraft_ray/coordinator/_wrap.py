@@ -57,8 +57,7 @@ from agentraft_ray.limits import (
 from agentraft_ray.pipeline import Pipeline
 from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.rules import RulesVerifier
-from agentraft_ray.verifier.tiered import TieredVerifier
+from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
@@ -255,9 +254,10 @@ def wrap(
             pipeline, given.verifier if verifier is None else verifier, settings, hook
         )
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
+    chosen = given.verifier if loaded_verifier is None else loaded_verifier
     compiled = compile_pipeline(
         found,
-        _verifier_or_default(given.verifier if loaded_verifier is None else loaded_verifier),
+        _verifier_or_default(chosen, found),
         settings,
         plain,
     )
@@ -302,9 +302,8 @@ def wrap(
     def rewrap(other: Pipeline | str) -> Coordinator:
         found = import_object(other) if isinstance(other, str) else other
         _check_types(found, None, None, None)
-        return host(
-            other, compile_pipeline(found, compiled.verifier, settings, plain), owns_store=False
-        )
+        general = default_verifier(found) if chosen is None else chosen
+        return host(other, compile_pipeline(found, general, settings, plain), owns_store=False)
 
     return host(pipeline, compiled, owns_store=owns_store)
 
@@ -375,14 +374,14 @@ def pipeline_factory(
     return make_pipeline
 
 
-def _verifier_or_default(verifier: Verifier | None) -> Verifier:
+def _verifier_or_default(verifier: Verifier | None, pipeline: Pipeline) -> Verifier:
     """Return the given verifier, or the default verifier if none is given.
 
     Missing requirements of a given verifier only cause a warning, because the caller may still
     provide them before the first run.
     """
     if verifier is None:
-        found = default_verifier()
+        found = default_verifier(pipeline)
         for line in found.missing():  # Only a provider that was selected explicitly can be missing.
             raise VerifierUnavailable(line)
         return found
@@ -395,11 +394,15 @@ def _warn_about_missing(verifiers: Iterable[Verifier]) -> None:
         _log.warning("%s", line)
 
 
-def default_verifier() -> Verifier:
+def default_verifier(pipeline: Pipeline) -> Verifier:
     """Return the default verifier: rules, then the model that the environment configures."""
-    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415 - slow import
+    from agentraft_ray._providers import PROVIDER_VARIABLE  # noqa: PLC0415 - slow import
+    from agentraft_ray.verifier.llm import detect  # noqa: PLC0415
 
-    return TieredVerifier(l1=RulesVerifier(), l2=detect(os.environ))
+    if os.environ.get(PROVIDER_VARIABLE, "").strip():
+        return TieredVerifier(l2=detect(os.environ))
+    is_judged = any(map(ImplicitVerifier.judges, pipeline.block))
+    return ImplicitVerifier(l2=detect(os.environ) if is_judged else None)
 
 
 def _reject_cluster_settings(**given: object) -> None:

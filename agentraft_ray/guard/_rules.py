@@ -43,7 +43,7 @@ V = TypeVar("V", bound=Verifier)
 RuleOutcome = Literal["pass", "block", "error", "abstain", "unavailable"]
 
 _TRACE_PARAMETERS = frozenset({"trace", "_trace", "_"})
-_NEEDS_OPERATOR = (FaultKind.AUTH, FaultKind.BAD_REQUEST, FaultKind.QUOTA)
+_NEEDS_OPERATOR = (FaultKind.AUTH, FaultKind.UNKNOWN_MODEL, FaultKind.BAD_REQUEST, FaultKind.QUOTA)
 _DEFAULT_LIMITS = Limits()
 
 

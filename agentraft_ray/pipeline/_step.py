@@ -9,10 +9,12 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, Literal, TypedDict, Unpack, cast, overload
 
 from agentraft_ray._util.blocking import awaited
+from agentraft_ray._values.annotations import bare
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
@@ -157,7 +159,7 @@ class Step:
         verifier: An additional verifier for this step. Both it and the pipeline's verifier must
             pass the output.
         may_be_empty: Whether an empty output, such as an empty list, is valid. Otherwise verifiers
-            reject it.
+            reject it, unless the step `is_typed`.
         ray_options: Further Ray options for the step's workers: `memory`, `accelerator_type`,
             `label_selector` and `runtime_env`. Requires a cluster.
 
@@ -247,6 +249,21 @@ class Step:
                 f"step {self.name!r}: timeout_s must be positive, got 0. Leave it out for no "
                 "timeout."
             )
+
+    @property
+    def is_prompt(self) -> bool:
+        """Whether the step's function was created by `llm`."""
+        return "prompt_output" in getattr(self.fn, "__dict__", ())
+
+    @cached_property
+    def is_typed(self) -> bool:
+        """Whether this is a prompt or a vote that declares an output type other than `str`.
+
+        The type then decides which outputs are valid, and the rules for prose do not apply.
+        """
+        if self.is_prompt:
+            return vars(self.fn)["prompt_output"] is not str
+        return bool(self.vote) and bare(OutputType(self.fn).annotation) not in (str, Any, object)
 
     def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
         """Call the step's function directly, without verifying its output."""

@@ -352,8 +352,8 @@ class VerifyInput:
 
     @property
     def is_unexpectedly_empty(self) -> bool:
-        """Whether the output is empty and the step does not set `may_be_empty`."""
-        return is_empty(self.output) and not self.step.may_be_empty
+        """Whether the output is empty and the step is neither typed nor `may_be_empty`."""
+        return is_empty(self.output) and not (self.step.may_be_empty or self.step.is_typed)
 
 
 class settable(Generic[T_co]):  # noqa: N801 - lower case, like `property`

@@ -123,7 +123,7 @@ _LABEL = re.compile(
 # Short apologies and refusals that services and models return instead of a result. The pattern is
 # in lower case; see `_excuse`.
 _EXCUSE = re.compile(
-    r"\s*(?:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?:"
+    r"\s*(?:(?:oops|sorry|unfortunately|we'?re sorry)[^\w\n]{1,4})?(?P<error>"
     r"an? (?:\w+ ){0,2}error (?:has )?occurred(?=[.!,:]|\s*\Z| (?:while|during|processing|on our))"
     r"|something went wrong"
     r"|the server (?:encountered|returned|had) an? (?:internal )?error"
@@ -158,6 +158,11 @@ _EXCUSE = re.compile(
     r"|对不起)[，,]?(?:但)?我(?:无法|不能))"
 )
 _EXCUSE_IN_ANY_CASE = re.compile(_EXCUSE.pattern, re.IGNORECASE)
+# A prompt's reply may report a user's problem in the first person, as in "I can't open the file".
+_OWN_PROBLEM = re.compile(
+    r"\s*i(?:'m)? (?!.{0,30}\b(?:help|assist|comply|fulfil|provide|request|sorry|apolog|do th))",
+    re.IGNORECASE,
+)
 _ANY_HEAD = re.compile(
     r"\s*+(?:\{|"
     + "|".join(regex.pattern.removeprefix(r"\s*") for regex in (_REPORTED, _RAISED, _LABEL))
@@ -234,7 +239,8 @@ def failure_in(request: VerifyInput) -> _Failure | None:
     """
     output = request.output
     if isinstance(output, str):
-        return _failed_head(output, request) or _remnant(output, request)
+        failed = _refusal(output) if request.step.is_prompt else _failed_head(output, request)
+        return failed or _remnant(output, request)
     if _is_error_object(output):
         return None if _ABOUT_ERRORS.search(_goals(request)) else _Failure("an error object")
     failures = {
@@ -247,6 +253,14 @@ def failure_in(request: VerifyInput) -> _Failure | None:
         if found and not _FIELD_OF_ERRORS.search(path.rpartition(".")[2]):
             return _Failure(f"{found.what} at {escaped(path)}", found.value)
     return None
+
+
+def _refusal(reply: str) -> _Failure | None:
+    """Detect a model's refusal. A prompt calls no tool, so text about an error is a result."""
+    head = _excuse(reply) if len(reply) <= _MAX_EXCUSE_CHARS else None
+    if head is None or head["error"] or _OWN_PROBLEM.match(reply):
+        return None
+    return _Failure("a refusal", quoted(reply[: head.end()].strip()))
 
 
 def _goals(request: VerifyInput) -> str:
@@ -360,6 +374,8 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
             return None
     if found is None or _ABOUT_TEMPLATES.search(_goals(request)):
         return None
+    if request.step.is_prompt and found.group() in render(request.task.inputs):
+        return None
     return _Failure("text with a leftover template marker", quoted(found.group()))
 
 
@@ -410,10 +426,10 @@ def is_no_value(text: str, request: VerifyInput) -> bool:
     left = _MARKS.sub("", text)
     # This also covers `""`, `[]` and an ellipsis.
     is_blank = all(unicodedata.category(char)[0] in "PZC" for char in left)
-    return (
-        is_blank
-        or left.casefold() in _NO_VALUES
-        or (left == "None" and "?" not in f"{request.task.goal}{request.step.goal}")
+    if is_blank or request.step.is_prompt:
+        return is_blank
+    return left.casefold() in _NO_VALUES or (
+        left == "None" and "?" not in f"{request.task.goal}{request.step.goal}"
     )
 
 
@@ -423,6 +439,9 @@ class RulesVerifier(Verifier):
     An output is INCOMPLETE if it is empty (unless the step sets `may_be_empty`), is a failure, is
     too short or lacks a keyword. It is SCOPE_CREEP if it is too long. Lengths count the characters
     of text, or of the JSON of data, and do not apply to numbers and booleans.
+
+    Only lengths and keywords apply to a step that `is_typed`. The text of a prompt may be about an
+    error, but must not be empty, a refusal or an unfilled template.
 
     Args:
         min_length: The minimum length, in characters.
@@ -491,6 +510,12 @@ class RulesVerifier(Verifier):
 
     def verify_now(self, request: VerifyInput) -> VerificationResult:
         """Check the output against the rules, without waiting."""
+        rejection = None if request.step.is_typed else self._check_prose(request)
+        if rejection is None and self._has_limits:
+            rejection = self._check_content(request.output)
+        return self._pass if rejection is None else rejection
+
+    def _check_prose(self, request: VerifyInput) -> VerificationResult | None:
         output = request.output
         is_text = isinstance(output, str)
         has_content = is_text and output[:1].isalnum() and output[0] not in _NO_VALUE_HEADS
@@ -512,7 +537,7 @@ class RulesVerifier(Verifier):
                 f"The output must be a result, but it is {found}.",
                 (str(found),),
             )
-        return (self._check_content(output) if self._has_limits else None) or self._pass
+        return None
 
     def uses_model(self, criticality: Criticality) -> bool:
         """Return False, because this verifier uses only fixed rules."""

@@ -129,14 +129,21 @@ class SchemaVerifier(Verifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Validate the output against the schema."""
-        rejection = self.rejection_of(request.output)
+        rejection = self.rejection_of(
+            request.output, may_be_empty=not request.is_unexpectedly_empty
+        )
         if rejection is not None:
             return rejection
         return VerificationResult.ok(reasoning="the output matches the schema", verifier=self.name)
 
-    def rejection_of(self, output: Any) -> VerificationResult | None:
-        """Return the verdict on an output that does not match the schema, or None."""
-        if is_empty(output) and not isinstance(output, (dict, list, tuple)):
+    def rejection_of(self, output: Any, *, may_be_empty: bool = False) -> VerificationResult | None:
+        """Return the verdict on an output that does not match the schema, or None.
+
+        Args:
+            output: The output to validate.
+            may_be_empty: Whether None and blank text pass if the schema allows them.
+        """
+        if is_empty(output) and not may_be_empty and not isinstance(output, (dict, list, tuple)):
             return self._reject([_Flaw("", "the output is empty", True)])
         try:
             flaws = self._flaws_of(output)

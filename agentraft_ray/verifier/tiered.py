@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Literal
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.pipeline import Criticality
+from agentraft_ray.pipeline import Criticality, Step
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
 from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.base import (
@@ -214,6 +214,15 @@ class TieredVerifier(CombinedVerifier):
             "lower tier's verdict is used"
         )
         return replace(below, reasoning=reasoning.lstrip("; "))
+
+
+class ImplicitVerifier(TieredVerifier):
+    """The default verifier if nothing selects its judge. Prompts and votes use only `l1`."""
+
+    @staticmethod
+    def judges(step: Step) -> bool:
+        """Return whether a judge that nothing has selected verifies this step."""
+        return step.vote is None and not step.is_prompt
 
 
 def _is_evaded(verdict: VerificationResult) -> bool:

@@ -36,7 +36,9 @@ class Scripted(Kit):
         self.requests.append(message["body"])
         return self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
 
-    async def run(self, *replies: dict[str, Any], verifier: Any = None) -> RunResult:
+    async def run(
+        self, *replies: dict[str, Any], verifier: Any = None, **options: Any
+    ) -> RunResult:
         self.replies = list(replies)
         agent = driver_for(self.framework).step(self)
 
@@ -46,7 +48,9 @@ class Scripted(Kit):
 
         verifier = verifier or CallableVerifier(lambda _: VerificationResult.ok())
         pipeline = Pipeline([Step("agent", step, max_errors=0)])
-        return await wrap(pipeline, verifier=verifier, store="memory").run(Task("When is it?"))
+        return await wrap(pipeline, verifier=verifier, store="memory", **options).run(
+            Task("When is it?")
+        )
 
 
 @pytest.fixture
@@ -239,3 +243,26 @@ async def test_bedrock_usage_has_its_list_price(agent: Scripted) -> None:
     assert result.cost.usd == pytest.approx(float(due))
     priority = await agent.run({**ANSWER, "fields": {"serviceTier": {"type": "priority"}}})
     assert (priority.cost.tokens, priority.cost.usd) == (150, None)
+
+
+@on("openai_chat")
+async def test_request_that_never_fits_is_sent_once(agent: Scripted) -> None:
+    message = "Request too large for m on tokens per min (TPM): Limit 30000, Requested 90000."
+    result = await agent.run({"status": 429, "code": "rate_limit_exceeded", "message": message})
+    assert (result.error_kind, len(agent.requests)) == ("NonRetryableError", 1)
+
+
+@on(modes=(True,))
+async def test_exhausted_credit_makes_the_run_wait(agent: Scripted) -> None:
+    result = await agent.run(
+        {"status": 400, "message": "Your credit balance is too low."}, outage_timeout_s=0
+    )
+    assert result.status == "waiting"
+
+
+@on("converse")
+async def test_blocked_input_is_sent_once(agent: Scripted) -> None:
+    policy = {"topicPolicy": {"topics": [{"name": "a", "type": "DENY", "action": "BLOCKED"}]}}
+    fields = {"trace": {"guardrail": {"inputAssessment": {"g": policy}}}}
+    result = await agent.run({"text": "No.", "stop": "guardrail_intervened", "fields": fields})
+    assert (result.error_kind, len(agent.requests)) == ("NonRetryableError", 1)

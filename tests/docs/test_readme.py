@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
+from agentraft_ray.testing.model_server import ModelServer, Reply
 
 README = Path(__file__).resolve().parents[2] / "README.md"
 VOTE, GUARD = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)
@@ -35,7 +35,7 @@ async def output_of(code: str, replies: list[Reply], folder: Path) -> str:
 
 
 async def test_vote_escalates_after_a_disagreement(tmp_path: Path) -> None:
-    replies = [*(Reply(text=f"{total} EUR") for total in (10, 18, 18, 18)), Reply(verdict=PASS)]
+    replies = [*(Reply(text=f"{total} EUR") for total in (10, 18, 18, 18))]
     assert await output_of(VOTE, replies, tmp_path) == "succeeded 18 EUR\n"
 
 
@@ -44,6 +44,6 @@ async def test_guard_blocks_refunds_beyond_the_total(tmp_path: Path) -> None:
         Reply(tools=(("refund", {"order_id": "A-17", "amount": amount}),))
         for amount in (150, 120, 30)
     ]
-    replies += [Reply(text="I refunded 120 EUR."), Reply(verdict=PASS)]
+    replies += [Reply(text="I refunded 120 EUR.")]
     output = await output_of(GUARD, replies, tmp_path)
     assert output == "I refunded 120 EUR. ['within_total', 'within_total']\n"

@@ -282,7 +282,7 @@ async def test_incomplete_check_never_passes(
         ),
         (Reply(status=400, code="ServiceQuotaExceededException"), FaultKind.QUOTA, 0.0),
         (Reply(status=403, message="The key secret is invalid."), FaultKind.AUTH, 0.0),
-        (Reply(status=404), FaultKind.BAD_REQUEST, 0.0),
+        (Reply(status=404), FaultKind.UNKNOWN_MODEL, 0.0),
         (
             Reply(status=429, message="Too many requests: text units per second limit exceeded."),
             FaultKind.RATE_LIMITED,

@@ -169,7 +169,8 @@ def test_unanswered_request_is_not_safe_to_retry(
 def test_permanent_http_error_is_not_an_outage(
     client: Callable[[str], None], status: int, service: str
 ) -> None:
-    assert outage_of(raised_by(lambda: client(f"{service}/{status}"))) is None
+    is_outage = client is with_openai and status in (401, 409)
+    assert (outage_of(raised_by(lambda: client(f"{service}/{status}"))) is not None) is is_outage
 
 
 def test_redis_urllib3_and_psycopg_outages_are_recognized(closed_port_url: str) -> None:

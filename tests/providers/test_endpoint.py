@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import io
 from collections.abc import Awaitable, Callable
+from urllib.error import HTTPError
 
 import pytest
 
-from agentraft_ray._providers.base import Completion, fault_of_status
+from agentraft_ray._providers.base import Completion, fault_of
 from agentraft_ray._providers.connections import (
     ProviderConnections,
     VerdictScope,
@@ -24,6 +26,12 @@ from tests.providers.helpers import count_waiting, in_flight
 Answer = Completion | VerifierFault
 DONE = Completion("fine")
 LIMITS = ProviderLimits(max_connections=2, max_waiting=3, call_timeout_s=5.0)
+
+
+def refusal(status: int, retry_after: str) -> VerifierFault:
+    error = HTTPError("http://model", status, "busy", {"Retry-After": retry_after}, io.BytesIO())
+    with error:
+        return fault_of(error, "p:m")
 
 
 @pytest.fixture(autouse=True)
@@ -106,13 +114,9 @@ async def test_overload_pauses_endpoint_only_with_retry_after() -> None:
 async def test_retry_after_in_the_past_is_ignored(named: str) -> None:
     guard, limiter = Guard(), Endpoint("p:m", LIMITS)
     for _ in range(2):
-        await limiter.ask(
-            guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": named})), 5.0
-        )
+        await limiter.ask(guard, sending(refusal(429, named)), 5.0)
     assert guard.pauses == [RATE_LIMIT_PAUSE_S, 2 * RATE_LIMIT_PAUSE_S]
-    overloaded = await limiter.ask(
-        guard, sending(fault_of_status(503, "busy", "p:m", {"Retry-After": named})), 5.0
-    )
+    overloaded = await limiter.ask(guard, sending(refusal(503, named)), 5.0)
     assert isinstance(overloaded, VerifierFault)
     assert overloaded.retry_after_s is None
 
@@ -124,9 +128,7 @@ def test_breaker_probe_ttl_exceeds_call_timeout() -> None:
 async def test_retry_after_is_capped_at_one_day() -> None:
     longest_s = 24 * 3600.0
     guard, limiter = Guard(), Endpoint("p:m", ProviderLimits())
-    answer = await limiter.ask(
-        guard, sending(fault_of_status(429, "slow down", "p:m", {"Retry-After": "1e9"})), 5.0
-    )
+    answer = await limiter.ask(guard, sending(refusal(429, "1e9")), 5.0)
     assert isinstance(answer, VerifierFault)
     assert (answer.retry_after_s, guard.pauses) == (longest_s, [longest_s])
 

@@ -64,6 +64,7 @@ async def test_live_example_uses_provider_from_environment(
 ) -> None:
     server.script = judge
     keys = dict.fromkeys(PROVIDERS[provider].credentials[0], KEY)
+    keys["AGENTRAFT_VERIFIER_MODEL"] = DEFAULT_MODELS[provider]
     code, out, err = await live(**keys, **{ADDRESSES[provider]: server.base_url(provider)})
     assert (code, out) == (0, EXPECTED_TRACE), err
     assert [(asked.provider, asked.model) for asked in server.requests] == [

@@ -5,11 +5,13 @@ from __future__ import annotations
 import datetime as dt
 import json
 from dataclasses import dataclass
+from decimal import Decimal
 from typing import Any, Literal, TypedDict
 
+import jsonschema
 import msgspec
 import pytest
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, NaiveDatetime
 
 from agentraft_ray import (
     Budget,
@@ -61,6 +63,28 @@ class Contact(TypedDict, total=False):
 
 class Tree(BaseModel):
     children: list[Tree]
+
+
+class StrictPayment(BaseModel, strict=True):
+    day: dt.date
+    pair: tuple[int, int]
+    amount: Decimal
+    share: float
+
+
+@dataclass
+class Payment:
+    day: dt.date
+    pair: tuple[int, int]
+    amount: Decimal
+    share: float
+
+
+EXTENSIBLE = {
+    "properties": {"id": {"type": "integer"}},
+    "patternProperties": {"^x-": {"type": "string"}},
+    "additionalProperties": False,
+}
 
 
 async def run(
@@ -134,25 +158,83 @@ async def test_text_has_no_format_or_system_prompt(server: ModelServer, provider
 
 
 @pytest.mark.parametrize(
-    ("output", "reply", "expected", "mechanism"),
+    ("output", "reply", "expected", "is_strict"),
     [
-        (list[int], {"value": [12]}, [12], "schema"),
-        (Literal["home", "work"], {"value": "work"}, "work", "schema"),
-        (Delivery, {"day": "2026-01-02", "to": None}, Delivery(dt.date(2026, 1, 2)), "schema"),
-        (Address.model_json_schema(), BREMEN, BREMEN, "schema"),
-        (Address.model_json_schema(), {**BREMEN, "no": 12}, {**BREMEN, "no": 12}, "schema"),
-        (Stock, {"counts": {"a": 1}}, Stock({"a": 1}), "prompt"),
-        (Contact, {"phone": "1"}, {"phone": "1"}, "prompt"),
-        (Tree, {"children": [{"children": []}]}, Tree(children=[Tree(children=[])]), "prompt"),
-        (tuple[str, int], ["a", 1], ("a", 1), "prompt"),
+        (list[int], {"value": [12]}, [12], True),
+        (Literal["home", "work"], {"value": "work"}, "work", True),
+        (Delivery, {"day": "2026-01-02", "to": None}, Delivery(dt.date(2026, 1, 2)), True),
+        (Address.model_json_schema(), BREMEN, BREMEN, True),
+        (Address.model_json_schema(), {**BREMEN, "no": 12}, {**BREMEN, "no": 12}, True),
+        ({"type": ["string", "null"]}, {"value": None}, None, True),
+        (Stock, {"counts": {"a": 1}}, Stock({"a": 1}), False),
+        (Contact, {"phone": "1"}, {"phone": "1"}, False),
+        (Tree, {"children": [{"children": []}]}, Tree(children=[Tree(children=[])]), False),
+        (tuple[str, int], {"value": ["a", 1]}, ("a", 1), False),
+        (EXTENSIBLE, {"id": 1, "x-a": "b"}, {"id": 1, "x-a": "b"}, False),
     ],
 )
-async def test_structured_output_is_used_where_it_fits(
-    server: ModelServer, output: Any, reply: Any, expected: Any, mechanism: str
+async def test_structured_output_allows_valid_values(
+    server: ModelServer, output: Any, reply: Any, expected: Any, is_strict: bool
 ) -> None:
     fenced = Reply(text=f"```json\n{json.dumps(reply)}\n```")
     result = await run(server, fenced, output=output, max_retries=0, verifier=MockVerifier())
-    assert (result.output, server.requests[0].mechanism) == (expected, mechanism), result.error
+    sent = server.requests[0].body["response_format"]["json_schema"]
+    assert (result.output, sent["strict"]) == (expected, is_strict), result.error
+    if not is_strict:
+        jsonschema.validate(reply, sent["schema"])
+
+
+async def test_open_schema_is_a_tool_for_claude(server: ModelServer) -> None:
+    result = await run(server, Reply(verdict={"phone": "1"}), output=Contact, provider="anthropic")
+    assert (result.output, server.requests[0].mechanism) == ({"phone": "1"}, "tool")
+
+
+@pytest.mark.parametrize(
+    ("provider", "mechanisms"),
+    [
+        ("openai", ["schema", "json", "prompt"]),
+        ("gemini", ["schema", "json", "prompt"]),
+        ("anthropic", ["schema", "strict_tool", "tool", "prompt"]),
+    ],
+)
+async def test_weaker_format_is_remembered_only_if_it_works(
+    server: ModelServer, provider: str, mechanisms: list[str]
+) -> None:
+    invalid, valid = Reply(status=400, message="Provider returned error"), Reply(verdict=BREMEN)
+    failed = await run(server, *[invalid] * len(mechanisms), provider=provider, max_retries=0)
+    assert failed.status == "failed"
+    assert (await run(server, invalid, valid, provider=provider, max_retries=0)).success
+    assert (await run(server, valid, provider=provider, max_retries=0)).success
+    sent = [request.mechanism for request in server.requests]
+    assert sent == [*mechanisms, *mechanisms[:2], mechanisms[1]]
+
+
+async def test_string_formats_are_dropped_before_the_schema(server: ModelServer) -> None:
+    reply = Reply(verdict={"day": "2026-01-02", "to": None})
+    assert (await run(server, Reply(status=422), reply, output=Delivery)).success
+    days = [
+        request.body["response_format"]["json_schema"]["schema"]["properties"]["day"]
+        for request in server.requests
+    ]
+    assert days == [{"type": "string", "format": "date"}, {"type": "string"}]
+
+
+@pytest.mark.parametrize("output", [NaiveDatetime, dt.time])
+async def test_local_time_is_not_forced_to_have_an_offset(server: ModelServer, output: Any) -> None:
+    await run(server, Reply(text="?"), output=output, max_retries=0)
+    assert '"format"' not in json.dumps(server.requests[0].body["response_format"])
+
+
+@pytest.mark.parametrize("output", [StrictPayment, Payment])
+async def test_strict_model_and_long_decimal(server: ModelServer, output: Any) -> None:
+    amount = "12345678901234567.891"
+    text = f'{{"day": "2026-01-02", "pair": [1, 2], "amount": {amount}, "share": {1 / 3:.20f}}}'
+    replies = Reply(text=text.replace("[1,", '["1",')), Reply(text=text)
+    result = await run(server, *replies, output=output)
+    expected = output(day=dt.date(2026, 1, 2), pair=(1, 2), amount=Decimal(amount), share=1 / 3)
+    assert (result.output, type(result.output.share)) == (expected, float)
+    assert "pair" in server.requests[1].user
+    assert "date" not in server.requests[1].user
 
 
 async def test_json_schema_is_enforced_without_structured_output(server: ModelServer) -> None:
@@ -197,9 +279,38 @@ async def test_unknown_stop_reason_is_named(server: ModelServer) -> None:
 
 
 @pytest.mark.parametrize(("output", "expected"), [(str, "12"), (int, 12)])
-async def test_reasoning_is_removed(server: ModelServer, output: Any, expected: Any) -> None:
-    replies = Reply(text="<think>It is 11"), Reply(text="<think>It is not 11.</think>\n12")
+@pytest.mark.parametrize(
+    "reasoning",
+    [
+        "<think>It is not 11.</think>\n",
+        'Is it {"value": 11}? No.\n</think>\n\n',
+        "It is not 11.</think>",
+        "[THINK]It is not 11.[/THINK]",
+        "<|channel|>analysis<|message|>Not 11.<|end|><|start|>assistant<|channel|>final<|message|>",
+        "Not 11.<|end|><|start|>assistant<|channel|>final <|constrain|>json<|message|>",
+        "analysisIt is not 11.assistantfinal",
+        "<|channel>thought\nIt is not 11.<channel|>",
+    ],
+)
+async def test_reasoning_is_removed(
+    server: ModelServer, reasoning: str, output: Any, expected: Any
+) -> None:
+    replies = Reply(text="<think>It is 11"), Reply(text=f"{reasoning}12")
     assert (await run(server, *replies, output=output)).output == expected
+
+
+@pytest.mark.parametrize(
+    ("reply", "output"),
+    [
+        ("<analysis>It is short.</analysis> Accept it.", str),
+        ("The tag </think> ends it, and `</think>` is text.", str),
+        ("It writes <think>a</think> first.", str),
+        ('{"city": "a.</think>b", "postcode": "28195"}', dict[str, str]),
+    ],
+)
+async def test_tags_in_an_answer_are_kept(server: ModelServer, reply: str, output: Any) -> None:
+    result = await run(server, Reply(text=reply), output=output)
+    assert result.output == (reply if output is str else json.loads(reply))
 
 
 CONTEXT = StepContext(

@@ -111,7 +111,7 @@ async def test_long_retry_after_returns_a_waiting_run(
         assert (waiting.status, waiting.error_kind) == ("waiting", "VerifierUnavailable")
         source = f"openai:gpt-6-luna@{server.address[7:]}"
         assert waiting.waiting_for == (
-            f"verifier:draft: {source} rate_limited: 429 error Error code: 429 - slow down",
+            f"verifier:draft: {source} rate_limited: 429 Error code: 429 - slow down",
         )
         assert waiting.resume_at is not None
         assert 3500 < waiting.resume_at - time.time() < 3700

@@ -13,8 +13,7 @@ from agentraft_ray._providers.base import (
     VERDICT_SCHEMA,
     ProviderConfig,
     StopReason,
-    fault_of_raise,
-    fault_of_status,
+    fault_of,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking, adapted, traits_of
 from agentraft_ray._providers.openai import OpenAIClient
@@ -89,19 +88,6 @@ def test_every_advice_is_used_and_abnormal_stop_reasons_are_faults() -> None:
 
 
 @pytest.mark.parametrize(
-    ("status", "kind"),
-    [
-        (418, FaultKind.BAD_REQUEST),
-        (599, FaultKind.SERVER_ERROR),
-        (301, FaultKind.MALFORMED),
-        (0, FaultKind.MALFORMED),
-    ],
-)
-def test_unknown_http_status_is_classified_by_range(status: int, kind: FaultKind) -> None:
-    assert fault_of_status(status, "", "p:m", {}).kind is kind
-
-
-@pytest.mark.parametrize(
     ("error", "kind"),
     [
         (TimeoutError(), "timeout"),
@@ -111,7 +97,7 @@ def test_unknown_http_status_is_classified_by_range(status: int, kind: FaultKind
     ],
 )
 def test_exceptions_map_to_fault_kinds(error: Exception, kind: str) -> None:
-    assert fault_of_raise(error, "p:m").kind.value == kind
+    assert fault_of(error, "p:m").kind.value == kind
 
 
 async def test_rate_limit_error_with_numeric_code_is_recognized() -> None:
@@ -130,7 +116,7 @@ async def test_rate_limit_error_with_numeric_code_is_recognized() -> None:
     client = OpenAIClient(lambda **_: sdk, openai.Timeout, config, "key")
     with pytest.raises(openai.RateLimitError) as raised:
         await client.send(config, FULL, "system", "user", 5.0)
-    fault = client.fault_of(raised.value, config.endpoint)
+    fault = fault_of(raised.value, config.endpoint)
     assert isinstance(fault, VerifierFault)
     assert (fault.kind, fault.retry_after_s) == (FaultKind.RATE_LIMITED, 7.0)
 
@@ -202,15 +188,13 @@ FULL = ModelTraits(Mechanism.SCHEMA, Thinking.OFF)
             "Unknown name responseJsonSchema: structured output is not enabled for this model",
             {"mechanism": Mechanism.JSON},
         ),
-        ("openai", "something else is wrong", None),
+        ("openai", "something else is wrong", {"mechanism": Mechanism.JSON}),
     ],
 )
 def test_option_rejected_with_400_is_removed(
-    provider: str, error_message: str, changed: dict[str, object] | None
+    provider: str, error_message: str, changed: dict[str, object]
 ) -> None:
-    assert adapted(provider, FULL, error_message) == (
-        None if changed is None else FULL._replace(**changed)
-    )  # type: ignore[arg-type]
+    assert adapted(provider, FULL, error_message) == FULL._replace(**changed)  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
 from agentraft_ray import ErrorType
-from agentraft_ray._providers import MAX_ADAPTATIONS, bedrock, complete
+from agentraft_ray._providers import bedrock, complete
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
@@ -319,7 +319,7 @@ async def test_retries_after_rejected_options_are_bounded(
         request()
     )
     assert verdict.kind is VerdictKind.FAULT
-    assert len(server.requests) <= MAX_ADAPTATIONS + 1
+    assert len(server.requests) <= 1 + len(options_named)
 
 
 @pytest.mark.parametrize("provider", PROVIDERS)

@@ -98,7 +98,7 @@ async def test_long_prompt_causes_an_abstention(server: str) -> None:
 
 @pytest.mark.parametrize(
     ("options", "kind"),
-    [({"served_name": "other"}, FaultKind.BAD_REQUEST), ({"api_key": "wrong"}, FaultKind.AUTH)],
+    [({"served_name": "other"}, FaultKind.UNKNOWN_MODEL), ({"api_key": "wrong"}, FaultKind.AUTH)],
 )
 async def test_rejected_request_is_a_fault(
     server: str, options: dict[str, str], kind: FaultKind

@@ -10,13 +10,15 @@ from typing import Any
 
 from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
 from agentraft_ray._providers.responses.values import error_in
-from agentraft_ray._util.outages import causes_of, http_response_of
+from agentraft_ray._util.outages import causes_of, http_response_of, model_fault
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputRejected
+from agentraft_ray.taxonomy import FaultKind
 
 _MAX_BODY_BYTES = 32 * 1024
 _MAX_CAUSES = 32
 _ORIGIN = "x-agentraft-error"
 _AWS_CODE = "x-amzn-errortype"
+_RATE_LIMIT = "rate_limit_exceeded"
 _ENCODING_HEADERS = ("content-encoding", "content-length", "transfer-encoding")
 # The modules that turn any exception of their HTTP client into a connection error, and retry it.
 _WRAPPERS = ("litellm.", "openai._base_client", "anthropic._base_client")
@@ -49,7 +51,11 @@ class ErrorResponse(AgentRaftError):
         headers = without_encoding(getattr(self, "headers", replayed))
         if not self.code:
             headers.pop(_AWS_CODE, None)
-        return self.status_code, {**headers, _ORIGIN: str(id(self))}, self.text.encode()
+        status, text = self.status_code, self.text
+        if (status == 429 or _RATE_LIMIT in text) and model_fault(self) is FaultKind.TOO_LONG:
+            # SDKs and frameworks would wait and repeat a request that can never fit a rate limit.
+            status, text = 400, text.replace(_RATE_LIMIT, "context_length_exceeded")
+        return status, {**headers, _ORIGIN: str(id(self))}, text.encode()
 
 
 def without_encoding(headers: Mapping[str, str]) -> dict[str, str]:

@@ -22,7 +22,8 @@ from agentraft_ray._providers.responses import (
     interpret,
 )
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._util.outages import OVERLOADS, is_overload_status, outage_of
+from agentraft_ray._util.model_errors import kind_of_response
+from agentraft_ray._util.outages import OVERLOADS, outage_of
 from agentraft_ray._util.running_step import blocked_submitter, thread_origin
 
 T = TypeVar("T")
@@ -222,7 +223,7 @@ class Exchange:
 
     def refused(self, status: int) -> None:
         """Report an error status, which ends the call without a charge."""
-        if is_overload_status(status) and (meter := inherited(current_meter)) is not None:
+        if kind_of_response(status) in OVERLOADS and (meter := inherited(current_meter)):
             meter.note_overload()
         self.abandon()
 

@@ -36,13 +36,15 @@ def read(body: Json) -> ModelResponse:
         else:
             calls.append(ToolCall(name, use.get("input")))
     reason, trace = body.get("stopReason"), body.get("trace")
-    guardrail = guardrail_of(reason, trace)
+    guardrail, usage = guardrail_of(reason, trace), _usage(body)
+    if guardrail and not trace and usage and not usage.input_tokens:
+        guardrail = "blocked_input"  # The model was not called.
     return ModelResponse(
         reason,
         text_of(blocks),
         tuple(calls),
         tuple(tools),
-        _usage(body),
+        usage,
         guardrail,
         detail="enable the guardrail's trace to accept masked text"
         if guardrail and not trace
@@ -65,16 +67,21 @@ def guardrail_of(reason: str | None, trace: object) -> Guardrail | None:
     """Return a guardrail's action. It counts as a block unless the trace shows only masking."""
     if reason != "guardrail_intervened":
         return None
-    return "masked" if set(_actions(trace)) - {"NONE"} == {"ANONYMIZED"} else "blocked"
+    actions = set(_actions(trace))
+    if ("BLOCKED", True) in actions:
+        return "blocked_input"
+    return "masked" if {name for name, _ in actions} - {"NONE"} == {"ANONYMIZED"} else "blocked"
 
 
-def _actions(trace: object) -> Iterator[str]:
+def _actions(trace: object, *, is_input: bool = False) -> Iterator[tuple[str, bool]]:
+    """Yield each action in a trace, and whether it concerns the input."""
     if isinstance(trace, Mapping):
         if "action" in trace:
-            yield str(trace["action"])
-        trace = list(trace.values())
+            yield str(trace["action"]), is_input
+        for key, item in trace.items():
+            yield from _actions(item, is_input=is_input or key in ("input", "inputAssessment"))
     for item in trace if isinstance(trace, list) else ():
-        yield from _actions(item)
+        yield from _actions(item, is_input=is_input)
 
 
 def _usage(body: Json) -> ModelUsage | None:

@@ -45,6 +45,7 @@ def read(body: Json) -> ModelResponse:
         tuple(_provider_tools(parts, grounding)),
         _usage(body, len(grounding.get("webSearchQueries") or ())),
         error=error_in(body),
+        guardrail="blocked_input" if blocked else None,
         detail=detail,
         has_thinking=any(part.get("thought") for part in parts),
     )

@@ -8,7 +8,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Literal, NamedTuple, Protocol
 
 from agentraft_ray._providers.responses.stops import TOOL_STOPS, StopReason, stop_of
-from agentraft_ray.errors import AgentRaftError, ErrorType, OutputRejected
+from agentraft_ray.errors import AgentRaftError, ErrorType, NonRetryableError, OutputRejected
 
 __all__ = [
     "Assembler",
@@ -24,7 +24,7 @@ __all__ = [
 ]
 
 Json = Mapping[str, Any]
-Guardrail = Literal["masked", "blocked"]
+Guardrail = Literal["masked", "blocked", "blocked_input"]
 
 # The description of each kind of incomplete response, and the feedback for the model.
 _PROBLEMS = {
@@ -186,7 +186,7 @@ class ModelResponse:
         provider_tools: The calls that ran at the provider.
         usage: The usage, or None unless the provider reported its final figures. The caller adds
             `base_url` and `requested_model`. Bedrock reports no model name.
-        guardrail: The action of a Bedrock guardrail, if it intervened.
+        guardrail: The action of a Bedrock guardrail or of Gemini's prompt filter, if any.
         error: The error inside the response or stream.
         detail: The provider's explanation for an incomplete response.
         has_thinking: Whether the response contains reasoning.
@@ -207,7 +207,7 @@ class ModelResponse:
         """The class of the stop reason. A response that a guardrail only masked is complete."""
         if self.error is not None:
             return StopReason.OTHER
-        if self.guardrail == "blocked":
+        if self.guardrail in ("blocked", "blocked_input"):
             return StopReason.FILTERED
         if self.guardrail == "masked" and self.reason == "guardrail_intervened":
             return StopReason.COMPLETE
@@ -252,6 +252,10 @@ class ModelResponse:
 
     def failure(self, model: str, remedy: str = "") -> AgentRaftError:
         """Return the exception for a response with a `problem`. `remedy` ends its message."""
+        if self.guardrail == "blocked_input":
+            return NonRetryableError(
+                f"A guardrail blocked the input of model {model!r}: {self.text or self.detail}"
+            )
         is_malformed = self.is_complete or self.stop is StopReason.MALFORMED
         return self.error or IncompleteResponse(
             f"{self.problem(model)} {remedy}".strip(),

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from agentraft_ray._util.outages import Outage, http_response_of
+from agentraft_ray._util.outages import Outage, http_response_of, outage_of
 from agentraft_ray._worker.effects.write_requests import is_refusal
-from agentraft_ray._worker.journal.failures import explicit_causes, unavailable_service
+from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.recording import ToolReport
 from agentraft_ray.errors import EffectNotPerformed
 from agentraft_ray.taxonomy import FaultKind
@@ -15,7 +15,7 @@ _NOT_SENT = (
     FaultKind.RATE_LIMITED,
     FaultKind.QUOTA,
     FaultKind.AUTH,
-    FaultKind.BAD_REQUEST,
+    FaultKind.UNKNOWN_MODEL,
 )
 
 
@@ -31,7 +31,7 @@ def was_refused(error: BaseException, outage: Outage | None) -> bool:
     """Return True if the failed request changed nothing, or a tool has paused for a human."""
     for cause in explicit_causes(error):
         if isinstance(cause, BaseExceptionGroup):
-            return all(was_refused(part, unavailable_service(part)) for part in cause.exceptions)
+            return all(was_refused(part, outage_of(part)) for part in cause.exceptions)
         if (response := http_response_of(cause)) is not None:
             return is_refusal(response[0])
     if outage is not None:
@@ -46,7 +46,4 @@ def _is_from_handler(error: BaseException) -> bool:
     """
     handled = {id(cause.__context__) for cause in explicit_causes(error) if cause.__cause__ is None}
     wrapped = {id(getattr(cause, "reason", None)) for cause in explicit_causes(error)}
-    return (
-        unavailable_service(error, ignored=handled - wrapped) is None
-        and unavailable_service(error) is not None
-    )
+    return outage_of(error, ignored=handled - wrapped) is None and outage_of(error) is not None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import logging
 import time
 from functools import partial
@@ -26,7 +25,6 @@ from agentraft_ray._worker.effects.lease_messages import LeaseReply
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.call import StepCall, history_of
 from agentraft_ray._worker.journal.execution import Backoff
-from agentraft_ray._worker.journal.failures import unavailable_service
 from agentraft_ray._worker.journal.questions import as_json, checked_question
 from agentraft_ray._worker.journal.recording import (
     bound_arguments,
@@ -141,15 +139,13 @@ class RuleCheck:
                 if verdict.cost is not FREE:
                     ctx.add_cost(verdict.cost, is_extra=True)
                 if verdict.outcome != "pass":
-                    verdicts[index] = self._with_outage(verdict)
+                    verdicts[index] = self._logged(verdict)
         finally:
             current_scope.reset(token)
         return verdicts
 
-    def _with_outage(self, verdict: RuleVerdict) -> RuleVerdict:
-        """Treat an invalid key or an unknown model as an outage, and log any other error."""
-        if verdict.error is not None and (outage := unavailable_service(verdict.error)):
-            return dataclasses.replace(verdict, outcome="unavailable", outage=outage)
+    def _logged(self, verdict: RuleVerdict) -> RuleVerdict:
+        """Return the verdict, after logging a rule's error."""
         if verdict.outcome == "error":
             ctx = self._execution.host.ctx
             _log.warning(

@@ -34,14 +34,14 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Question, Wait
 from agentraft_ray._util.identity import digest, digest_of_parts
-from agentraft_ray._util.outages import OVERLOADS, Outage
+from agentraft_ray._util.outages import OVERLOADS, Outage, outage_of
 from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._worker.child_runs import ChildMode
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.delivery import IDLE_TICK_S, DeliveryOrder
-from agentraft_ray._worker.journal.failures import cause_ids, unavailable_service
+from agentraft_ray._worker.journal.failures import cause_ids
 from agentraft_ray._worker.journal.interception import Interceptor
 from agentraft_ray._worker.journal.live_trace import LiveTrace, TraceView
 from agentraft_ray._worker.journal.scopes import Scope
@@ -671,7 +671,7 @@ class Execution:
             return known.outage
         # The error of an unknown effect can look like an outage, but waiting does not resolve it.
         ignored = {id(failure.error) for failure in self._failures if failure.outage is None}
-        return unavailable_service(error, is_model_call=is_model_call, ignored=ignored)
+        return outage_of(error, is_model_call=is_model_call, ignored=ignored)
 
     # --- waiting ---
 

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import re
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -13,22 +12,12 @@ from uuid import UUID
 
 import msgspec
 
-from agentraft_ray._providers.base import fault_of_status
 from agentraft_ray._providers.hooks.errors import origins_of
 from agentraft_ray._util.import_paths import module_name
-from agentraft_ray._util.outages import (
-    Outage,
-    causes_of,
-    endpoint_of,
-    http_response_of,
-    is_bedrock_error,
-    is_model_error,
-    outage_of,
-)
+from agentraft_ray._util.outages import FINAL_FAULTS, Outage, is_model_error, model_fault
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
-from agentraft_ray.taxonomy import FaultKind
 
 __all__ = [
     "cause_ids",
@@ -37,20 +26,10 @@ __all__ = [
     "explicit_causes",
     "inner_paths_of",
     "is_final",
-    "unavailable_service",
 ]
 
 T = TypeVar("T")
 
-_ABOUT_ACCESS = re.compile(
-    r"\bkey\b|token|model|credential|authoriz|permission|country", re.IGNORECASE
-)
-_UNKNOWN_MODEL = re.compile(
-    r"model_not_found|DeploymentNotFound|model identifier is invalid|invalid model|not a valid "
-    r"model",
-    re.IGNORECASE,
-)
-_INVALID_KEY = re.compile(r"API_KEY_INVALID|API key not valid")
 _MAX_DEPTH = 8
 _MAX_ATTRIBUTE_BYTES = 64 * 1024
 _SCALARS = (str, bytes, int, float, bool, type(None), Decimal, UUID, date, datetime, timedelta)
@@ -71,52 +50,12 @@ def cause_ids(error: BaseException) -> set[int]:
 
 
 def is_final(error: BaseException) -> bool:
-    """Return True for a `NonRetryableError` or a prompt that a model rejected as too long."""
+    """Return True for a `NonRetryableError`, or a prompt that is too long or is blocked."""
     return any(
-        isinstance(cause, NonRetryableError) or _model_fault(cause) is FaultKind.TOO_LONG
+        isinstance(cause, NonRetryableError)
+        or (is_model_error(cause) and model_fault(cause) in FINAL_FAULTS)
         for cause in explicit_causes(error)
     )
-
-
-def unavailable_service(
-    error: BaseException, *, is_model_call: bool = False, ignored: Collection[int] = ()
-) -> Outage | None:
-    """Return the outage that caused an error, or None.
-
-    An invalid key or unknown model counts as an outage, because it affects every run. See
-    `outage_of` for the options.
-    """
-    for cause in causes_of(error, ignored):
-        kind = _model_fault(cause)
-        if kind in (FaultKind.AUTH, FaultKind.BAD_REQUEST):
-            return Outage(kind, is_harmless=True, endpoint=endpoint_of(cause))
-    return outage_of(error, is_model_call=is_model_call, ignored=ignored)
-
-
-def _model_fault(error: BaseException) -> FaultKind | None:
-    """Classify a provider's error as TOO_LONG, AUTH, BAD_REQUEST (unknown model) or None."""
-    if not is_model_error(error):
-        return None
-    response = http_response_of(error)
-    if response is None:
-        return None
-    status, text = response[0], str(error)
-    if (
-        fault_of_status(status, text, "", {}, code=str(getattr(error, "code", ""))).kind
-        is FaultKind.TOO_LONG
-    ):
-        return FaultKind.TOO_LONG
-    if (
-        status == 401
-        or (status == 403 and (is_bedrock_error(error) or _ABOUT_ACCESS.search(text)))
-        or (status == 400 and _INVALID_KEY.search(text))
-    ):
-        return FaultKind.AUTH
-    if (status == 404 and "model" in text.lower()) or (
-        status in (400, 404) and _UNKNOWN_MODEL.search(text)
-    ):
-        return FaultKind.BAD_REQUEST
-    return None
 
 
 def encode_failure(

@@ -48,6 +48,7 @@ class StepMeter:
         open: The calls in flight.
         rejection: The error for an incomplete response that could not be raised in the step.
         paused: The errors for the paused turns that the step has not continued.
+        served_model: The model that the latest response has reported, or "".
     """
 
     def __init__(
@@ -63,6 +64,7 @@ class StepMeter:
         self.open: set[_Permit] = set()
         self.rejection: Exception | None = None
         self.paused: list[Exception] = []
+        self.served_model = ""
         self._raised = deque[tuple[object, Exception]](maxlen=_MAX_RAISED)
         self._unreported = Unreported()
         self._lock = threading.RLock()  # The garbage collector may close a stream.
@@ -105,6 +107,7 @@ class StepMeter:
     def note_reply(self, response: ModelResponse) -> None:
         """Remember the response to a direct call, which step code may fail to parse."""
         self._reply = (None if response.tool_calls else response.text, self._outcomes())
+        self.served_model = response.usage.model if response.usage else ""
 
     def latest_reply(self) -> str | None:
         """Return the answer to the latest direct call, unless a recorded call has ended since."""

@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Any
 
 from agentraft_ray._providers.base import ReplyFormat
 from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._values.content import data_of
-from agentraft_ray.agents._llm.schemas import annotation_of, closed_object, schema_of, strict_form
+from agentraft_ray.agents._llm.schemas import WRAPPER, RequestSchema, annotation_of, schema_of
 from agentraft_ray.errors import OutputRejected
 from agentraft_ray.verifier.schema import SchemaVerifier
 
-_WRAPPER = "value"  # Structured output needs an object at the top.
+_JSON_START = re.compile(r"""\s*(?:```\w*\s*)?(?:[{\[]\s*)*"(?:[^"]*":|[^"]*\Z)""")
 
 
 class OutputFormat:
@@ -28,39 +29,43 @@ class OutputFormat:
     def __init__(self, output: Any) -> None:
         self._verifier = SchemaVerifier(output) if isinstance(output, Mapping) else None
         schema = self._verifier.schema if self._verifier else schema_of(output)
-        strict = None if output is str else strict_form(schema)
-        self._is_wrapped = strict is not None and strict.get("type") != "object"
-        if strict is not None and self._is_wrapped:
-            strict = closed_object({_WRAPPER: strict})
-        subject = f'a JSON object whose key "{_WRAPPER}"' if self._is_wrapped else "JSON that"
+        full, plain = (RequestSchema(schema, has_formats=has) for has in (True, False))
+        self._is_wrapped = full.is_wrapped
+        subject = f'a JSON object whose key "{WRAPPER}"' if self._is_wrapped else "JSON that"
         text = json.dumps(schema, ensure_ascii=False)
         self.annotation = annotation_of(schema) if self._verifier else output
         self.instructions = (
             "" if output is str else f"Reply only with {subject} matches this schema: {text}"
         )
         self.request = ReplyFormat(
-            "answer", "Give your answer.", json.dumps(strict) if strict else ""
+            "answer",
+            "Give your answer.",
+            "" if output is str else json.dumps(full.schema),
+            full.is_strict,
+            "" if plain.schema == full.schema else json.dumps(plain.schema),
         )
 
-    def parse(self, reply: str) -> Any:
+    def parse(self, reply: str, prompt: str) -> Any:
         """Return a reply's data, which the runtime converts to the type. Raises OutputRejected."""
-        # A prompt for text may request other tags, such as <analysis>.
-        if self.instructions or reply.lstrip().startswith("<think>"):
-            if (answer := without_reasoning(reply)) is None:
-                raise OutputRejected("The reply has reasoning, but no answer.", output=reply)
+        answer = without_reasoning(
+            reply, prompt, is_text=not self.instructions, has_answer=_JSON_START.match
+        )
+        if answer is None:
+            raise OutputRejected("The reply has reasoning, but no answer.", output=reply)
+        if answer != reply:
             reply = answer.lstrip()
         if not self.instructions:
             return reply
         try:
-            data = data_of(reply)
+            data = data_of(reply, keeps_digits=self._verifier is None)
         except ValueError as error:
             message = f"The reply is not valid JSON ({error}). Reply only with JSON."
             raise OutputRejected(message, output=reply) from None
-        if self._is_wrapped and isinstance(data, dict) and data.keys() == {_WRAPPER}:
-            data = data[_WRAPPER]
+        if self._is_wrapped and isinstance(data, dict) and data.keys() == {WRAPPER}:
+            data = data[WRAPPER]
         if (
             self._verifier is not None
-            and (verdict := self._verifier.rejection_of(data)) is not None
+            and (verdict := self._verifier.rejection_of(data, may_be_empty=True)) is not None
         ):
             raise OutputRejected(
                 verdict.reasoning,

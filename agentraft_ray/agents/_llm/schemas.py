@@ -9,31 +9,41 @@ from typing import Any, TypedDict
 
 import msgspec
 import pydantic
+from pydantic.json_schema import GenerateJsonSchema
 
 from agentraft_ray.errors import InvalidConfig
 
 Schema = Mapping[str, Any]
 
-# The keywords that every provider's structured output accepts.
-_KEPT = frozenset(("type", "enum", "const", "description"))
-# The keywords that may be omitted, because the prompt states them and the reply is validated.
-_OMITTED = frozenset(
-    "$schema $id $defs definitions $comment title default examples discriminator format pattern "
-    "minimum maximum exclusiveMinimum exclusiveMaximum multipleOf minLength maxLength minItems "
-    "maxItems uniqueItems".split()
+WRAPPER = "value"  # Structured output needs an object at the top.
+# The keywords that every provider's structured output accepts. Constraints such as `minimum` are
+# omitted, because the prompt states them and the reply is validated.
+_KEPT = ("type", "enum", "const", "description")
+_FORMATS = ("date-time", "date", "time", "duration", "email", "hostname", "ipv4", "ipv6", "uuid")
+# The keywords that can allow properties besides those in `properties`.
+_EXTENDING = frozenset(
+    "$ref allOf anyOf oneOf if patternProperties dependencies dependentSchemas "
+    "unevaluatedProperties".split()
 )
-_NESTED = frozenset(("properties", "required", "additionalProperties", "items", "anyOf", "oneOf"))
+_MAX_REFERENCES = 500  # Inlining references can multiply the size of a schema.
 _SCALARS = {"string": str, "integer": int, "number": float, "boolean": bool, "null": type(None)}
 
 
-class _Inexpressible(Exception):
-    """Structured output would forbid some valid values of a schema."""
+class _LocalTimes(GenerateJsonSchema):
+    """A generator that avoids the formats with which a server would force a UTC offset."""
+
+    def datetime_schema(self, schema: Any) -> dict[str, Any]:
+        is_naive = schema.get("tz_constraint") == "naive"
+        return {"type": "string", "format": "local-date-time" if is_naive else "date-time"}
+
+    def time_schema(self, schema: Any) -> dict[str, Any]:
+        return {"type": "string", "format": "partial-time"}
 
 
 def schema_of(output: Any) -> Schema:
     """Return the JSON Schema of a type, or raise InvalidConfig."""
     try:
-        return pydantic.TypeAdapter(output).json_schema()
+        return pydantic.TypeAdapter(output).json_schema(schema_generator=_LocalTimes)
     except pydantic.PydanticUserError:  # pydantic supports neither Structs nor attrs classes.
         try:
             return msgspec.json.schema(output)
@@ -43,51 +53,97 @@ def schema_of(output: Any) -> Schema:
             ) from None
 
 
-def strict_form(schema: Schema) -> Schema | None:
-    """Return a schema for structured output, or None if that cannot express `schema`."""
-    try:
-        return _strict(schema, schema, ())
-    except _Inexpressible:
-        return None
+class RequestSchema:
+    """The simplification of a schema for structured output.
+
+    A part that servers may not understand accepts any value, so that no server forbids a valid one.
+
+    Attributes:
+        schema: The schema of an object.
+        is_wrapped: Whether that object holds the value under the key `WRAPPER`.
+        is_strict: Whether every part has a type, and every object exactly its listed properties.
+    """
+
+    def __init__(self, root: Schema, *, has_formats: bool) -> None:
+        self._root, self._has_formats, self._references = root, has_formats, 0
+        self.is_strict = True
+        schema = self._convert(root, ())
+        self.is_wrapped = schema.get("type") != "object"
+        self.schema = _closed({WRAPPER: schema}) if self.is_wrapped else schema
+
+    def _convert(self, schema: object, within: tuple[str, ...]) -> Schema:
+        if not isinstance(schema, Mapping):
+            schema = {}
+        found = {key: schema[key] for key in _KEPT if key in schema}
+        if "properties" in schema:
+            found.setdefault("type", "object")
+        types = _types_of(found)
+        if self._has_formats and "string" in types and schema.get("format") in _FORMATS:
+            found["format"] = schema["format"]
+        if "array" in types:
+            items = {} if "prefixItems" in schema else schema.get("items")
+            found["items"] = self._convert(items, within)
+        if "properties" not in schema and (inner := self._inner(schema, within)) is not None:
+            return {**found, **inner}
+        if "object" in types:
+            return {**self._object(schema, within), **found}
+        self.is_strict &= bool(found.keys() - {"description"})
+        return found
+
+    def _inner(self, schema: Schema, within: tuple[str, ...]) -> Schema | None:
+        """Return the conversion of a reference or a union, or None for any other schema."""
+        if isinstance(reference := schema.get("$ref"), str):
+            self._references += 1
+            is_inlined = reference not in within and self._references <= _MAX_REFERENCES
+            target = _resolved(reference, self._root) if is_inlined else None
+            return self._convert(target, (*within, reference))
+        if "type" in schema:
+            return None
+        if options := schema.get("anyOf") or schema.get("oneOf"):
+            return {"anyOf": [self._convert(option, within) for option in options]}
+        parts = schema.get("allOf", ())
+        return self._convert(parts[0], within) if len(parts) == 1 else None
+
+    def _object(self, schema: Schema, within: tuple[str, ...]) -> Schema:
+        given, required = schema.get("properties", {}), schema.get("required")
+        required = required if isinstance(required, list) else []
+        properties = {name: self._convert(field, within) for name, field in given.items()}
+        others = schema.get("additionalProperties", not given)
+        if schema.keys() & _EXTENDING or not given.keys() >= set(required):
+            others = True
+        # A strict schema requires every field, so an optional field needs a value for "absent".
+        is_forced = any(
+            not _is_omittable(properties[name])
+            and not (isinstance(given[name], Mapping) and "default" in given[name])
+            for name in given.keys() - required
+        )
+        if others is False and not is_forced:
+            return _closed(properties)
+        self.is_strict = False
+        return {
+            "properties": properties,
+            "required": required,
+            "additionalProperties": others
+            if isinstance(others, bool)
+            else self._convert(others, within),
+        }
 
 
-def closed_object(properties: Mapping[str, Schema]) -> Schema:
-    """Return the schema of an object with exactly these properties."""
+def _resolved(reference: str, root: Schema) -> object:
+    """Return the part of `root` that a reference names, or None."""
+    found: object = root if reference.startswith("#/") else None
+    for name in reference.split("/")[1:]:
+        found = found.get(name) if isinstance(found, Mapping) else None
+    return found
+
+
+def _closed(properties: Mapping[str, Schema]) -> Schema:
     return {
         "type": "object",
         "properties": properties,
         "required": list(properties),
         "additionalProperties": False,
     }
-
-
-def _strict(schema: object, root: Schema, within: tuple[str, ...]) -> Schema:
-    if not isinstance(schema, Mapping):
-        raise _Inexpressible
-    if (reference := schema.get("$ref")) is not None:
-        section, _, name = reference.removeprefix("#/").partition("/")
-        if reference in within or schema.keys() - _OMITTED - {"$ref", "description"}:
-            raise _Inexpressible
-        return _strict(root.get(section, {}).get(name), root, (*within, reference))
-    strict = {key: value for key, value in schema.items() if key in _KEPT}
-    if options := schema.get("anyOf") or schema.get("oneOf"):
-        strict["anyOf"] = [_strict(option, root, within) for option in options]
-    if schema.keys() - _KEPT - _OMITTED - _NESTED or not strict.keys() - {"description"}:
-        raise _Inexpressible
-    if "array" in _types_of(schema):
-        strict["items"] = _strict(schema.get("items"), root, within)
-    if "object" not in _types_of(schema):
-        return strict
-    given = schema.get("properties", {})
-    properties = {name: _strict(field, root, within) for name, field in given.items()}
-    # Structured output requires every field, so an optional field needs a value for "absent".
-    is_forced = any(
-        "default" not in given[name] and not _is_omittable(properties[name])
-        for name in given.keys() - schema.get("required", ())
-    )
-    if not given or is_forced or schema.get("additionalProperties", False) is not False:
-        raise _Inexpressible
-    return {**closed_object(properties), **strict}
 
 
 def _types_of(schema: Schema) -> list[str]:

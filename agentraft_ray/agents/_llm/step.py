@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
@@ -58,7 +59,7 @@ def llm(
         model: ``provider:name``, where the provider is bedrock, openai, anthropic or gemini.
             With `Vote(voters=)`, each sample calls its voter instead.
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
-            Schema. The provider's structured output is used if it can express the type.
+            Schema. The request uses the strongest output format that the server accepts.
         system: The system prompt. It is not a template.
         max_tokens: The limit on the reply's tokens, including reasoning.
         temperature: The sampling temperature, for models that accept one.
@@ -74,7 +75,7 @@ def llm(
 
     >>> from agentraft_ray import Step
     >>> cities = llm("Cities in: {text}", output=list[str], model="openai:MODEL")
-    >>> step = Step("cities", cities, may_be_empty=True)
+    >>> step = Step("cities", cities)
     """
     if type(max_tokens) is not int or max_tokens < 1:
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
@@ -114,7 +115,7 @@ def llm(
             return await _reply(config, system, prompt)
 
         text = _paragraphs(await _text_of(prompt, ctx), correction(ctx))
-        return form.parse(await ctx.call(ask, instructions, text, name=name, kind="model"))
+        return form.parse(await ctx.call(ask, instructions, text, name=name, kind="model"), text)
 
     if model is not None:
         config_of(model)
@@ -128,7 +129,9 @@ def llm(
         "servers": servers.addresses(),
         "region": region,
     }
-    vars(step).update(check_voters=check_voters, declared_settings=lambda: settings)
+    vars(step).update(
+        check_voters=check_voters, declared_settings=lambda: settings, prompt_output=output
+    )
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)
@@ -151,7 +154,10 @@ async def _reply(config: ProviderConfig, system: str, prompt: str) -> str:
     config = replace(config, base_url=config.base_url or base_url_in(config.provider, os.environ))
     has_key = config.api_key is not None or config.base_url is not None
     if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
-        raise NonRetryableError(f"the model {config.provider}:{config.model} {problem}")
+        raise NonRetryableError(
+            f"on the node {socket.gethostname()}, the model {config.provider}:{config.model} "
+            f"{problem}"
+        )
     reply = await generate(config, system, prompt)
     text = reply.text if reply.verdict is None else json.dumps(reply.verdict)
     if reply.stop is StopReason.COMPLETE:

@@ -33,9 +33,6 @@ _VERDICTS = {
     **dict.fromkeys(("FAIL", "FAILED", "REJECT", "REJECTED"), ErrorType.GOAL_DRIFT),
 }
 
-_THINKING_ENDS = re.compile(r"[<\[◁]/(?:\w{1,12}:)?think(?:ing)?[>\]▷]", re.IGNORECASE)
-
-
 _BRACES_AND_QUOTES = re.compile(r'[{}"\\]')
 _ESCAPED_ASCII = re.compile(r"\\u00([0-7][0-9a-fA-F])")
 _VERDICT_KEY = re.compile(r'verdict\\*["\']\s*:', re.IGNORECASE)
@@ -200,16 +197,7 @@ def _answer(reply: str) -> str | None:
 
     Verdicts that the model only considers while reasoning do not count.
     """
-    if (answer := without_reasoning(reply)) == reply:
-        # The server may have put the opening tag into the prompt. A closing tag after a verdict
-        # does not count, because the model may be quoting the output.
-        end = _THINKING_ENDS.search(reply)
-        return (
-            reply
-            if end is None or _VERDICT_KEY.search(_unescaped(reply[: end.start()]))
-            else reply[end.end() :]
-        )
-    return answer
+    return without_reasoning(reply, has_answer=lambda text: _VERDICT_KEY.search(_unescaped(text)))
 
 
 def _rejection_in_words(text: str) -> Judgement | None:

@@ -32,12 +32,15 @@ from agentraft_ray._providers import (
     output_limit,
     without_secrets,
 )
+from agentraft_ray._providers.base import fault_of
 from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
+from agentraft_ray._providers.registry import default_model_problem
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.identity import digest
+from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import render, windows
@@ -104,7 +107,8 @@ class LLMVerifier(ThresholdVerifier):
     Args:
         provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that
             `detect` finds in the environment.
-        model: The model's name. Defaults to the provider's entry in `DEFAULT_MODELS`.
+        model: The model's name. Defaults to the provider's entry in `DEFAULT_MODELS`, which is
+            never requested from another server.
         api_key: The server's API key. Defaults to the SDK's credentials, which are never sent to
             another server that `base_url` names.
         region: The AWS region, for Bedrock.
@@ -192,6 +196,7 @@ class LLMVerifier(ThresholdVerifier):
         self._system = system_prompt(rubric)
         self.provider = provider
         self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
+        self._has_default_model = not model and complete_fn is None
         self.region = region
         self._api_key = api_key
         self._temperature = temperature
@@ -211,7 +216,9 @@ class LLMVerifier(ThresholdVerifier):
             max_tokens,
             limits or ProviderLimits(),
         )
-        self._initial_config = self._with_url_from_environment(config)
+        self._initial_config = (
+            config if self._model_problem() else self._with_url_from_environment(config)
+        )
         self._set_threshold(pass_threshold)
 
     @classmethod
@@ -285,7 +292,11 @@ class LLMVerifier(ThresholdVerifier):
             return ()
         has_key = self._api_key is not None or self._config.base_url is not None
         problem = PROVIDERS[self.provider].missing(os.environ, has_key=has_key)
+        problem = problem or self._model_problem()
         return (f"the verifier {self.name} {problem}",) if problem else ()
+
+    def _model_problem(self) -> str:
+        return default_model_problem(self.provider, os.environ) if self._has_default_model else ""
 
     def __repr__(self) -> str:
         return f"<LLMVerifier {self.name}>"  # must not reveal the API key
@@ -408,6 +419,8 @@ class LLMVerifier(ThresholdVerifier):
         Raises:
             BudgetExhausted: The budget does not cover the request.
         """
+        if lack := self._model_problem():
+            return VerifierFault(FaultKind.UNAVAILABLE, f"the verifier {lack}", self._source)
         billing = self._billing
         max_cost = await billing.max_cost(system + user, self._output_limit(config))
         await spending.permit(max_cost)
@@ -430,6 +443,8 @@ class LLMVerifier(ThresholdVerifier):
                 call.cost = FREE
                 return VerifierFault(FaultKind.UNAVAILABLE, str(problem), self._source)
             except Exception as problem:  # noqa: BLE001 - SDKs and user functions may raise anything
+                if model_fault(problem) is not None:
+                    return fault_of(problem, self._source)
                 return VerifierFault(
                     FaultKind.OTHER, described(problem, _MAX_REASON_CHARS), self._source
                 )
@@ -544,7 +559,8 @@ def detect(environ: Mapping[str, str]) -> Verifier | None:
     order Bedrock, OpenAI, Anthropic, Gemini. Set ``AGENTRAFT_USE_BEDROCK=1`` if the machine has an
     IAM role for Bedrock, which no variable reveals. A warning, logged once per process, names the
     provider and region that will receive the outputs. Credentials without the package also cause
-    one warning, and the result is None, because an unusable verifier would block every step.
+    one warning, and the result is None, because an unusable verifier would block every step. So
+    does a provider that is redirected to another server, unless a model is named.
 
     Args:
         environ: The environment variables, such as `os.environ`.
@@ -553,8 +569,8 @@ def detect(environ: Mapping[str, str]) -> Verifier | None:
         The verifier, or None if only rules should be used.
 
     Raises:
-        VerifierUnavailable: A forced provider is unknown, or lacks its package or credentials.
-            Bedrock's credentials need not be in `environ`.
+        VerifierUnavailable: A forced provider is unknown, or lacks its package, its credentials
+            or the name of another server's model. Bedrock's credentials need not be in `environ`.
         InvalidConfig: A local model is missing or incomplete.
     """
     found = find(environ)

@@ -26,7 +26,7 @@ _KEEP_ALIVE_S = 3.0
 class _StatusError(Exception):
     def __init__(self, status: int, message: str) -> None:
         super().__init__(message)
-        self.status = status
+        self.status_code = status
 
 
 class ServerClient:
@@ -178,17 +178,15 @@ class ServerClient:
         return found
 
     def _fault(self, error: Exception) -> VerifierFault:
-        from agentraft_ray._providers.base import fault_of_raise, fault_of_status  # noqa: PLC0415 - it imports all providers
+        from agentraft_ray._providers.base import fault_of  # noqa: PLC0415 - it imports all providers
 
-        if isinstance(error, _StatusError):
-            return fault_of_status(error.status, str(error), self._source, {})
         if isinstance(error, (LookupError, TypeError, ValueError, AttributeError)):
             return VerifierFault(
                 FaultKind.MALFORMED,
                 f"the server's response has no scores: {brief(error)}",
                 self._source,
             )
-        return fault_of_raise(error, self._source)
+        return fault_of(error, self._source)
 
 
 def _letter_body(text: str) -> dict[str, Any]:

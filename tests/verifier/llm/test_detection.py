@@ -123,7 +123,11 @@ def test_unknown_provider_raises(installed):
         ),
         ({"ANTHROPIC_API_KEY": "k"}, ["anthropic", "api.anthropic.com"]),
         (
-            {"OPENAI_API_KEY": "k", "OPENAI_BASE_URL": "https://ann:hunter2@gateway.example/v1"},
+            {
+                "OPENAI_API_KEY": "k",
+                "OPENAI_BASE_URL": "https://ann:hunter2@gateway.example/v1",
+                "AGENTRAFT_VERIFIER_MODEL": "m",
+            },
             ["openai", "host gateway.example"],
         ),
     ],

@@ -1,0 +1,161 @@
+"""The classification of a model provider's errors, for steps and judges. See decision 0119.
+
+| Kind | Result |
+|---|---|
+| RATE_LIMITED, OVERLOADED, QUOTA, TIMEOUT, SERVER_ERROR | wait |
+| AUTH, UNAVAILABLE, UNKNOWN_MODEL | wait until the configuration is fixed |
+| TOO_LONG, FILTERED | give up on this input |
+| BAD_REQUEST | try a weaker output format; otherwise the request is invalid |
+| MALFORMED, REFUSED | the reply was at fault, so another one may succeed |
+"""
+
+from __future__ import annotations
+
+import re
+
+from agentraft_ray.taxonomy import FaultKind
+
+__all__ = ["CLIENT_ERRORS", "SHARED_CONTEXT_FULL", "kind_of_response", "status_of_code"]
+
+SHARED_CONTEXT_FULL = "context size has been exceeded"
+"""The message of llama.cpp when concurrent requests overfill the context that they share."""
+
+CLIENT_ERRORS = {
+    **dict.fromkeys(
+        "CredentialRetrievalError NoAuthTokenError NoCredentialsError PartialCredentialsError "
+        "ProfileNotFound SSOTokenLoadError TokenRetrievalError UnauthorizedSSOTokenError "
+        "LoginRefreshRequired".split(),
+        FaultKind.UNAVAILABLE,
+    ),
+    "ParamValidationError": FaultKind.BAD_REQUEST,  # boto3 is too old for a parameter.
+}
+"""The errors that an SDK raises before it sends a request, by class name."""
+
+_STATUSES = {
+    401: FaultKind.AUTH,
+    402: FaultKind.QUOTA,
+    408: FaultKind.TIMEOUT,
+    409: FaultKind.SERVER_ERROR,
+    413: FaultKind.TOO_LONG,
+    424: FaultKind.SERVER_ERROR,  # Bedrock: the model failed
+    425: FaultKind.SERVER_ERROR,
+    429: FaultKind.RATE_LIMITED,
+    499: FaultKind.TIMEOUT,
+    501: FaultKind.BAD_REQUEST,
+    503: FaultKind.OVERLOADED,
+    504: FaultKind.TIMEOUT,
+    529: FaultKind.OVERLOADED,
+}
+_ANY: tuple[int, ...] = ()
+# The codes and phrases that are more specific than a status, in lower case, with the statuses to
+# which they apply. The first match wins.
+_SIGNS = [
+    (kind, statuses, re.compile(pattern))
+    for kind, statuses, pattern in (
+        (FaultKind.MALFORMED, _ANY, r"json_validate_failed|tool_use_failed|output_parse_failed"),
+        (FaultKind.REFUSED, _ANY, r"output blocked by content filter"),
+        (
+            FaultKind.TOO_LONG,
+            _ANY,
+            (
+                r"context_length_exceeded|exceed_context_size_error|request.too.large|"
+                r"exceeds the available context size|string_above_max_length"
+            ),
+        ),
+        (
+            FaultKind.QUOTA,
+            _ANY,
+            (
+                r"insufficient.(?:quota|balance|credit|funds)|credit (?:balance|limit)|"
+                r"billing_(?:hard_limit|error|not_active|disabled)|enable billing|usage.limit|"
+                r"spend(?:ing)?.(?:limit|cap)|servicequotaexceeded|perday|any credits|"
+                r"budget(?: has been |_)exceeded"
+            ),
+        ),
+        (
+            FaultKind.FILTERED,
+            _ANY,
+            (
+                r"content_filter\b|content_?policy_?violation|responsibleaipolicyviolation|"
+                r"content management policy|(?:prompt|input) was flagged|violated guardrail"
+            ),
+        ),
+        (FaultKind.OVERLOADED, _ANY, rf"overloaded_error|modelnotready|{SHARED_CONTEXT_FULL}"),
+        (FaultKind.RATE_LIMITED, _ANY, r"throttlingexception"),
+        (
+            FaultKind.BAD_REQUEST,
+            (404, 500),
+            r"json schema conversion failed|invalid json schema|no endpoints found that",
+        ),
+        (
+            FaultKind.AUTH,
+            (400,),
+            (
+                r"api.key.(?:invalid|not valid|expired)|(?:invalid|incorrect).api.key|expiredtoken|"
+                r"organization has been disabled|location is not supported"
+            ),
+        ),
+        # A firewall also responds with 403, and only to some inputs.
+        (
+            FaultKind.AUTH,
+            (403,),
+            (
+                r"\bkey\b|token|model|credential|authoriz|authenticat|permission|country|"
+                r"accessdenied|signature|unrecognizedclient"
+            ),
+        ),
+        (
+            FaultKind.UNKNOWN_MODEL,
+            (400, 422),
+            (
+                r"model_not_found|model_decommissioned|deploymentnotfound|inference profile|"
+                r"model identifier is invalid|(?:invalid|unknown|not a valid).model|"
+                r"model (?:does )?not (?:exist|found)|no models? loaded"
+            ),
+        ),
+        # A file or a stored response that is not found concerns only one input.
+        (
+            FaultKind.UNKNOWN_MODEL,
+            (404,),
+            r"model|deployment|(?:page|resource) ?not ?found|detail\W+not found",
+        ),
+        (
+            FaultKind.TOO_LONG,
+            (400, 422),
+            (
+                r"(?:prompt|input) is too long|too many (?:input )?tokens|context (?:length|window|"
+                r"size|limit)|maximum (?:number of tokens|(?:model|prompt) length)"
+            ),
+        ),
+    )
+]
+_DEMAND = re.compile(r"limit:? (\d{1,12}),(?: used:? \d+,)? requested:? ~?(\d{1,12})")
+# The fields in which a server repeats the input or the reply, which may mention any error.
+_ECHO = re.compile(r"""['"](?:input|flagged_input|failed_generation)\\*['"]:""")
+_MAX_CHARS = 4_000
+_STREAM_STATUSES = {
+    code: status
+    for status, codes in {
+        429: "rate_limit_error rate_limit_exceeded",
+        500: "api_error server_error internalserverexception modelstreamerrorexception",
+        503: "server_is_overloaded service_unavailable_error serviceunavailableexception",
+        504: "timeout_error vector_store_timeout modeltimeoutexception",
+    }.items()
+    for code in codes.split()
+}
+
+
+def kind_of_response(status: int, *texts: str) -> FaultKind:
+    """Classify an error response by its HTTP status, and by its codes, message or body."""
+    text = " ".join(_ECHO.split(part[:_MAX_CHARS], maxsplit=1)[0] for part in texts).lower()
+    if (demand := _DEMAND.search(text)) and 0 < int(demand[1]) < int(demand[2]):
+        return FaultKind.TOO_LONG
+    for kind, statuses, sign in _SIGNS:
+        if (not statuses or status in statuses) and sign.search(text):
+            return kind
+    return _STATUSES.get(status, FaultKind.SERVER_ERROR if status >= 500 else FaultKind.BAD_REQUEST)
+
+
+def status_of_code(code: str) -> int:
+    """Return the HTTP status that corresponds to the code of an error inside a response."""
+    return int(code) if code.isdecimal() else _STREAM_STATUSES.get(code.lower(), 400)

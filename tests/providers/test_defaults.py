@@ -1,0 +1,127 @@
+"""Tests of the default verifier on prompts and votes."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Literal
+
+import pytest
+
+from agentraft_ray import LLMVerifier, Pipeline, RunResult, Step, StepContext, Task, Vote, llm, wrap
+from agentraft_ray._providers import DEFAULT_MODELS, registry
+from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
+from tests.providers.helpers import request
+
+
+@pytest.fixture(autouse=True)
+def local_server(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(registry, "_warned", set())
+    for name in ("AWS_ACCESS_KEY_ID", "AGENTRAFT_VERIFIER_PROVIDER", "AGENTRAFT_VERIFIER_MODEL"):
+        monkeypatch.delenv(name, raising=False)
+    monkeypatch.setenv("OPENAI_BASE_URL", server.base_url("openai"))
+    monkeypatch.setenv("OPENAI_API_KEY", "none")
+
+
+async def run(*steps: Step) -> RunResult:
+    async with wrap(Pipeline(steps), max_retries=0) as coordinator:
+        return await coordinator.run(Task("Process the ticket", {"text": "Hallo {{name}}"}))
+
+
+def prompt(output: Any = str, **options: Any) -> Step:
+    return Step("prompt", llm("{text}", model="openai:m", output=output), **options)
+
+
+@pytest.mark.parametrize("is_vote", [False, True])
+@pytest.mark.parametrize(
+    ("output", "value"),
+    [
+        (dict[str, str], {"summary": "Unable to connect to the VPN"}),
+        (dict[str, Any], {"ok": False, "reason": "late"}),
+        (Literal["None", "Low"], "None"),
+        (list[str], []),
+        (int | None, None),
+    ],
+)
+async def test_type_decides_what_is_valid(
+    server: ModelServer, is_vote: bool, output: Any, value: Any
+) -> None:
+    def answer(_: StepContext) -> Any:
+        return value
+
+    answer.__annotations__["return"] = output
+    server.script = lambda _: Reply(text=json.dumps(value))
+    result = await run(
+        Step("a", answer, vote=Vote(voters=["a", "b"])) if is_vote else prompt(output)
+    )
+    assert (result.success, result.output) == (True, value), result.error
+    assert not (await run(Step("plain", answer))).success
+
+
+@pytest.mark.parametrize(
+    ("text", "is_valid"),
+    [
+        ("Error: the printer is offline", True),
+        ("Something went wrong. Please try again.", True),
+        ("404 Not Found", True),
+        ("I can't open the file.", True),
+        ("Enter your address:", True),
+        ("None", True),
+        ("Hello {{name}}", True),
+        ("Dear [Your Name]", False),
+        ("I can't help with that.", False),
+        ("I'm sorry, but I cannot provide that information.", False),
+        (" ", False),
+    ],
+)
+async def test_text_may_be_about_an_error(server: ModelServer, text: str, is_valid: bool) -> None:
+    server.script = lambda _: Reply(text=text)
+    assert (await run(prompt())).success is is_valid
+
+
+@pytest.mark.parametrize(("is_selected", "verdicts"), [(False, 1), (True, 3)])
+async def test_implicit_judge_verifies_only_plain_steps(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, is_selected: bool, verdicts: int
+) -> None:
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_MODEL", "judge")
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "openai" * is_selected)
+    server.script = lambda asked: Reply(verdict=PASS) if asked.model == "judge" else Reply(text="a")
+    vote = Step("vote", lambda _: "b", vote=Vote(voters=["a", "b"]))
+    assert (await run(prompt(), vote, Step("plain", lambda _: "c"))).success
+    assert [asked.model for asked in server.requests].count("judge") == verdicts
+
+
+async def test_prompt_causes_no_warning_about_a_judge(
+    server: ModelServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    server.script = lambda _: Reply(text="a")
+    assert (await run(prompt())).success
+    assert "verif" not in caplog.text
+
+
+async def test_default_model_is_not_requested_from_another_server(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert (await run(Step("plain", lambda _: "c"))).success
+    assert "AGENTRAFT_VERIFIER_MODEL" in caplog.text
+    assert "OPENAI_BASE_URL" in (await LLMVerifier.openai().verify(request())).reasoning
+    monkeypatch.setenv("AGENTRAFT_VERIFIER_PROVIDER", "openai")
+    with pytest.raises(VerifierUnavailable, match="AGENTRAFT_VERIFIER_MODEL"):
+        await run(prompt())
+    assert server.requests == []
+    assert (await LLMVerifier.openai(DEFAULT_MODELS["openai"]).verify(request())).passed
+
+
+@pytest.mark.parametrize(
+    ("voters", "served", "warnings"), [("abc", "tiny", 1), ("abc", None, 0), ("aaa", "tiny", 0)]
+)
+async def test_voters_that_share_a_model_cause_one_warning(
+    server: ModelServer,
+    caplog: pytest.LogCaptureFixture,
+    voters: str,
+    served: str | None,
+    warnings: int,
+) -> None:
+    server.script = lambda asked: Reply(text="17", fields={"model": served or asked.model})
+    assert (await run(prompt(vote=Vote(voters=[f"openai:{name}" for name in voters])))).success
+    assert caplog.text.count("both answered by the model 'tiny'") == warnings
