@@ -7,7 +7,7 @@ import copy
 import dataclasses
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NoReturn
 
 from msgspec.structs import replace
@@ -132,6 +132,9 @@ class StepJournal:
         self.pauses: tuple[type[BaseException], ...] = ()
         self._effects: dict[Scope, EffectSpec] = {}
         self._functions: dict[DeclaredEffect, tuple[EffectFunction, OutputType]] = {}
+        self._tool_calls: dict[
+            tuple[Scope, DeclaredEffect], tuple[Mapping[str, Any], Collection[str]]
+        ] = {}
         self._count = 0
         self._clarifications = dict(replay.clarifications)
 
@@ -259,6 +262,16 @@ class StepJournal:
             )
         return run_blocking(self._perform(scope, declared, args, kwargs))
 
+    def note_tool_call(
+        self, declared: DeclaredEffect, arguments: Mapping[str, Any], parameters: Collection[str]
+    ) -> None:
+        """Note that the next call of an effect in the current scope is a model's tool call.
+
+        The model's `arguments` then identify the call, because a framework may add random defaults.
+        The function's parameters other than the tool's `parameters` are the framework's own.
+        """
+        self._tool_calls[self.scope, declared] = arguments, parameters
+
     async def _perform(
         self,
         parent: Scope,
@@ -270,9 +283,14 @@ class StepJournal:
         function, output_type = self._functions.get(declared) or self._describe(declared)
         given = without_contexts(bind_to(function.signature, args, kwargs))
         # Copy the arguments, so that the caller cannot change them after the rules run.
+        requested, parameters = self._tool_calls.pop((parent, declared), (None, ()))
+        if set(parameters) <= function.signature.parameters.keys() and parameters:
+            given = {key: value for key, value in given.items() if key in parameters}
         arguments = snapshot(given, declared.defaults)
         args, kwargs = function.replaced(args, kwargs, arguments)
-        identity = self._identity(parent, declared, function, arguments)
+        identity = self._identity(
+            parent, declared, function, arguments if requested is None else requested
+        )
         checked = {**declared.defaults, **arguments}
         spec = CallSpec(
             name=plain_text(f"{name} {as_json(arguments)}", MAX_NAME_CHARS),

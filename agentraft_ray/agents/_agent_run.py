@@ -10,10 +10,11 @@ import functools
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NoReturn, get_type_hints
 
 from pydantic import PydanticUserError, TypeAdapter
+from pydantic_core import to_jsonable_python
 
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
@@ -192,6 +193,10 @@ class AgentRun:
     def note_tools(self, names: Collection[str]) -> None:
         """Note the tools that an agent in the current scope has, and that the adapter wraps."""
         self._listed[self.journal.scope].update(names)
+        self.note_names(names)
+
+    def note_names(self, names: Collection[str]) -> None:
+        """Note that the agent or a sub-agent has these tools, so they are not misspelled."""
         self._unmatched.difference_update(names)
 
     async def approve(self, name: str, arguments: Any) -> bool:
@@ -218,7 +223,11 @@ class AgentRun:
 
     async def perform(self, call: ToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
-        if self._declaration(call) is not None or not self._is_named_effect(call):
+        if (declared := self._declaration(call)) is not None:
+            self.journal.note_tool_call(
+                declared, call.normalized, call.schema.get("properties", {})
+            )
+        if declared is not None or not self._is_named_effect(call):
             return await work()
         results = []
 
@@ -226,15 +235,21 @@ class AgentRun:
             results.append(await work())
             return call.view(results[-1])
 
-        function = for_this_thread(effect)
-        is_repeatable = call.name in self.options.repeatable
-        if self._guard.lists(call.name):
+        guard, is_repeatable = self._guard, call.name in self.options.repeatable
+        if guard.lists(call.name):
             with self.checking():
                 parameters = describe_schema(call.name, call.schema).parameters
-                self._guard.check_parameters({call.name: parameters})
-        guard = self._guard if self._guard.lists(call.name) else Guard([call.name])
+                guard.check_parameters({call.name: parameters})
+        else:
+            guard = Guard()
+        function = for_this_thread(effect)
         declared = DeclaredEffect(guard, call.name, function, call.defaults, is_repeatable)
-        receipt = await awaited(self.journal.perform(declared, (), call.normalized))
+        self.journal.note_tool_call(declared, call.normalized, ())
+        arguments = call.normalized
+        if call.validated is not None:  # A hook may have changed the arguments.
+            given = to_jsonable_python(call.validated, fallback=str)
+            arguments = replace(call, arguments=given).normalized
+        receipt = await awaited(self.journal.perform(declared, (), arguments))
         return results[-1] if results else LOST_RESULT if receipt is None else receipt
 
     async def record(
@@ -331,12 +346,22 @@ class AgentRun:
         for cause in explicit_causes(error):
             if isinstance(cause, NonRetryableError | OutputRejected):
                 await fail(self.journal, cause)
+        # The step waits for a sub-agent's model, as it does for the agent's own.
+        scope = self.journal.scope
+        has_model = scope.is_generated and not self.is_main and not scope.is_in_effect
+        if has_model and self.waits_for_outage and self.journal.execution.outage_in(error):
+            await fail(self.journal, error)
 
     def _declaration(self, call: ToolCall) -> DeclaredEffect | None:
         with self.checking():
             return self.options.declaration_of(call.name, call.tool)
 
     def _is_named_effect(self, call: ToolCall) -> bool:
+        if call.is_agent and call.name in self.options.named_effects:
+            self.reject(
+                f"An effect must not be a sub-agent, got {call.name!r}. Declare the sub-agent's "
+                "own tools as effects."
+            )
         return call.name in self.options.named_effects or (call.is_approved and not call.is_agent)
 
     def _check_guard_names(self, tool: str) -> None:

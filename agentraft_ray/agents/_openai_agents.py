@@ -15,7 +15,7 @@ import operator
 from collections.abc import Callable, Collection, Iterator
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any
+from typing import Any, NoReturn
 
 import agents
 from agents import (
@@ -31,6 +31,7 @@ from agents import (
 )
 from agents.run import DEFAULT_MAX_TURNS
 from agents.tool import (
+    invoke_function_tool,
     maybe_invoke_function_tool_failure_error_function,
     set_function_tool_failure_error_function,
 )
@@ -57,6 +58,7 @@ from agentraft_ray.agents.adapter import model_settings_of, step_function
 from agentraft_ray.agents.transcript import by_name
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
+from agentraft_ray.guard._tools import is_local
 from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["openai_agents"]
@@ -162,7 +164,7 @@ def openai_agents(
 
     async def run_agent(run: _Run) -> Any:
         ctx = run.ctx
-        run.note_tools(tools)
+        run.note_names(tools)
         # A fixed group id keeps the prompt cache key the same in a replay.
         own_config = replace(
             config,
@@ -239,23 +241,29 @@ class _Run(AgentRun):
 
     def recorded_tool(self, tool: FunctionTool) -> FunctionTool:
         """Return a copy of a tool whose calls are recorded."""
-        raising = set_function_tool_failure_error_function(copy.copy(tool), None)
+
+        async def report(context: ToolContext[Any], error: Exception) -> None:
+            text = await maybe_invoke_function_tool_failure_error_function(
+                function_tool=tool, context=context, error=error
+            )
+            is_invalid = isinstance(error, agents.ModelBehaviorError) and not is_agent
+            if text is not None:  # The SDK would return the text as if it were a result.
+                raise ToolFailed(text) from EffectNotPerformed() if is_invalid else error
+
+        async def report_timeout(context: ToolContext[Any], error: Exception) -> NoReturn:
+            describe = tool.timeout_error_function or (lambda *_: error)
+            raise ToolFailed(str(await awaited(describe(context, error)))) from error
+
+        raising = set_function_tool_failure_error_function(copy.copy(tool), report)
+        raising.timeout_error_function = report_timeout
         name, is_agent = tool.qualified_name, _agent_of(tool) is not None
 
         async def work(context: ToolContext[Any], arguments: str) -> Any:
             mcp_results: list[Any] = []
-            try:
-                with assigned(_mcp_results, mcp_results):
-                    result = await raising.on_invoke_tool(context, arguments)
-            except Exception as error:
-                text = await maybe_invoke_function_tool_failure_error_function(
-                    function_tool=tool, context=context, error=error
+            with assigned(_mcp_results, mcp_results):
+                result = await invoke_function_tool(
+                    function_tool=raising, context=context, arguments=arguments
                 )
-                if text is None:
-                    raise
-                if isinstance(error, agents.ModelBehaviorError) and not is_agent:
-                    raise ToolFailed(text) from EffectNotPerformed()  # The arguments are invalid.
-                raise ToolFailed(text) from error
             if is_agent and result is None:  # The sub-agent waits for an approval.
                 raise ToolPaused
             if self.journal.scope.is_effect and any(found.is_error for found in mcp_results):
@@ -277,10 +285,26 @@ class _Run(AgentRun):
             except ToolPaused:
                 return None
             except (ToolFailed, InjectedError) as error:
+                # After its default handler, the SDK does not apply the tool's output schema.
+                await maybe_invoke_function_tool_failure_error_function(
+                    function_tool=set_function_tool_failure_error_function(copy.copy(tool)),
+                    context=context,
+                    error=error,
+                )
                 return str(error)
 
+        async def needs_approval(context: Any, arguments: dict[str, Any], call_id: str) -> bool:
+            # Like the SDK, do not trust a decision on arguments that validation will change.
+            received = ToolCall(name, arguments, tool.params_json_schema, tool, _view).received()
+            is_changed = is_local(tool) and received != arguments
+            return is_changed or await awaited(tool.needs_approval(context, arguments, call_id))
+
         recorded = copy.copy(tool)
-        recorded.on_invoke_tool = invoke
+        recorded.needs_approval = (
+            needs_approval if callable(tool.needs_approval) else tool.needs_approval
+        )
+        # The timeout applies inside the recorded call, where it also ends an effect.
+        recorded.on_invoke_tool, recorded.timeout_seconds = invoke, None
         return recorded
 
 

@@ -10,6 +10,7 @@ import json
 import types
 import typing
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, NoReturn, TypeVar
 
@@ -17,7 +18,13 @@ from pydantic import ValidationError
 from pydantic_ai import RunContext, exceptions
 from pydantic_ai.agent import AbstractAgent, EventStreamHandler
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, ModelFallback
-from pydantic_ai.messages import BinaryContent, ModelMessage, ModelMessagesTypeAdapter, ToolReturn
+from pydantic_ai.messages import (
+    BinaryContent,
+    ModelMessage,
+    ModelMessagesTypeAdapter,
+    ToolCallPart,
+    ToolReturn,
+)
 from pydantic_ai.models import Model
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.output import (
@@ -35,6 +42,7 @@ from pydantic_ai.usage import UsageLimits
 from pydantic_core import to_jsonable_python
 
 from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import (
@@ -59,6 +67,7 @@ DepsT = TypeVar("DepsT")
 _Messages = Sequence[ModelMessage]
 _History = _Messages | Callable[[StepContext], _Messages | Awaitable[_Messages]]
 
+_model_arguments: ContextVar[Any] = ContextVar("agentraft_tool_arguments")
 _PAUSES = (exceptions.ApprovalRequired, exceptions.CallDeferred)
 _CHANGES_OF_THE_RUN = ("enqueue", "load_capability", "submit_output")  # Methods of `RunContext`.
 
@@ -232,6 +241,13 @@ class _Hooks(AbstractCapability[Any]):  # type: ignore[misc]
         """Wrap the agent's tools."""
         return _RecordedTools(toolset, self.run)
 
+    async def wrap_tool_execute(
+        self, ctx: RunContext[Any], *, call: ToolCallPart, args: Any, handler: Any, **_: Any
+    ) -> Any:
+        """Pass the model's own arguments on to the wrapped tools."""
+        with assigned(_model_arguments, call.args_as_dict()):
+            return await handler(args)
+
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
@@ -274,7 +290,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
         self.wrapped.apply(leaves.append)
         call = ToolCall(
             name,
-            _as_json_data(tool_args),
+            _as_json_data(_model_arguments.get(tool_args)),
             tool.tool_def.parameters_json_schema,
             _function_tools(leaves).get(name),
             _view,

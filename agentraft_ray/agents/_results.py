@@ -77,9 +77,10 @@ class ResultCodec(Codec):
         """
         shown = view(result)
         try:
-            return result if shown is result else {_SHOWN: shown, _TYPED: self.encode(result)}
+            typed = self.encode(result)
         except OutputNotEncodable:
             return shown
+        return shown if typed == encode_output(shown) else {_SHOWN: shown, _TYPED: typed}
 
     def unpack(self, packed: Any, view: Callable[[Any], Any]) -> Any:
         """Return the result in a value of `pack`."""
@@ -110,7 +111,7 @@ def shown_part(packed: Any) -> Any:
 
 
 def plain_or(value: Any, convert: Callable[[Any], Any]) -> Any:
-    """Return `value` if it is plain data, or else `convert(value)`."""
+    """Return `value` if it can be stored as plain data, or else `convert(value)`."""
     try:
         encode_output(value)
     except OutputNotEncodable:

@@ -6,7 +6,6 @@ import asyncio
 import copy
 import json
 import weakref
-from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from dataclasses import asdict
 from typing import Any
@@ -19,6 +18,7 @@ from strands.hooks import (
     BeforeInvocationEvent,
     BeforeModelCallEvent,
     BeforeToolCallEvent,
+    BeforeToolsEvent,
     HookOrder,
 )
 from strands.interrupt import Interrupt, InterruptException
@@ -143,7 +143,7 @@ def strands(
                     return _output(result, is_denied=hooks.is_denied)
                 content = await asyncio.gather(*map(hooks.answer, result.interrupts))
         finally:
-            await hooks.close()
+            await user_threads.run(hooks.close)
 
     return step_function(
         running_agent(run_agent, options, pauses=[InterruptException]),
@@ -165,9 +165,10 @@ class _Hooks:
         self._run = run
         self._answer_types = answer_types
         self._agents: list[Agent] = []
-        self._requested: dict[str, Any] = {}  # The tool calls that have not finished, by id.
-        self._answers: defaultdict[str, list[str]] = defaultdict(list)
-        self._approved: set[str] = set()
+        self._batch: list[Any] = []  # The tool calls of the latest turn.
+        self._agent_tools: set[str] = set()
+        self._requested: dict[str, Any] = {}  # The unfinished tool calls, by `as_json`.
+        self._answers: dict[str, list[str]] = {}  # The free answers about each approved call.
 
     def attach(self, leader: object) -> None:
         """Add the hooks to an agent and its `as_tool()` agents. May raise InvalidConfig."""
@@ -190,41 +191,52 @@ class _Hooks:
                 (BeforeModelCallEvent, self._before_model),
                 (AfterModelCallEvent, self._after_model),
                 (BeforeToolCallEvent, self._note_call),
+                (BeforeToolsEvent, self._note_calls),
             ):
                 agent.hooks.add_callback(event, hook, order=HookOrder.SDK_LAST)
         advice = "In an agent that a tool creates, use @guard.effect."
         self._run.options.check_tools(tools, is_complete=True, advice=advice)
-        self._run.note_tools(tools)
+        self._run.note_names(tools)
+        self._agent_tools = {name for name, tool in tools.items() if _agent_of(tool)}
 
-    async def close(self) -> None:
-        """Release the agents' tool providers, such as MCP clients, unless an effect still runs."""
-        if not self._run.journal.execution.is_closed:  # Otherwise Strands does so in `__del__`.
-            for agent in self._agents:
-                await user_threads.run(agent.cleanup)
+    def close(self) -> None:
+        """Release the agents' tool providers, such as MCP clients."""
+        for agent in self._agents:
+            agent.cleanup()
 
     async def answer(self, interrupt: Interrupt) -> dict[str, Any]:
         """Ask a human about an interrupt, and return the content block that resumes it."""
-        # An interrupt's id has the id of its tool call, after those of the enclosing agents.
-        ids = sorted(
-            (key for key in self._requested if f":{key}:" in interrupt.id), key=interrupt.id.find
-        )
-        call = self._requested[ids[-1]] if ids else None
-        schema = self._answer_types.get(interrupt.name)
+        calls, schema = self._calls_of(interrupt), self._answer_types.get(interrupt.name)
         response: Any
-        if call is not None and interrupt.name == HumanInTheLoop.name and schema is None:
-            is_approved = await self._run.approve(call["name"], call["input"])
-            response = "yes" if is_approved else HumanAnswer("no")
+        if calls and interrupt.name == HumanInTheLoop.name and schema is None:
+            is_approved = await self._run.approve(calls[0]["name"], calls[0]["input"])
+            response, answers = "yes" if is_approved else HumanAnswer("no"), []
         else:
             reason = interrupt.reason
             shown = reason if isinstance(reason, str) else as_json(reason)
-            text = interrupt.name if reason is None else f"{interrupt.name}: {shown}"
-            if call is not None:
-                text += f"\nTool call: {call['name']} with {as_json(call['input'])}"
-            response = await self._run.ctx.ask(text, schema=schema)
-            for key in ids[-1:]:
-                self._answers[key].append(str(response))
-        self._approved.update(ids[-1:])
+            lines = [interrupt.name if reason is None else f"{interrupt.name}: {shown}"]
+            lines += (f"Tool call: {call['name']} with {as_json(call['input'])}" for call in calls)
+            response = await self._run.ctx.ask("\n".join(lines), schema=schema)
+            answers = [str(response)]
+        for call in calls:
+            self._answers.setdefault(as_json(call), []).extend(answers)
         return {"interruptResponse": {"interruptId": interrupt.id, "response": response}}
+
+    def _calls_of(self, interrupt: Interrupt) -> list[Any]:
+        """Return the tool calls that wait for an interrupt. Its id names the hook and call."""
+        if ":before_tools:" in interrupt.id:
+            return self._batch
+        calls = [
+            call for call in self._requested.values() if f":{call['toolUseId']}:" in interrupt.id
+        ]
+        # The interrupt of a sub-agent also has the id of the call that runs that agent.
+        calls = [call for call in calls if call["name"] not in self._agent_tools] or calls
+        if len({call["toolUseId"] for call in calls}) < len(calls):
+            self._run.reject(
+                "The tool calls that wait for an interrupt must have distinct ids, got "
+                f"{calls[0]['toolUseId']!r} twice. Strands would apply one answer to all of them."
+            )
+        return sorted(calls, key=lambda call: interrupt.id.find(call["toolUseId"]))[-1:]
 
     def _note_denial(self, event: BeforeInvocationEvent | BeforeModelCallEvent) -> None:
         self.is_denied |= event.agent is self._agents[0] and bool(event.cancel)
@@ -238,7 +250,10 @@ class _Hooks:
             await self._run.check_error(event.exception)
 
     def _note_call(self, event: BeforeToolCallEvent) -> None:
-        self._requested[event.tool_use["toolUseId"]] = event.tool_use
+        self._requested[as_json(event.tool_use)] = event.tool_use
+
+    def _note_calls(self, event: BeforeToolsEvent) -> None:
+        self._batch = [block["toolUse"] for block in event.message["content"] if "toolUse" in block]
 
     async def _execute_tool(
         self, context: ExecuteToolContext, proceed: Callable[..., AsyncIterator[Any]]
@@ -249,28 +264,41 @@ class _Hooks:
             async for event in proceed(context):
                 yield event
             return
-        key, arguments, schema = use["toolUseId"], use["input"], tool.tool_spec["inputSchema"]
+        key, arguments, schema = as_json(use), use["input"], tool.tool_spec["inputSchema"]
         schema = schema.get("json", schema)
-        if self._answers[key] and use["name"] not in self._run.options.named_effects:
+        if self._answers.get(key) and use["name"] not in self._run.options.named_effects:
             # The tool's action depends on the answers.
             arguments, schema = {"input": arguments, "answers": self._answers[key]}, {}
-        is_agent, is_approved = _agent_of(tool) is not None, key in self._approved
+        is_agent, is_approved = _agent_of(tool) is not None, key in self._answers
         call = ToolCall(use["name"], arguments, schema, tool, _view, None, is_approved, is_agent)
+        running = asyncio.Lock()
+
+        async def work() -> Any:
+            async with running:
+                return await self._work(context, proceed, events)
+
         try:
-            result = await self._run.run_tool(call, lambda: self._work(context, proceed, events))
+            result = await self._run.run_tool(call, work)
             if not (isinstance(result, dict) and {"status", "content"} <= result.keys()):
                 text = result if isinstance(result, str) else as_json(result)
                 result = {"status": "success", "content": [{"text": text}]}
-            events.append(ToolResultEvent({**result, "toolUseId": key}))
+            events.append(ToolResultEvent({**result, "toolUseId": use["toolUseId"]}))
         except (ToolFailed, InjectedError) as error:
-            failure = {"toolUseId": key, "status": "error", "content": [{"text": str(error)}]}
+            failure = {
+                "toolUseId": use["toolUseId"],
+                "status": "error",
+                "content": [{"text": str(error)}],
+            }
             events.append(ToolResultEvent(failure, exception=error.__cause__))
+        except asyncio.CancelledError:
+            # An effect outlives its attempt, but Strands would now close the tool's generator.
+            async with running:
+                raise
         except ToolPaused as pause:
             if not events:
                 raise InterruptException(Interrupt(**json.loads(str(pause)))) from None
         if isinstance(events[-1], ToolResultEvent):
-            self._approved.discard(key)
-            del self._answers[key]
+            self._answers.pop(key, None)
             self._requested.pop(key, None)
         for event in events:
             yield event
@@ -282,14 +310,14 @@ class _Hooks:
         events: list[Any],
     ) -> Any:
         """Run a tool and return its result. Its other events are added to `events`."""
-        name, state = context.tool_use["name"], context.agent.state.get()
+        name, state = context.tool_use["name"], _state_of(context.agent)
         try:
             *events[:], last = [event async for event in proceed(context)]
         except InterruptException as stop:
             raise ToolPaused(json.dumps(asdict(stop.interrupt), default=str)) from None
-        if self._run.options.stateful is None and context.agent.state.get() != state:
+        if self._run.options.stateful is None and _state_of(context.agent) != state:
             self._run.reject(
-                f"stateful must list the tools that change agent.state, such as {name!r}, got "
+                f"stateful must list the tools that change the agent, such as {name!r}, got "
                 "None. These tools run again in a replay."
             )
         if not isinstance(last, ToolResultEvent):
@@ -330,6 +358,10 @@ def _check_agent(agent: Agent) -> None:
                 "run's log and again in each replay. Pass the history as messages=, and use "
                 "ordinary tools."
             )
+
+
+def _state_of(agent: Any) -> object:
+    return agent.state.get(), agent.system_prompt, agent.tool_names
 
 
 def _agent_of(tool: Any) -> Agent | None:

@@ -121,7 +121,7 @@ def langgraph(
 
     async def run_graph(run: GraphRun) -> Any:
         ctx = run.ctx
-        run.note_tools(tools)
+        run.note_names(tools)
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
         if max_steps is not None:
             config["recursion_limit"] = max_steps

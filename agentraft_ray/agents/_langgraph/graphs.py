@@ -27,7 +27,7 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph.interrupts import ask, with_interrupts
-from agentraft_ray.agents._langgraph.run import GraphRun, call_key
+from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._langgraph.values import (
     Containers,
     fingerprint,
@@ -103,7 +103,7 @@ async def start_graph(
     config = config or {}
     if problem := unsupported_feature(graph) or _unsupported_call(run, graph, config, options):
         run.reject(problem)
-    run.note_tools(tools_of(graph))
+    run.note_names(tools_of(graph))
     # Graphs that a node starts concurrently arrive in any order, so their input tells them apart.
     is_inner = run.journal.scope not in run.graph_scopes
     identity = graph.get_name().encode(), fingerprint(input) if is_inner else b""
@@ -222,26 +222,25 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         # The argument of a `Send` is not the state.
         is_state = path[0] != _SENT_TASK and not isinstance(inner, Pregel)
 
-        async def work() -> Any:
-            containers = Containers(state if is_state else None, invocation.channels)
-            output = await with_interrupts(run, config, lambda config: awaited(node(config)))
-            if (key := containers.undo_changes(output)) is not None:
-                run.reject(
-                    f"Node {name!r} must return its updates, but it changed state[{key!r}] in "
-                    "place. Copy the value first."
-                )
-            return output
+        containers = Containers(state if is_state else None, invocation.channels)
 
-        if is_stateful := name in (run.options.stateful or ()):
+        async def work() -> Any:
+            return await with_interrupts(run, config, lambda config: awaited(node(config)))
+
+        stateful, tools = set(run.options.stateful or ()), getattr(inner, "tools_by_name", {})
+        if name in stateful:
             run.check_runs_again(name)
+        is_stateful = not stateful.isdisjoint([name, *tools])
         try:
             # The output of a subgraph or tool node follows from the recorded calls inside it.
-            if is_stateful or isinstance(inner, Pregel | ToolNode):
+            if is_stateful or isinstance(inner, Pregel) or _only_calls_tools(inner):
                 run.graph_scopes.update([scope] if isinstance(inner, Pregel) else [])
                 with assigned(current_scope, scope):
                     output = await work()
+                if not is_stateful:
+                    _check_unchanged(run, name, containers, output)
             else:
-                output = await _record(run, scope, name, config, work)
+                output = await _record(run, scope, name, config, work, containers, bool(tools))
         except Exception:
             invocation.failures.append((step, scope.path))
             raise
@@ -256,7 +255,13 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
 
 
 async def _record(
-    run: GraphRun, scope: Scope, name: str, config: RunnableConfig, work: Callable[[], Any]
+    run: GraphRun,
+    scope: Scope,
+    name: str,
+    config: RunnableConfig,
+    work: Callable[[], Any],
+    containers: Containers,
+    has_tools: bool,
 ) -> Any:
     """Return the output of a node, from the journal or from `work`."""
     namespace = config["configurable"]["checkpoint_ns"]
@@ -271,21 +276,41 @@ async def _record(
             if output.graph == namespace:
                 output = dataclasses.replace(output, graph=None)
         try:
-            return run.codec.encode(output), is_raised, sorted(run.approved - approved)
+            data = run.codec.encode(output)
         except OutputNotEncodable as error:
+            if has_tools:
+                raise Unrecordable(output) from None
             run.reject(
                 f"The output of node {name!r} cannot be recorded: {error}. Keep clients and other "
                 "resources in context=."
             )
+        _check_unchanged(run, name, containers, output)
+        return data, is_raised, sorted(run.approved - approved)
 
-    data, is_raised, approvals = await run.replay_whole(
-        scope, CallSpec(name=label(name), fn=outcome)
-    )
+    try:
+        spec = CallSpec(name=label(name), fn=outcome, passthrough=(Unrecordable,))
+        data, is_raised, approvals = await run.replay_whole(scope, spec)
+    except Unrecordable as unrecordable:
+        return unrecordable.args[0]
     run.approved.update(approvals)
     output = run.codec.decode(data)
     if is_raised:
         raise ParentCommand(dataclasses.replace(output, graph=output.graph or namespace))
     return output
+
+
+def _check_unchanged(run: GraphRun, node: str, containers: Containers, output: Any) -> None:
+    if (key := containers.undo_changes(output)) is not None:
+        run.reject(
+            f"Node {node!r} must return its updates, but it changed state[{key!r}] in place. Copy "
+            "the value first."
+        )
+
+
+def _only_calls_tools(node: Any) -> bool:
+    """Return True for a `ToolNode` without middleware. No public attribute has the middleware."""
+    hooks = (getattr(node, name, True) for name in ("_wrap_tool_call", "_awrap_tool_call"))
+    return type(node) is ToolNode and not any(hooks)
 
 
 def _tool_calls(state: Any) -> list[Any]:

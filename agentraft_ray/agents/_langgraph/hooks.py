@@ -17,7 +17,7 @@ from langgraph.pregel import Pregel
 
 from agentraft_ray._providers.hooks.exchange import inherited
 from agentraft_ray._util.blocking import run_blocking
-from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray.agents._langgraph.graphs import start_graph
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.tools import run_tool
@@ -38,7 +38,7 @@ def install_hooks() -> None:
     def graph(self: Any, *args: Any, **options: Any) -> Iterator[Any]:
         if (run := _current_run()) is None:
             return stream(self, *args, **options)  # type: ignore[no-any-return]
-        if has_event_loop():
+        if _blocks_a_loop():
             run.reject(
                 f"The graph {self.get_name()!r} must be awaited in async code, got a blocking "
                 "call. Use `await graph.ainvoke(...)`."
@@ -57,7 +57,7 @@ def install_hooks() -> None:
 
     @functools.wraps(run_sync)
     def tool(self: BaseTool, tool_input: Any, *args: Any, **options: Any) -> Any:
-        if (run := _current_run()) is not None and not has_event_loop():
+        if (run := _current_run()) is not None and not _blocks_a_loop():
             invoke = functools.partial(_call, run_sync, self, args)
             return run_blocking(run_tool(run, self, invoke, tool_input, options))
         outer = inherited(current_agent)
@@ -86,6 +86,10 @@ def install_hooks() -> None:
 def _current_run() -> GraphRun | None:
     run = agent_of_step()
     return run if isinstance(run, GraphRun) else None
+
+
+def _blocks_a_loop() -> bool:
+    return has_event_loop() or blocked_submitter() is not None
 
 
 def _call(method: Any, tool: BaseTool, args: tuple[Any, ...], value: Any, /, **options: Any) -> Any:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from langgraph.errors import GraphBubbleUp
+
 from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import AgentRun
@@ -13,6 +15,10 @@ from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.prompts import Prompt
 from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.pipeline import StepContext
+
+
+class Unrecordable(GraphBubbleUp):  # type: ignore[misc]
+    """The carrier of a tool's result that cannot be stored, so a replay runs the tool again."""
 
 
 class GraphRun(AgentRun):

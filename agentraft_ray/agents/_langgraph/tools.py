@@ -20,14 +20,10 @@ from agentraft_ray._util.blocking import awaited
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import ToolCall, ToolFailed
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
-from agentraft_ray.agents._langgraph.run import GraphRun, call_key
+from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents.transcript import text_of
 from agentraft_ray.errors import CallFailed, OutputNotEncodable
-
-
-class _Unrecordable(GraphBubbleUp):  # type: ignore[misc]
-    """The carrier of a result that cannot be stored. The calling node's output is recorded."""
 
 
 async def run_tool(
@@ -51,7 +47,8 @@ async def run_tool(
         if result.status == "error":
             raise ToolFailed(text_of(result.content))
         plain = _message(tool, call_id, result.content, id=result.id)
-        return result.content if isinstance(result.content, str) and result == plain else result
+        is_text = isinstance(result.content, str) and result.artifact is None
+        return result.content if is_text and result == plain else result
 
     async def answered() -> Any:
         config = options.get("config") or ensure_config()
@@ -61,13 +58,13 @@ async def run_tool(
         try:
             run.codec.encode(result)
         except OutputNotEncodable:
-            raise _Unrecordable(result) from None
+            raise Unrecordable(result) from None
         return result
 
     try:
         # `ToolNode` needs the fields of a `ValidationError`, which a replay cannot restore.
         result = await run.record(call, answered, (GraphBubbleUp, ValidationError))
-    except _Unrecordable as unrecordable:
+    except Unrecordable as unrecordable:
         return unrecordable.args[0]
     except ToolFailed as error:
         if call_id is None and isinstance(error.__cause__, CallFailed):

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any, NoReturn, TypeVar
 
 from agentraft_ray._util.blocking import awaited, run_blocking
-from agentraft_ray._util.running_step import has_event_loop
+from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.scopes import Scope
@@ -22,6 +22,12 @@ async def invoke(journal: StepJournal, scope: Scope, spec: CallSpec) -> Any:
 
     The call's function is async. Without an event loop, it must block instead of suspending.
     """
+    if blocked_submitter() is not None:  # The journal needs the event loop.
+        reject(
+            journal,
+            f"The call of {spec.name!r} must not block the event loop. In async code, await the "
+            "agent's async method, or use asyncio.to_thread().",
+        )
     try:
         return await awaited(journal.invoke(scope, replace(spec, fn=for_this_thread(spec.fn))))
     except (CallFailed, NonRetryableError) as failure:

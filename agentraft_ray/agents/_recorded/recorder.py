@@ -96,6 +96,7 @@ class StepRecorder:
         self._meter = current_meter.get()
         self._conversations = Conversations()
         self._matcher = Matcher(self._journal)
+        self._task: list[str] | None = None  # The first user message of an adapter's agent.
         self._takes_hint: bool | None = None
         self._has_warned = self._has_seen_model = False
 
@@ -118,6 +119,8 @@ class StepRecorder:
         agent = agent_of_step()
         if agent is not None and (admitted := agent.admit(prompt)) is not request:
             prompt = Prompt(admitted, self._conversations.cache)
+        if agent is not None and agent.is_main and self._task is None:
+            self._task = prompt.texts("user")[:1]
         scope, root = self._journal.scope.path, None if agent is None else agent.root.path
         with self._conversations.entered(prompt, scope, root) as position:
             return await self._converse(prompt, position, send)
@@ -273,9 +276,9 @@ class StepRecorder:
         ):
             return False
         if (agent := agent_of_step()) is not None:
-            # A later conversation without tools is a helper, such as an output validator.
+            # Another task without tools is that of a helper, such as an output validator.
             is_in_node = self._journal.scope is not agent.root
-            return position.is_in_first or is_in_node or bool(prompt.tools)
+            return is_in_node or bool(prompt.tools) or prompt.texts("user")[:1] == self._task
         if self._takes_hint is None:
             self._takes_hint = is_one_conversation(await rejected_openings(self._journal))
         return self._takes_hint

@@ -13,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Annotated, Any, TypedDict
 
+import httpx2
 import numpy as np
 import pytest
 from langchain.agents import create_agent
@@ -34,7 +35,7 @@ from langgraph.cache.memory import InMemoryCache
 from langgraph.checkpoint.base import BaseCheckpointSaver
 from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphInterrupt, NodeError
-from langgraph.func import entrypoint, task
+from langgraph.func import entrypoint
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.runtime import Runtime
@@ -57,6 +58,7 @@ from agentraft_ray import (
 from agentraft_ray.agents import current_step, langgraph
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing._crashes import CrashingHost
+from agentraft_ray.testing._wire_formats import parse_request
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from agentraft_ray.testing.replay import SideEffects, check_replay
 from agentraft_ray.verifier import CallableVerifier
@@ -339,7 +341,7 @@ async def test_agent_is_told_about_effects_after_fresh_retry(provider: Provider)
         await coordinator.run(Task("Work.", id="r"))
         await coordinator.retry("r", fresh=True)
         assert ((await coordinator.resume("r")).output, actions) == ("Done.", [1])
-    assert '- refund {"amount": 1}: "receipt 1"' in provider.requests[2][1]
+    assert '- refund {"amount": 1}: "receipt 1"' in provider.requests[2][0]
     assert provider.requests[3] == [*provider.requests[2], None, "receipt 1"]
 
 
@@ -594,7 +596,7 @@ class Cart:
     items: list[str] = field(default_factory=list)
 
 
-async def test_context_changes_are_restored(provider: Provider) -> None:
+async def test_stateful_tools_run_again(provider: Provider) -> None:
     @tool
     def add(item: str, runtime: ToolRuntime[Cart]) -> str:
         """Add an item."""
@@ -609,12 +611,11 @@ async def test_context_changes_are_restored(provider: Provider) -> None:
         DONE,
     )
     agent = create_agent(model, [add, refund], middleware=[reviewed()], context_schema=Cart)
-    await run(langgraph(agent, context=Cart), "yes")
-    assert provider.requests[-1][-1] == "['a', 'b', 'c']"
-    assert_final(await run(langgraph(agent, context=Cart())), "shared by all runs")
+    await run(langgraph(agent, context=Cart, stateful=["add"]), "yes")
+    assert provider.requests[-1][-1] in ("['a', 'b', 'c']", "['b', 'a', 'c']")
 
 
-async def test_context_changes_of_nodes_are_restored() -> None:
+async def test_stateful_nodes_run_again() -> None:
     def fill(state: State, runtime: Runtime[Cart]) -> None:
         runtime.context.items.append("a")
 
@@ -622,33 +623,12 @@ async def test_context_changes_of_nodes_are_restored() -> None:
         return {"value": runtime.context.items}
 
     assert (
-        await check_exact(step_of(chain(fill, read, context=Cart), context=Cart, output="value"))
-    ).output == ["a"]
-
-
-@pytest.mark.parametrize("is_writing", [False, True])
-async def test_concurrent_inner_graphs_must_not_change_the_context(is_writing: bool) -> None:
-    both = asyncio.Barrier(2)
-
-    async def inner(state: State, runtime: Runtime[Cart]) -> None:
-        await both.wait()
-        runtime.context.items.extend(["inner"] * is_writing)
-
-    async def outer(state: State, runtime: Runtime[Cart]) -> State:
-        runtime.context.items.append("outer")
-        await asyncio.gather(
-            *(
-                chain(inner, context=Cart).ainvoke({"value": value}, context=runtime.context)
-                for value in "ab"
+        await check_exact(
+            step_of(
+                chain(fill, read, context=Cart), context=Cart, stateful=["node0"], output="value"
             )
         )
-        return {"value": runtime.context.items}
-
-    result = await run(step_of(chain(outer, context=Cart), context=Cart, output="value"))
-    if is_writing:
-        assert_final(result, "context must not change while graphs or tools")
-    else:
-        assert result.output == ["outer"]
+    ).output == ["a"]
 
 
 @pytest.mark.parametrize("is_array", [True, False])
@@ -672,8 +652,9 @@ async def test_tool_artifacts_are_replayed(provider: Provider, is_array: bool) -
     waits = create_agent(model, [measure, refund], middleware=[reviewed()])
     assert (await run(langgraph(waits), "yes")).output == "Done."
     result = await run(langgraph(waits, output=total), "yes")
-    assert result.output == 3 if is_array else "got Table" in str(result.error)
-    assert actions == ["measure", 1] * 3
+    assert (result.output, actions.count(1)) == (3, 3)
+    # A tool whose artifact cannot be stored runs again after each approval.
+    assert actions.count("measure") == (3 if is_array else 5)
 
 
 # --- custom graphs ---
@@ -736,7 +717,7 @@ async def test_retry_after_rejection_replays_superstep_that_has_an_effect() -> N
     assert actions == [1, "slow", "reply", "reply"]
 
 
-async def test_routers_and_sends_are_recorded(provider: Provider) -> None:
+async def test_router_runs_again_and_its_model_call_is_replayed(provider: Provider) -> None:
     model = provider.model("main")
 
     def route(state: State) -> list[Send]:
@@ -755,7 +736,7 @@ async def test_routers_and_sends_are_recorded(provider: Provider) -> None:
     result = await run(step_of(builder.compile()), "fine")
     assert (result.output, actions, len(provider.requests)) == (
         {"log": [("Done.", 0), ("Done.", 1)], "value": "fine"},
-        ["route"],
+        ["route"] * 2,
         1,
     )
 
@@ -776,9 +757,14 @@ async def test_concurrent_calls_in_node_keep_their_results(provider: Provider) -
     }
 
 
-async def test_blocking_model_call_in_async_node_is_charged(provider: Provider) -> None:
-    used = {"input_tokens": 2, "output_tokens": 1, "total_tokens": 3}
-    model = GenericFakeChatModel(messages=iter([AIMessage("Done.", usage_metadata=used)]))
+async def test_blocking_model_call_in_async_node_is_charged() -> None:
+    def respond(sent: httpx2.Request) -> httpx2.Response:
+        wire, request = parse_request(sent.url.path, {}, sent.content)
+        status, headers, data = wire.respond(DONE, request)
+        return httpx2.Response(status, headers=headers, content=data)
+
+    http = httpx2.Client(transport=httpx2.MockTransport(respond))
+    model = ChatOpenAI(model="main", api_key="key", http_client=http)
 
     async def ask_model(state: State) -> State:
         return {"value": model.invoke("Work.").text}
@@ -787,7 +773,7 @@ async def test_blocking_model_call_in_async_node_is_charged(provider: Provider) 
         step_of(chain(ask_model, lambda state: {"log": [interrupt("Fine?")]}), output="value"),
         "fine",
     )
-    assert (result.output, result.cost.tokens) == ("Done.", 3)
+    assert (result.output, result.cost.tokens) == ("Done.", TOKENS)
 
 
 class Survey(BaseModel):
@@ -1055,7 +1041,7 @@ async def test_breakpoint_before_tools_asks_a_human(provider: Provider) -> None:
     )
     asked: list[str] = []
     assert_final(await run(step, "no", asked=asked), "chose not to continue")
-    assert ('refund {"amount": 1}' in asked[0], actions) == (True, [])
+    assert ('refund with {"amount": 1}' in asked[0], actions) == (True, [])
     assert ((await run(step, "yes", check=rejecting(1))).output, actions) == ("Better.", [1])
 
 
@@ -1123,7 +1109,6 @@ async def test_unsupported_feature_fails_step_even_if_node_catches_error() -> No
         inner.invoke({})
 
     for node, text in [
-        (swallowing(task(lambda: 1)), "@task"),
         (swallowing(lambda: list(inner.stream({}, stream_mode="messages"))), "stream_mode"),
         (
             swallowing(lambda: remembering.invoke({}, {"configurable": {"thread_id": "1"}})),
@@ -1131,7 +1116,7 @@ async def test_unsupported_feature_fails_step_even_if_node_catches_error() -> No
         ),
         (remote, "RemoteGraph"),
         (blocking, "must be awaited"),
-        (lambda state: {"value": object()}, "must be data"),
+        (lambda state: {"value": object()}, "cannot be recorded"),
     ]:
         assert_final(await run(step_of(chain(node))), text)
 

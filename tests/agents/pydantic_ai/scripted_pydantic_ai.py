@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
-import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
+import httpx2
+from openai import AsyncOpenAI
 from pydantic_ai.messages import (
     ModelMessage,
     ModelRequest,
     ModelResponse,
-    TextPart,
-    ToolCallPart,
     ToolReturnPart,
 )
-from pydantic_ai.models.function import AgentInfo, DeltaToolCall, FunctionModel
-from pydantic_ai.usage import RequestUsage
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
 
 from agentraft_ray import Coordinator, Pipeline, RunResult, Step, Task, wrap
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing._crashes import CrashingHost, Reviewer
+from agentraft_ray.testing._wire_formats import Reply as HttpReply
+from agentraft_ray.testing._wire_formats import parse_request
 from agentraft_ray.verifier import CallableVerifier
 
 TASK = Task("Go", id="run")
-TOKENS = 11  # The tokens of each response that is not streamed.
+TOKENS = 11  # The tokens of each response.
 Reply = str | list[tuple[str, dict[str, Any]]]
 """A final text, or tool calls."""
 
@@ -44,35 +46,43 @@ def transcript(messages: list[ModelMessage]) -> list[str]:
     return lines
 
 
-def model_of(reply: Callable[[list[ModelMessage]], Reply], log: list[Any]) -> FunctionModel:
+_request: ContextVar[list[ModelMessage]] = ContextVar("request")
+
+
+class _Model(OpenAIChatModel):
+    """A model whose server also receives the messages as PydanticAI holds them."""
+
+    async def request(self, messages: list[ModelMessage], *args: Any) -> Any:
+        _request.set(messages)
+        return await super().request(messages, *args)
+
+    def request_stream(self, messages: list[ModelMessage], *args: Any) -> Any:
+        _request.set(messages)
+        return super().request_stream(messages, *args)
+
+
+def model_of(reply: Callable[[list[ModelMessage]], Reply], log: list[Any]) -> OpenAIChatModel:
     """Return a model that appends the transcript of each request to `log`."""
 
-    async def respond(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
-        log.append([*([info.instructions] if info.instructions else []), *transcript(messages)])
+    def respond(sent: httpx2.Request) -> httpx2.Response:
+        wire, request = parse_request(sent.url.path, {}, sent.content)
+        messages = _request.get()
+        instructions = getattr(messages[-1], "instructions", None)
+        log.append([*([instructions] if instructions else []), *transcript(messages)])
         answer = reply(messages)
-        parts = (
-            [TextPart(answer)]
-            if isinstance(answer, str)
-            else [ToolCallPart(*call, f"id{at}") for at, call in enumerate(answer)]
-        )
-        return ModelResponse(parts, usage=RequestUsage(input_tokens=TOKENS - 1, output_tokens=1))
+        if isinstance(answer, str):
+            fields: dict[str, Any] = {"text": answer}
+        else:
+            fields = {"tools": answer, "call_ids": [f"id{at}" for at in range(len(answer))]}
+        status, headers, data = wire.respond(HttpReply(**fields, tokens=(TOKENS - 1, 1)), request)
+        return httpx2.Response(status, headers=headers, content=data)
 
-    async def stream(messages: list[ModelMessage], info: AgentInfo) -> AsyncIterator[Any]:
-        for at, part in enumerate((await respond(messages, info)).parts):
-            if isinstance(part, TextPart):
-                for letter in part.content:
-                    yield letter
-            else:
-                yield {
-                    at: DeltaToolCall(
-                        part.tool_name, json.dumps(part.args), tool_call_id=part.tool_call_id
-                    )
-                }
-
-    return FunctionModel(respond, stream_function=stream)
+    http = httpx2.AsyncClient(transport=httpx2.MockTransport(respond))
+    client = AsyncOpenAI(api_key="key", http_client=http, max_retries=0)
+    return _Model("scripted", provider=OpenAIProvider(openai_client=client))
 
 
-def scripted(log: list[Any], *replies: Reply) -> FunctionModel:
+def scripted(log: list[Any], *replies: Reply) -> OpenAIChatModel:
     """Return a model that gives `replies` in order, and then the text "done"."""
     return model_of(
         lambda messages: (*replies, "done")[

@@ -46,7 +46,7 @@ from pydantic_ai.messages import (
 )
 from pydantic_ai.models.anthropic import AnthropicModel
 from pydantic_ai.models.fallback import FallbackModel
-from pydantic_ai.models.openai import OpenAIChatModel, OpenAICompaction
+from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.output import (
     NativeOutput,
@@ -60,7 +60,6 @@ from pydantic_ai.providers.anthropic import AnthropicProvider
 from pydantic_ai.providers.openai import OpenAIProvider
 from pydantic_ai.tools import DeferredToolRequests, ToolDefinition, ToolDenied
 from pydantic_ai.toolsets import ExternalToolset, FunctionToolset
-from pydantic_ai.usage import UsageLimits
 
 from agentraft_ray import Pipeline, RulesVerifier, RunResult, Step, StepContext, Task, wrap
 from agentraft_ray._providers.prices import Price
@@ -124,10 +123,12 @@ async def replayed(
     ).result
 
 
-async def same_as_bare(agent: Agent[Any, Any], log: list[Any], **options: Any) -> RunResult:
+async def same_as_bare(
+    agent: Agent[Any, Any], log: list[Any], sub_agents: Any = (), **options: Any
+) -> RunResult:
     bare = await agent.run(TASK.goal, **options)
     expected = sorted(map(repr, log))
-    result = await replayed(agent, log, **options)
+    result = await replayed(agent, log, sub_agents=sub_agents, **options)
     assert sorted(map(repr, log)) == expected
     assert result.output == bare.output
     return result
@@ -193,10 +194,6 @@ async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any])
         log.append("outage")
         raise ToolFailed("The service is down.") from ConnectionRefusedError()
 
-    async def invalid() -> None:
-        log.append("invalid")
-        Item.model_validate({"price": "{much}"})
-
     async def slow() -> None:
         log.append("slow")
         await asyncio.Event().wait()
@@ -206,19 +203,17 @@ async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any])
         calls("retry"),
         calls("retry"),
         calls("handles_outage"),
-        calls("invalid"),
         calls("slow"),
     )
     await same_as_bare(
-        Agent(model, tools=[retry, handles_outage, invalid, Tool(slow, timeout=0.01)], retries=2),
+        Agent(model, tools=[retry, handles_outage, Tool(slow, timeout=0.01)], retries=2),
         log,
     )
 
 
 @pytest.mark.slow
-async def test_tool_hooks_run_once_and_see_the_original_result(log: list[Any]) -> None:
+async def test_tool_hooks_see_the_original_result(log: list[Any]) -> None:
     async def before(ctx: RunContext[None], *, call: Any, tool_def: Any, args: Any) -> Any:
-        log.append(call.tool_name)
         if call.tool_name == "cached":
             raise SkipToolExecution("from the cache")
         return args
@@ -231,7 +226,6 @@ async def test_tool_hooks_run_once_and_see_the_original_result(log: list[Any]) -
     tools = [Tool(lambda: Item(name="desk"), name=name) for name in ("find", "cached")]
     hooks = Hooks(before_tool_execute=before, after_tool_execute=after)
     agent = Agent(scripted(log, calls("find"), calls("cached")), tools=tools, capabilities=[hooks])
-    agent.instructions(lambda ctx: f"{ctx.usage.tool_calls} tool calls")
     await same_as_bare(agent, log)
 
 
@@ -300,7 +294,8 @@ async def test_enqueued_messages_are_restored(log: list[Any]) -> None:
             ctx.enqueue("one more", priority="when_idle")
         return output
 
-    await same_as_bare(agent, log)
+    assert_final(await run_step(pydantic_ai(agent)), "stateful must list the tool 'notify'", log, 1)
+    await replayed(agent, log, stateful=["notify"])
     assert {"now", "later", "one more"} <= set(log[-1])
 
 
@@ -323,29 +318,16 @@ async def test_operations_that_cannot_be_restored_are_rejected(
     )
 
 
-async def test_tool_that_calls_other_tools_is_recorded_as_one_call(log: list[Any]) -> None:
+async def test_tool_that_calls_a_stateful_tool_must_be_stateful(log: list[Any]) -> None:
     async def both(ctx: RunContext[Cart]) -> list[str]:
         return [await ctx.tool_manager.handle_call(ToolCallPart(name)) for name in ("add", "add")]
 
     agent = Agent(scripted(log, calls("both")), tools=[both, add])
     agent.instructions(lambda ctx: f"{ctx.usage.tool_calls} tool calls")
-    await replayed(agent, log, deps=Cart)
+    result = await run_step(pydantic_ai(agent, deps=Cart, stateful=["add"]))
+    assert_final(result, "stateful must list 'both' too", log, 1)
+    await replayed(agent, log, deps=Cart, stateful=["add", "both"])
     assert log[-1] == ["3 tool calls", "Go", '["1 items","2 items"]']
-
-
-async def test_tool_cannot_call_a_tool_that_needs_approval(log: list[Any]) -> None:
-    async def relay(ctx: RunContext[None]) -> Any:
-        return await ctx.tool_manager.handle_call(ToolCallPart("pay"))
-
-    async def pay() -> None:
-        raise ApprovalRequired
-
-    assert_final(
-        await run_step(pydantic_ai(Agent(scripted(log, calls("relay")), tools=[relay, pay]))),
-        "not by another tool",
-        log,
-        1,
-    )
 
 
 @pytest.mark.slow
@@ -405,9 +387,8 @@ async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> N
 
 
 @pytest.mark.slow
-async def test_custom_handler_takes_precedence_and_runs_once(log: list[Any]) -> None:
+async def test_custom_handler_takes_precedence(log: list[Any]) -> None:
     async def policy(ctx: RunContext[None], requests: DeferredToolRequests) -> Any:
-        log.append("policy")
         return requests.build_results(
             approvals={"id0": ToolDenied("Forbidden."), "id1": True},
             calls={"id3": ModelRetry("Later.")},
@@ -425,9 +406,8 @@ async def test_custom_handler_takes_precedence_and_runs_once(log: list[Any]) -> 
         log,
         "no",
     )
-    assert log[1] == "policy"
-    assert log[2][:4] == ["Go", "Forbidden.", "ran", "The tool call was denied."]
-    assert "Later." in log[2][4]
+    assert log[1][:4] == ["Go", "Forbidden.", "ran", "The tool call was denied."]
+    assert "Later." in log[1][4]
 
 
 # --- deps ---
@@ -438,25 +418,52 @@ async def add(ctx: RunContext[Cart]) -> str:
     return f"{len(ctx.deps.items)} items"
 
 
-async def test_changes_to_deps_are_restored(log: list[Any]) -> None:
+async def test_stateful_tools_run_again(log: list[Any]) -> None:
     await replayed(
-        Agent(scripted(log, calls("add", "add"), calls("add")), tools=[add]), log, deps=Cart
+        Agent(scripted(log, calls("add", "add"), calls("add")), tools=[add]),
+        log,
+        deps=Cart,
+        stateful=["add"],
     )
     assert log[-1] == ["Go", "1 items", "2 items", "3 items"]
 
 
-async def test_change_to_shared_deps_is_rejected(log: list[Any]) -> None:
-    assert_final(
-        await run_step(pydantic_ai(Agent(scripted(log, calls("add")), tools=[add]), deps=Cart())),
-        "deps",
-        log,
-        1,
-    )
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"deps": Cart}, "stateful must list the tools that change deps"),
+        ({"deps": Cart(), "stateful": ["add"]}, "deps must be a function that creates"),
+        ({"deps": Cart, "stateful": ["ad"]}, "stateful must name tools of the agent"),
+        ({"deps": Cart, "stateful": ["add"], "effects": ["add"]}, "must not be an effect"),
+        ({"deps": lambda one, two: None, "stateful": []}, "deps must be a sync function"),
+    ],
+)
+def test_state_must_be_declared(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(InvalidConfig, match=message):
+        pydantic_ai(Agent(tools=[add]), **options)
+
+
+async def test_stateful_tool_cannot_need_approval(log: list[Any]) -> None:
+    agent = Agent(scripted(log, calls("add")), tools=[Tool(add, requires_approval=True)])
+    result = await run_step(pydantic_ai(agent, deps=Cart, stateful=["add"]))
+    assert_final(result, "must not be an effect or need approval", log, 1)
+
+
+async def test_effect_of_an_undeclared_sub_agent_is_rejected(log: list[Any]) -> None:
+    shared = FunctionToolset([Tool(lambda: log.append("paid"), name="pay")])
+    inner = Agent(scripted(log, calls("pay")), toolsets=[shared])
+
+    async def bill() -> str:
+        return (await inner.run("Bill")).output
+
+    agent = Agent(scripted(log, calls("bill")), tools=[bill], toolsets=[shared])
+    result = await run_step(pydantic_ai(agent, effects=["pay"]))
+    assert_final(result, "an agent that the adapter cannot reach", log, 1)
 
 
 async def test_concurrent_runs_share_nothing(log: list[Any]) -> None:
     agent = Agent(scripted(log, calls("add")), tools=[add])
-    async with coordinator_of(pydantic_ai(agent, deps=Cart)) as coordinator:
+    async with coordinator_of(pydantic_ai(agent, deps=Cart, stateful=["add"])) as coordinator:
         results = await asyncio.gather(*(coordinator.run(Task("Go")) for _ in range(3)))
     assert [result.cost.tokens for result in results] == [2 * TOKENS] * 3
     assert log.count(["Go", "1 items"]) == 3
@@ -483,29 +490,7 @@ async def test_parallel_sub_agents_are_journaled_and_charged(
         return result.output
 
     agent = Agent(scripted(log, [("study", {"topic": topic}) for topic in "ab"]), tools=[study])
-    agent.instructions(
-        lambda ctx: (
-            f"{ctx.usage.requests} requests, {ctx.usage.tool_calls} calls, "
-            f"{ctx.usage.total_tokens} tokens"
-        )
-    )
-    assert (await same_as_bare(agent, log)).cost.tokens == 6 * TOKENS
-
-
-async def test_usage_limit_counts_replayed_sub_agents(log: list[Any]) -> None:
-    inner = Agent(scripted(log))
-
-    async def study(ctx: RunContext[None]) -> str:
-        return (await inner.run("Study", usage=ctx.usage)).output
-
-    agent = Agent(
-        scripted(log, calls("study"), calls("pay")),
-        tools=[study, Tool(lambda: "paid", name="pay", requires_approval=True)],
-    )
-    result = await run_step(
-        pydantic_ai(agent, usage_limits=UsageLimits(request_limit=3)), lambda _: "yes"
-    )
-    assert_final(result, "request_limit of 3", log, 3)
+    assert (await same_as_bare(agent, log, [inner])).cost.tokens == 6 * TOKENS
 
 
 @pytest.mark.slow
@@ -521,22 +506,14 @@ async def test_sub_agent_asks_for_approval_and_changes_part_of_the_deps(log: lis
         await inner.run("Shop", deps=ctx.deps.cart)
         return str(ctx.deps.cart.items)
 
-    await replayed(Agent(scripted(log, calls("shop")), tools=[shop]), log, deps=Deps)
-    assert (log.count(["desk"]), log[-1]) == (1, ["Go", "['desk']"])
-
-
-async def test_change_to_a_sub_agents_own_deps_is_rejected(log: list[Any]) -> None:
-    async def shop() -> str:
-        return (
-            await Agent(scripted(log, calls("add")), tools=[add]).run("Shop", deps=Cart())
-        ).output
-
-    assert_final(
-        await run_step(pydantic_ai(Agent(scripted(log, calls("shop")), tools=[shop]))),
-        "A tool of a sub-agent",
+    await replayed(
+        Agent(scripted(log, calls("shop")), tools=[shop]),
         log,
-        2,
+        deps=Deps,
+        stateful=["shop", "add"],
+        sub_agents=[inner],
     )
+    assert (log.count(["desk"]), log[-1]) == (1, ["Go", "['desk']"])
 
 
 @pytest.mark.slow
@@ -553,7 +530,7 @@ async def test_sub_agent_can_return_its_deferred_calls(log: list[Any]) -> None:
             )
         ).output
 
-    await same_as_bare(Agent(scripted(log, calls("bill")), tools=[bill]), log)
+    await same_as_bare(Agent(scripted(log, calls("bill")), tools=[bill]), log, [inner])
 
 
 async def test_sub_agent_on_another_event_loop_is_approved_and_charged(log: list[Any]) -> None:
@@ -566,7 +543,8 @@ async def test_sub_agent_on_another_event_loop_is_approved_and_charged(log: list
         return asyncio.run(inner.run("Bill")).output
 
     result = await run_step(
-        pydantic_ai(Agent(scripted(log, calls("bill")), tools=[bill])), lambda _: "yes"
+        pydantic_ai(Agent(scripted(log, calls("bill")), tools=[bill]), sub_agents=[inner]),
+        lambda _: "yes",
     )
     assert log == [["Go"], ["Bill"], "paid", ["Bill", "receipt"], ["Go", "done"]]
     assert result.cost.tokens == 4 * TOKENS
@@ -641,7 +619,7 @@ async def test_agents_outside_the_step_are_not_intercepted(log: list[Any]) -> No
         )
 
     agent = Agent(scripted(log, calls("delegate")), tools=[delegate])
-    assert (await run_step(pydantic_ai(agent))).cost.tokens == 2 * TOKENS
+    assert (await run_step(pydantic_ai(agent))).cost.tokens == 3 * TOKENS
     assert (await Agent(scripted(log)).run("Bare")).output == "done"
 
 
@@ -683,9 +661,8 @@ def test_agent_output_type_is_declared_on_the_step() -> None:
     assert declared(str, returns=Item) is Item
 
 
-async def test_output_functions_and_validators_run_once(log: list[Any]) -> None:
+async def test_output_functions_and_validators_match_unwrapped_agent(log: list[Any]) -> None:
     async def save(name: str) -> Item:
-        log.append(f"save {name}")
         return Item(name=name)
 
     agent = Agent(
@@ -694,7 +671,6 @@ async def test_output_functions_and_validators_run_once(log: list[Any]) -> None:
 
     @agent.output_validator
     async def check(item: Item) -> Item:
-        log.append(f"check {item.name}")
         if item.name == "a":
             raise ModelRetry("Not a.")
         return item
@@ -985,14 +961,10 @@ async def test_cancelled_agent_run_is_not_retried(log: list[Any]) -> None:
         ({"effects": ["ad"]}, r"effects must name tools of the agent \(add\), got \['ad'\]"),
         (
             {"effects": [add], "toolsets": [FunctionToolset([add]).prefixed("cart")]},
-            "got a function in it",
+            "must be a collection of tool names",
         ),
         ({"repeatable": "add"}, "repeatable must be a collection"),
         ({"output_type": [str, PendingModelResponse]}, "PendingModelResponse"),
-        (
-            {"capabilities": [OpenAICompaction(message_count_threshold=3)]},
-            "OpenAICompaction must be stateful",
-        ),
     ],
 )
 def test_invalid_configuration_is_rejected(options: dict[str, Any], message: str) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import json
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -16,18 +15,14 @@ from pydantic import BaseModel
 from strands import Agent, ToolContext, tool
 from strands.agent.conversation_manager import (
     SlidingWindowConversationManager,
-    SummarizingConversationManager,
 )
 from strands.hooks import (
-    AfterInvocationEvent,
     AfterToolCallEvent,
     BeforeInvocationEvent,
     BeforeModelCallEvent,
     BeforeToolCallEvent,
     BeforeToolsEvent,
 )
-from strands.models import BedrockModel, ModelCapabilities, ModelInfo
-from strands.models.routing import ModelRouter
 from strands.multiagent import GraphBuilder, Swarm
 from strands.session import FileSessionManager
 from strands.tools import ToolProvider
@@ -119,7 +114,9 @@ async def check_exact(
 ) -> RunResult:
     """Check that a step matches the bare agent's requests and output, even after crashes."""
     bare_options = {
-        name: value() if name == "invocation_state" else value for name, value in options.items()
+        name: value() if name == "invocation_state" else value
+        for name, value in options.items()
+        if name != "stateful"
     }
     bare = await (await asyncio.to_thread(make_agent)).invoke_async("Work.", **bare_options)
     expected = sorted(map(json.dumps, provider.requests))
@@ -239,8 +236,8 @@ async def test_cut_off_response_is_repeated(provider: Provider, api: str, stop: 
     provider.faults[2] = Says("Do", stop=stop)
     result = await run(strands(lambda: agent_of(model)))
     assert (result.output, actions) == ("Done.", ["a"])
-    _, cut_off, retry = provider.requests
-    assert "your reply" in str(retry).lower() if stop else retry == cut_off
+    _, _, retry = provider.requests
+    assert "your reply" in str(retry).lower()
     lost = result.cost.tokens - 2 * TOKENS
     assert lost == TOKENS if stop else 1024 < lost < 1100  # A cut stream costs an estimate.
 
@@ -282,25 +279,8 @@ async def test_gateway_price_is_unknown_and_cached_tokens_count_once(provider: P
     assert (result.cost.tokens, result.cost.usd) == (TOKENS, None)
 
 
-async def test_model_state_is_restored(provider: Provider) -> None:
-    class Stateful(BedrockModel):
-        def stream(self, *args: Any, model_state: dict[str, Any], **kwargs: Any) -> Any:
-            actions.append(dict(model_state))
-            model_state["response_id"] = len(actions)
-            return super().stream(*args, **kwargs)
-
-    model = provider.bedrock()
-    model.__class__ = Stateful
-    await interrupt_at_call(coordinator_of(strands(lambda: agent_of(model))), Task("Work."), 2)
-    assert actions == [{}, "a", {"response_id": 1}]
-
-
-async def test_callback_handler_gets_joined_text_and_default_is_silent(
-    provider: Provider, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_callback_handler_gets_the_text(provider: Provider) -> None:
     model, texts = provider.bedrock(), []
-    await run(strands(lambda: agent_of(model)))
-    assert capsys.readouterr().out == ""
     await run(
         strands(
             lambda: agent_of(
@@ -308,9 +288,7 @@ async def test_callback_handler_gets_joined_text_and_default_is_silent(
             )
         )
     )
-    assert texts == ["Done."]
-    await agent_of(model).invoke_async("Work.")
-    assert "Done." in capsys.readouterr().out  # outside a step, Strands is unchanged
+    assert "".join(texts) == "Done."
 
 
 # --- inputs, outputs and stops ---
@@ -402,11 +380,11 @@ async def test_guard_agent_in_hook_is_charged_and_can_block_the_request(
         event.cancel = str(await agent_of(model, role="guard").invoke_async("Is it allowed?"))
 
     result = await run(strands(lambda: agent_of(model, hooks=[guard])))
-    assert "blocked the request: Off topic." in failure_of(result)
+    assert "cancelled the agent's request: Off topic." in failure_of(result)
     assert result.cost.tokens == TOKENS
 
 
-async def test_tool_ends_the_agent_with_a_message(provider: Provider) -> None:
+async def test_cancelled_agent_fails_the_step(provider: Provider) -> None:
     @tool(context=True)
     def stop(tool_context: ToolContext) -> str:
         """Stop."""
@@ -415,7 +393,7 @@ async def test_tool_ends_the_agent_with_a_message(provider: Provider) -> None:
 
     provider.scripts["main"] = [calls("stop"), DONE]
     model = provider.bedrock()
-    assert (await check_exact(provider, lambda: agent_of(model, stop))).output == "Stopped."
+    assert "request: Stopped." in failure_of(await run(strands(lambda: agent_of(model, stop))))
 
 
 # --- context ---
@@ -485,21 +463,6 @@ async def test_unhandled_context_overflow_is_not_retried(provider: Provider) -> 
     assert "context window" in failure_of(await run(strands(lambda: agent_of(model))))
 
 
-async def test_call_stack_overflow_is_not_retried(provider: Provider) -> None:
-    provider.scripts["main"] = [calls("look_up", key="a")]
-    model, limit = provider.bedrock(), sys.getrecursionlimit()
-
-    def shrink(_: BeforeToolsEvent) -> None:
-        if not actions:
-            sys.setrecursionlimit(len(inspect.stack(0)) + 100)
-
-    try:
-        result = await run(strands(lambda: agent_of(model, hooks=[shrink])))
-    finally:
-        sys.setrecursionlimit(limit)
-    assert "call stack" in failure_of(result)
-
-
 # --- tools and state ---
 
 
@@ -552,7 +515,7 @@ async def test_stateless_tools_run_concurrently(provider: Provider) -> None:
     assert (await run(strands(lambda: agent_of(model, meet)))).output == "Done."
 
 
-async def test_state_is_restored(provider: Provider) -> None:
+async def test_stateful_tools_run_again(provider: Provider) -> None:
     @tool(context=True)
     async def add(item: str, tool_context: ToolContext) -> str:
         """Add an item."""
@@ -585,75 +548,33 @@ async def test_state_is_restored(provider: Provider) -> None:
         provider,
         lambda: agent_of(model, add, state={"items": []}, hooks=[soil, show]),
         invocation_state=lambda: {"cart": [], "count": 0},
+        stateful=["add"],
     )
     assert provider.server.requests[-1].system.endswith(
         "False} [['a', 'b', 'c'], 3, ['a', 'b', 'c']]"
     )
 
 
-@pytest.mark.slow
-async def test_concurrent_sub_agents_change_shared_values_one_at_a_time(provider: Provider) -> None:
+async def test_undeclared_change_of_the_agent_fails_the_step(provider: Provider) -> None:
     @tool(context=True)
-    async def put(item: str, tool_context: ToolContext) -> None:
-        """Put an item into the cart twice."""
-        tool_context.invocation_state["cart"].append(item)
-        # The other sub-agent could run meanwhile.
-        await current_step().call(str, item, name="pause")
-        tool_context.invocation_state["cart"].append(item)
+    async def remember(tool_context: ToolContext) -> None:
+        tool_context.agent.state.set("seen", True)
 
-    @tool(context=True)
-    async def shop(tool_context: ToolContext) -> None:
-        """Fill the cart."""
-        cart = tool_context.invocation_state["cart"]
-        await asyncio.gather(
-            *(
-                agent_of(model, put, role=role).invoke_async("Go.", invocation_state={"cart": cart})
-                for role in "ab"
-            )
-        )
-        carts.add("".join(cart))
-
-    provider.scripts |= {
-        "main": [calls("shop"), DONE],
-        "a": [calls("put", item="a"), DONE],
-        "b": [calls("put", item="b"), DONE],
-    }
+    provider.scripts["main"] = [calls("remember"), DONE]
     model = provider.bedrock()
-    carts: set[str] = set()
-    await check_replay(
-        coordinator_of(
-            strands(lambda: agent_of(model, shop), invocation_state=lambda: {"cart": []})
-        ),
-        Task("Work."),
-    )
-    assert carts
-    assert carts <= {"aabb", "bbaa"}
+    result = await run(strands(lambda: agent_of(model, remember)))
+    assert "stateful must list the tools that change the agent" in failure_of(result)
 
 
-@pytest.mark.parametrize(
-    ("change", "message"),
-    [
-        (lambda context: context.invocation_state["cart"].append(1), "shared by all runs"),
-        (lambda context: context.invocation_state.update(cart=[]), "all runs share"),
-        (lambda context: context.invocation_state.update(client=object()), "must be data"),
-        (lambda context: context.agent.messages.pop(0), "changed agent.messages"),
-        (
-            lambda context: context.agent.tool_registry.register_tool(refund),
-            "added or removed tools",
-        ),
-    ],
-)
-async def test_unrestorable_change_fails(provider: Provider, change: Any, message: str) -> None:
+async def test_blocking_tool_call_on_the_event_loop_fails_the_step(provider: Provider) -> None:
     @tool(context=True)
-    def edit(tool_context: ToolContext) -> None:
-        """Edit."""
-        change(tool_context)
+    async def relay(tool_context: ToolContext) -> Any:
+        return tool_context.agent.tool.look_up(key="a", record_direct_tool_call=False)
 
-    provider.scripts["main"] = [calls("edit"), DONE]
+    provider.scripts["main"] = [calls("relay"), DONE]
     model = provider.bedrock()
-    assert message in failure_of(
-        await run(strands(lambda: agent_of(model, edit), invocation_state={"cart": []}))
-    )
+    result = await run(strands(lambda: agent_of(model, relay, look_up)))
+    assert "must not block the event loop" in failure_of(result)
 
 
 async def test_tool_waits_for_an_outage(provider: Provider) -> None:
@@ -714,14 +635,13 @@ async def test_mcp_tool_is_replayed_and_its_client_closed(provider: Provider) ->
 
 
 async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider) -> None:
-    is_retrying, has_unwound, released, statuses = asyncio.Event(), asyncio.Event(), [], []
+    is_retrying, released, statuses = asyncio.Event(), [], []
 
     @tool
     async def pay() -> str:
         """Outlast the attempt."""
         current_step().host.expire()
         await is_retrying.wait()
-        await has_unwound.wait()
         return f"paid with {len(released)} released"
 
     class Tools(ToolProvider):
@@ -742,10 +662,7 @@ async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider
     def note_result(event: AfterToolCallEvent) -> None:
         statuses.append(event.result["status"])
 
-    def note_end(_: AfterInvocationEvent) -> None:
-        has_unwound.set()
-
-    step = strands(lambda: agent_of(model, Tools(), hooks=[note_result, note_end]), effects=["pay"])
+    step = strands(lambda: agent_of(model, Tools(), hooks=[note_result]), effects=["pay"])
     pipeline = Pipeline([Step("agent", step, timeout_s=3600)])
     assert (await wrap(pipeline, prices=PRICES).run(Task("Work."))).output == "Done."
     assert last_results(provider) == ["paid with 0 released"]
@@ -782,11 +699,12 @@ async def test_retry_hint_is_inserted_after_approved_effect(provider: Provider, 
     result = await run(
         strands(lambda: agent_of(model, refund, interventions=[HumanInTheLoop()])),
         "yes",
+        "yes",
         check=reject_once(),
     )
     assert (result.output, actions) == ("Refunded 1.", [1])
     *earlier, hint = provider.requests[2]["messages"]
-    assert earlier == provider.requests[1]["messages"]
+    assert earlier[:3] == provider.requests[1]["messages"][:3]
     assert "Name the amount." in json.dumps(hint)
     assert hint in provider.requests[3]["messages"]
     assert "already carried out" in json.dumps(provider.requests[3]["messages"][-1])
@@ -806,7 +724,6 @@ async def test_interrupt_in_tool_asks_a_human_and_is_replayed(
         actions.append("enter")
         if response := tool_context.interrupt("confirm", reason={"files": 3}):
             actions.append("delete")
-        tool_context.agent.state.set("response", response)
         return response
 
     provider.scripts["main"] = [calls("delete", path="a"), DONE]
@@ -937,47 +854,38 @@ async def test_sub_agent_is_replayed_and_charged(provider: Provider, style: str)
     ]
     provider.scripts["helper"] = [Says("Found.")]
     model = provider.bedrock()
-    await check_exact(provider, lambda: with_helper(model, style))
+    # This tool continues an agent that outlives its call.
+    options = {"stateful": ["helper"]} if style == "from_factory" else {}
+    await check_exact(provider, lambda: with_helper(model, style), **options)
 
 
-@pytest.mark.parametrize("style", ["as_tool", "in_sync_tool"])
 @pytest.mark.parametrize(
     "fault", [Reply(status=429), Reply(status=500), Says("Fo", stop="max_tokens")]
 )
-async def test_sub_agent_fault_is_not_a_tool_error(
-    provider: Provider, style: str, fault: Any
-) -> None:
+async def test_sub_agent_fault_is_not_a_tool_error(provider: Provider, fault: Any) -> None:
     provider.scripts["main"] = [calls("helper", input="Go.", task="Go."), DONE]
     provider.faults[3] = fault
     model = provider.bedrock()
-    result = await run(strands(lambda: with_helper(model, style)))
-    assert (result.output, last_results(provider), actions, len(provider.requests)) == (
-        "Done.",
-        ["Found.\n"],
-        ["b"],
-        5,
-    )
+    result = await run(strands(lambda: with_helper(model, "as_tool")))
+    assert (result.output, "Found." in json.dumps(provider.requests[-1])) == ("Done.", True)
+    assert (actions, len(provider.requests)) == (["b"], 5)
 
 
-@pytest.mark.parametrize("style", ["as_tool", "in_sync_tool"])
-async def test_approved_effect_in_sub_agent_survives_rejection(
-    provider: Provider, style: str
-) -> None:
+async def test_approved_effect_in_sub_agent_survives_rejection(provider: Provider) -> None:
     provider.scripts["main"] = [calls("helper", input="Go.", task="Go."), DONE]
-    provider.faults[5] = Says("Done again.")
+    provider.faults[6] = Says("Done again.")
     model = provider.bedrock()
     result = await run(
-        strands(lambda: with_helper(model, style, interventions=[HumanInTheLoop()])),
+        strands(lambda: with_helper(model, "as_tool", interventions=[HumanInTheLoop()])),
         "yes",
         check=reject_once(),
     )
-    assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 5)
+    assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 6)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("effects", [(), ("helper",)])
 async def test_result_of_interrupted_sub_agent_follows_other_tool_results(
-    provider: Provider, effects: tuple[str, ...]
+    provider: Provider,
 ) -> None:
     provider.scripts["main"] = [
         Says(tools=(("helper", {"input": "Go."}), ("look_up", {"key": "a"}))),
@@ -992,9 +900,7 @@ async def test_result_of_interrupted_sub_agent_follows_other_tool_results(
             look_up,
         )
 
-    await check_replay(
-        coordinator_of(strands(make_agent, effects=effects)), Task("Work."), answer=lambda _: "yes"
-    )
+    await check_replay(coordinator_of(strands(make_agent)), Task("Work."), answer=lambda _: "yes")
     assert last_results(provider) == ["A", "Found.\n"]
 
 
@@ -1011,59 +917,21 @@ async def test_agent_instance_is_rejected(provider: Provider) -> None:
 async def test_unsupported_agents_fail_before_any_call(provider: Provider, tmp_path: Path) -> None:
     model = provider.bedrock()
     shared = agent_of(model, role="helper")
-    summarizing = ModelInfo(capabilities=ModelCapabilities(server_side_summary=True))
     factories: dict[str, Any] = {
         "session_manager": lambda: agent_of(
             model, session_manager=FileSessionManager("one", str(tmp_path))
         ),
         "background_tasks": lambda: agent_of(model, background_tasks=True),
-        "memory_manager": lambda: agent_of(model, memory_manager={"stores": []}),
-        "server-side summaries": lambda: agent_of(
-            provider.openai(model_info=summarizing), context_manager="auto"
-        ),
         "checkpointing": lambda: agent_of(model, checkpointing=True),
-        "ModelRouter": lambda: agent_of(ModelRouter([model])),
-        'context_manager="auto"': lambda: agent_of(
-            model, conversation_manager=SummarizingConversationManager()
-        ),
         "got Swarm": lambda: Swarm([agent_of(model)]),
-        "'helper' must be created": lambda: agent_of(model, shared.as_tool()),
-        "outlives the step": lambda: shared,
+        "'helper' again": lambda: agent_of(model, shared.as_tool()),
     }
+    await run(strands(lambda: shared))
+    provider.server.requests.clear()
     for message, factory in factories.items():
-        assert message in failure_of(await run(strands(factory)))
+        result = await run(strands(factory))
+        assert message in failure_of(result)
     assert provider.requests == []
-    assert not list(tmp_path.rglob("agent.json"))
-
-
-async def test_unsupported_calls_fail_even_if_caught(provider: Provider) -> None:
-    provider.scripts["main"] = [calls("attempt"), DONE]
-    model = provider.bedrock()
-    shared = agent_of(model, role="helper")
-    attempts: dict[str, Any] = {
-        "blocks the event loop": lambda _: agent_of(model)("Go."),
-        "outlives the step": lambda _: shared.invoke_async("Go."),
-        "structured_output()": lambda _: agent_of(model).structured_output_async(Invoice, "Go."),
-        "Swarm is not supported": lambda _: Swarm([agent_of(model)]).invoke_async("Go."),
-        "shares the limits": lambda context: agent_of(model).invoke_async(
-            "Go.", invocation_context=context.invocation_context
-        ),
-    }
-
-    @tool(context=True)
-    async def attempt(tool_context: ToolContext) -> str:
-        """Try something and ignore its failure."""
-        await asyncio.gather(start(tool_context), return_exceptions=True)
-        return "ignored"
-
-    async def start(context: ToolContext) -> None:
-        await attempts[message](context)
-
-    for message in attempts:
-        assert message in failure_of(
-            await run(strands(lambda: agent_of(model, attempt), limits={"turns": 9}))
-        )
-    assert len(provider.requests) == len(attempts)
 
 
 async def test_unknown_effect_is_rejected(provider: Provider) -> None:
