@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pyarrow.parquet as pq
+import pytest
 
 from agentraft_ray import Pipeline, RulesVerifier, Step, Task, llm, wrap
 
@@ -38,3 +40,17 @@ async def test_prompt_that_ollama_truncates_is_not_answered(ollama: str) -> None
         long = await runs.run(Task("Answer", {"text": "It is raining. " * 500}))
     assert short.success, short.error
     assert "context" in str(long.error)
+
+
+@pytest.mark.parametrize("server", ["llama_cpp", "ollama"])
+async def test_schema_that_is_not_strict_is_enforced(
+    request: pytest.FixtureRequest, server: str
+) -> None:
+    day, done = {"type": "string", "format": "date"}, {"type": "boolean"}
+    schema = {"type": "object", "properties": {"day": day, "done": done}, "required": ["day"]}
+    url = request.getfixturevalue(server)
+    step = llm("{goal}", output=schema, model="openai:tiny", base_url=url, temperature=0)
+    async with wrap(Pipeline([Step("ask", step)]), max_retries=0, store="memory") as runs:
+        result = await runs.run(Task("Tell a story about 2 January 2026."))
+    assert result.success, result.error
+    assert dt.date.fromisoformat(result.output["day"])
