@@ -7,9 +7,10 @@ from collections.abc import Callable
 
 import pytest
 
-from agentraft_ray import Step
+from agentraft_ray import Guard, Step
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray.actors.rpc import names
+from agentraft_ray.errors import EffectRepeated
 from agentraft_ray.pipeline import StepContext
 from tests.actors.conftest import Start
 from tests.actors.local_cluster import LocalCluster, until
@@ -170,3 +171,42 @@ async def test_question_frees_worker_and_answer_repeats_no_call(start: Start) ->
     result = await client.run(compiled, "run", None)
     assert (result.output, agent.executed) == ("yes", ["price"])
     await cluster.check("run")
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_equal_effect_on_another_worker_is_awaited(start: Start, is_killed: bool) -> None:
+    cluster = await start(workers=2, slots=1)
+    guard, done = Guard(), asyncio.Event()
+    paid: list[int] = []
+
+    @guard.effect
+    async def pay(amount: int) -> str:
+        paid.append(amount)
+        await done.wait()
+        return "receipt"
+
+    async def pays(ctx: StepContext) -> str:
+        if ctx.step_name == "second":
+            await until(lambda: paid, "the payment")
+        try:
+            return await pay(50)
+        except EffectRepeated:
+            return "repeat"
+
+    payers = ["first", "second"]
+    steps = [
+        Step("root", lambda ctx: "started"),
+        *(Step(name, pays, after=["root"]) for name in payers),
+        Step("both", lambda ctx: [ctx.outputs[name] for name in payers], after=payers),
+    ]
+    client = await cluster.client()
+    subscriber = await client.submit(client.host(steps), "run", until_waiting=True)
+    await until(lambda: cluster.calls[COORDINATOR, "find_effect"] > 2, "the second step waits")
+    assert len({it.actor for it in cluster.tally.ran}) == 2
+    if is_killed:
+        cluster.kill(next(it.actor for it in cluster.tally.ran if it.step == "first"))
+        assert "Has it happened?" in (await client.result(subscriber)).waiting_for[0]
+    done.set()  # A killed worker of this cluster also waits for its effect.
+    if not is_killed:
+        assert (await client.result(subscriber)).output == ["receipt", "repeat"]
+    assert paid == [50]

@@ -168,7 +168,7 @@ async def test_effect_that_replaces_a_child_needs_an_answer(cluster: Cluster) ->
     async with wrap(pipeline, verifier=RulesVerifier(), cluster=cluster) as coordinator:
         origin = await coordinator.run(Task("Refund"))
         fork = await coordinator.fork(origin.run_id, "moved_refund")
-        assert "performed 'refund'" in (await coordinator.resume(fork)).waiting_for[0]
+        assert "'refund' in the child run" in (await coordinator.resume(fork)).waiting_for[0]
         await coordinator.answer(fork, "continue")
         assert (await coordinator.resume(fork)).success
 
