@@ -7,7 +7,16 @@ from itertools import count
 from random import Random
 from typing import NamedTuple
 
-__all__ = ["GUARD_THEME", "THEMES", "Block", "Faults", "Node", "Theme", "draw_program"]
+__all__ = [
+    "CHANGE_THEME",
+    "GUARD_THEME",
+    "THEMES",
+    "Block",
+    "Faults",
+    "Node",
+    "Theme",
+    "draw_program",
+]
 
 _MAX_DEPTH = 3
 _EFFECTS = 6  # names repeat, so some effects are requested twice
@@ -72,6 +81,7 @@ class Theme(NamedTuple):
 
     kinds: tuple[str, ...] = ()
     faults: tuple[str, ...] = ()
+    favored: tuple[str, ...] = ()  # kinds that are drawn more often than plain calls
 
 
 THEMES = (
@@ -92,6 +102,9 @@ GUARD_THEME = Theme(
     ("outage", "ambiguous_failure", "rejection", "timeout", "crash"),
 )
 
+# A retry takes another branch, so it starts a new effect without requesting an earlier one.
+CHANGE_THEME = Theme(("effect", "branch"), ("rejection",), favored=("effect", "branch"))
+
 
 def draw_program(rng: Random, theme: Theme, *, is_child: bool = False) -> Block:
     """Return a program for a parent or child run."""
@@ -101,6 +114,7 @@ def draw_program(rng: Random, theme: Theme, *, is_child: bool = False) -> Block:
     weights = (
         {"call": 5}
         | {kind: _WEIGHTS[kind] for kind in kinds}
+        | dict.fromkeys(theme.favored, 15)
         | ({"question": 6} if is_child else {})
     )
     return _Generator(rng, weights, 3 if is_child else rng.choice((4, 8, 14))).block(

@@ -32,7 +32,7 @@ CAUGHT_BY = {
     "rewind_discards_parallel_calls": 43,
     "approved_call_is_no_effect": 64,
     "overtaken_outcome_keeps_its_position": 948,
-    "skipped_effect_unnoticed": 66,
+    "skipped_effect_unnoticed": 87,
     "keyed_effect_changes_its_key": 122,
     "effect_cancelled_with_its_caller": 172,
     "outage_discards_handled_failures": 173,

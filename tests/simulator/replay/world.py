@@ -46,7 +46,7 @@ from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
 from tests.simulator.replay.guards import Verdicts
 from tests.simulator.replay.history import TOKEN, History
 from tests.simulator.replay.interpreter import Interpreter
-from tests.simulator.replay.programs import GUARD_THEME, THEMES, Faults, draw_program
+from tests.simulator.replay.programs import CHANGE_THEME, GUARD_THEME, THEMES, Faults, draw_program
 from tests.simulator.replay.services import STEP_TIMEOUT_S, InvalidKey, Services
 from tests.simulator.tally import Violation
 from tests.stores import InterceptedStore
@@ -70,14 +70,14 @@ class World:
         self.rng = rng = Random(f"replay {seed}")
         self.clock = Clock()
         self.seen: Counter[str] = Counter()
-        theme = (
-            GUARD_THEME
-            if seed % (2 * _GUARDED_SEEDS) == _GUARDED_SEEDS
-            else THEMES[seed % len(THEMES)]
-        )
+        theme = THEMES[seed % len(THEMES)]
+        if seed % (2 * _GUARDED_SEEDS) == _GUARDED_SEEDS:
+            theme = GUARD_THEME
+        elif seed % 20 == 7:
+            theme = CHANGE_THEME
         self.program = draw_program(rng, theme)
         self.child_program = draw_program(rng, theme, is_child=True)
-        self.reads_hint = rng.random() < 0.5
+        self.reads_hint = rng.random() < 0.5 or theme is CHANGE_THEME
         self.latency_s = rng.choice((0.0, 0.001, 0.03, 0.15))
         self.table = LogTable(self.clock, _LIMITS)
         self.services = Services(self)
