@@ -29,7 +29,7 @@ from agentraft_ray._worker.step_journal import journal_of
 from agentraft_ray.agents._arguments import Schema, normalized
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
-from agentraft_ray.agents._recorded.hints import rejected_openings
+from agentraft_ray.agents._recorded.hints import describe_effects, read_records, rejected_openings
 from agentraft_ray.agents._recorded.prompts import Prompt, digest_of
 from agentraft_ray.agents._recorded.recorder import current_agent
 from agentraft_ray.agents._recorded.step import recorded
@@ -179,11 +179,18 @@ class AgentRun:
         self._auxiliary.add(scope)
 
     async def hinted(self, prompt: Any) -> Any:
-        """Add the hint to a prompt, if the model's requests cannot be given it over HTTP."""
+        """Add the hint and the step's effects to a prompt, if the model's requests bypass HTTP.
+
+        Such a model cannot be replayed, so its conversation starts again.
+        """
         feedback = self.journal.feedback
         if feedback is None or await rejected_openings(self.journal):
             return prompt
+        known = self.journal.history.known.values()
+        positions = [effect.position for effect in known if effect.is_own and not effect.is_child]
+        effects = await read_records(self.journal, positions)
         hint = describe_rejection(feedback[1])
+        hint = f"{describe_effects(effects)}\n\n{hint}" if effects else hint
         if isinstance(prompt, list) and prompt and isinstance(prompt[0], str):
             return [f"{prompt[0]}\n\n{hint}", *prompt[1:]]
         return f"{prompt}\n\n{hint}" if isinstance(prompt, str) else prompt

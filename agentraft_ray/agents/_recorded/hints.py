@@ -14,13 +14,18 @@ from agentraft_ray.agents._recorded.matching import OPENING
 _MAX_RECEIPT_CHARS = 2_000
 
 
-async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
-    """Return the first model call of each conversation behind the step's latest rejection."""
+async def read_records(journal: StepJournal, positions: Sequence[int]) -> list[CallRecorded]:
+    """Return the records of calls at these positions of the log."""
 
     async def read() -> list[CallRecorded]:
-        return [await journal.execution.read(at) for at in journal.replay.rejected_calls]
+        return [await journal.execution.read(position) for position in positions]
 
-    records = await on_host(journal, read())
+    return await on_host(journal, read())
+
+
+async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:
+    """Return the first model call of each conversation behind the step's latest rejection."""
+    records = await read_records(journal, journal.replay.rejected_calls)
     return [record for record in records if record.arguments.startswith(OPENING)]
 
 
@@ -36,7 +41,11 @@ def describe_effects(records: Sequence[CallRecorded]) -> str:
         "These actions were already carried out for this task. They stand, so do not repeat them:"
     ]
     for record in records:
-        if record.stage != "ended" or record.output is None or record.output.data is None:
+        if (
+            record.stage not in ("ended", "reused")
+            or record.output is None
+            or record.output.data is None
+        ):
             outcome = "started, outcome unknown"
         elif record.error is not None:
             outcome = f"outcome unknown ({record.error.message})"

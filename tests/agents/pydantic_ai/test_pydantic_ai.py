@@ -46,6 +46,7 @@ from pydantic_ai.messages import (
 )
 from pydantic_ai.models.anthropic import AnthropicModel
 from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.openai import OpenAIChatModel
 from pydantic_ai.models.test import TestModel
 from pydantic_ai.output import (
@@ -441,6 +442,21 @@ async def test_stateful_tools_run_again(log: list[Any]) -> None:
 def test_state_must_be_declared(options: dict[str, Any], message: str) -> None:
     with pytest.raises(InvalidConfig, match=message):
         pydantic_ai(Agent(tools=[add]), **options)
+
+
+async def test_model_in_the_process_is_told_about_effects_after_a_rejection() -> None:
+    prompts, paid = [], []
+
+    async def respond(messages: list[Any], _: object) -> ModelResponse:
+        prompts.append(messages[0].parts[0].content)
+        has_paid = len(messages) > 1 or "receipt" in prompts[-1]
+        text = TextPart("Dear guest" if "rejected" in prompts[-1] else "Done")
+        return ModelResponse([text if has_paid else ToolCallPart("pay", {})])
+
+    pay = Tool(lambda: paid.append(1) or "receipt", name="pay")
+    step = pydantic_ai(Agent(FunctionModel(respond), tools=[pay]), effects=["pay"])
+    result = await run_step(step, verify=lambda request: "Dear" in request.output)
+    assert (result.output, paid, result.cost.usd) == ("Dear guest", [1], None)
 
 
 async def test_stateful_tool_cannot_need_approval(log: list[Any]) -> None:
