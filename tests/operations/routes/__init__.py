@@ -28,7 +28,7 @@ WAYS = {
     ),
     "langgraph": (*_AGENT_WAYS, "graph node"),
     "openai_agents": _AGENT_WAYS,
-    "pydantic_ai": _AGENT_WAYS,
+    "pydantic_ai": (*_AGENT_WAYS, "local model"),
     "recorded": ("tool", "inside a tool", "thread pool", "sub-agent"),
     "strands": _AGENT_WAYS,
 }

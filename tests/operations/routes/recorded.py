@@ -6,40 +6,12 @@ import asyncio
 import json
 from typing import Any
 
-import httpx2
-import openai
-
 from agentraft_ray import StepContext, recorded
 from agentraft_ray.pipeline import StepFunction
-from tests.operations.agent import Agent, reply
+from tests.operations.agent import Agent
 from tests.operations.routes import Tool
+from tests.operations.routes.model import scripted_client
 from tests.operations.routes.plain import result_of
-
-
-def scripted_client(agent: Agent) -> Any:
-    """Return a client whose model calls the tool that has the model's name."""
-
-    def respond(request: httpx2.Request) -> httpx2.Response:
-        body = json.loads(request.content)
-        messages = body["messages"]
-        results = {
-            item["tool_call_id"]: item["content"] for item in messages if item["role"] == "tool"
-        }
-        calls = [
-            {
-                "id": key,
-                "type": "function",
-                "function": {"name": name, "arguments": json.dumps(given)},
-            }
-            for key, name, given in agent.respond(body["model"], results, messages[0]["content"])
-        ]
-        message = {"role": "assistant", "content": None if calls else reply(), "tool_calls": calls}
-        choices = [{"message": message, "finish_reason": "stop"}]
-        usage = {"prompt_tokens": 1, "completion_tokens": 1}
-        return httpx2.Response(200, json={"choices": choices, "usage": usage})
-
-    http = httpx2.AsyncClient(transport=httpx2.MockTransport(respond))
-    return openai.AsyncOpenAI(api_key="key", http_client=http)
 
 
 def step(way: str, agent: Agent, tool: Tool) -> StepFunction:
