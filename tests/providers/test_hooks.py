@@ -18,6 +18,8 @@ import openai
 import pytest
 import requests
 import urllib3
+from hypothesis import given
+from hypothesis import strategies as st
 from pydantic import BaseModel
 
 from agentraft_ray import Budget, StepContext, recorded
@@ -28,6 +30,7 @@ from agentraft_ray._providers.hooks import (
     current_recorder,
     install_hooks,
 )
+from agentraft_ray._providers.hooks.bodies import body_of
 from agentraft_ray._providers.hooks.model_apis import model_request
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.errors import OutputRejected
@@ -203,9 +206,24 @@ async def test_unrelated_request_is_unchanged(path: str, body: Any) -> None:
     ],
 )
 def test_hosted_models_are_recognized(url: str, body: Any, name: str) -> None:
-    request = model_request(url, {}, json.dumps(body).encode(), is_async=False)
+    request = model_request(url, {}, body, is_async=False)
     assert request is not None
     assert (f"{request.provider}:{request.model}", "key" in request.base_url) == (name, False)
+
+
+ITEMS = st.lists(
+    st.sampled_from([1, 12, "],", {"a": [1]}, {"messages": [1]}, float("inf")]), max_size=3
+)
+
+
+@given(st.lists(st.tuples(st.booleans(), ITEMS, ITEMS), max_size=6), st.sampled_from([None, 1]))
+def test_continued_bodies_are_decoded_exactly(turns: list[Any], indent: int | None) -> None:
+    recorder, messages, before = Tape(), list[Any](), list[Any]()
+    for is_continued, added, other in turns:
+        messages, before = (messages + added, before) if is_continued else (added, other)
+        body = {"tools": before, "messages": messages, "input": other}
+        content = json.dumps(body, indent=indent, separators=(",", ":")).encode()
+        assert body_of(content, recorder) == body
 
 
 async def test_compressed_stream_arrives_piece_by_piece() -> None:

@@ -9,6 +9,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from agentraft_ray._providers.hooks.bodies import body_of
 from agentraft_ray._providers.hooks.errors import ErrorResponse, mark_for_sdk, remove_query
 from agentraft_ray._providers.hooks.event_streams import StreamTap, codec_of
 from agentraft_ray._providers.hooks.exchange import (
@@ -50,7 +51,8 @@ class HttpCall(ABC):
         """Return the description of the request, or None unless it is a paid call of a model."""
         if not _may_be_observed(self.method, self.url):
             return None
-        return model_request(self.url, self.headers, self.content, is_async=self.is_async)
+        body = body_of(self.content, inherited(current_recorder))
+        return model_request(self.url, self.headers, body, is_async=self.is_async)
 
     @abstractmethod
     def change(self, url: str, content: bytes) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from urllib.parse import quote, unquote, urlsplit
 
-from agentraft_ray._providers.hooks.exchange import ModelRequest, decoded
+from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._providers.responses.values import Json
 
@@ -55,18 +55,18 @@ PATH_ENDINGS = (*_OPERATIONS, *_BEDROCK, *_GOOGLE)
 
 
 def model_request(
-    url: str, headers: Mapping[str, str], content: bytes, *, is_async: bool
+    url: str, headers: Mapping[str, str], body: Json, *, is_async: bool
 ) -> ModelRequest | None:
     """Return the description of a POST request, or None unless it is a paid call of a model.
 
     Args:
         url: The absolute URL.
         headers: The headers, whose names are not case-sensitive.
-        content: The body, or b"" if it is a stream or a file.
+        body: The JSON body, which is empty for a stream or a file.
         is_async: Whether the caller awaits the response.
     """
     parts = urlsplit(url)
-    path, body = unquote(parts.path), decoded(content)
+    path = unquote(parts.path)
     ending = next((ending for ending in PATH_ENDINGS if path.endswith(ending)), "")
     host = parts.netloc.rpartition("@")[2]
     base_url = f"{parts.scheme}://{host}"

@@ -71,11 +71,12 @@ class PartCache:
 
     def parts_of(self, items: list[Json]) -> list[Part]:
         """Return the description of each item. A comparison is much faster than a digest."""
+        # The older of two equal items is kept, so that the garbage collector has less to do.
         pairs = zip(items, self._latest, strict=False)
-        parts = [part if item == old else self.part_of(item) for item, (old, part) in pairs]
-        parts += map(self.part_of, items[len(parts) :])
-        self._latest = list(zip(items, parts, strict=True))
-        return parts
+        known = [old if item == old[0] else (item, self.part_of(item)) for item, old in pairs]
+        known += [(item, self.part_of(item)) for item in items[len(known) :]]
+        self._latest = known
+        return [part for _, part in known]
 
     def part_of(self, item: Json) -> Part:
         """Return the description of an item."""

@@ -213,17 +213,18 @@ class StepRecorder:
         scope = await on_host(
             self._journal, self._matcher.scope_for(self._journal.scope, identity, position)
         )
-        position.path, is_live = scope.path, False
+        position.path = scope.path
+        live: ModelResponse | None = None
         hints = [] if execution.has_result(scope.path) else await self._new_hints(prompt, position)
         provider_tools: list[ProviderTool] = []
 
         async def call() -> StoredCall:
-            nonlocal is_live
-            is_live = True
+            nonlocal live
             # A conversation that the provider stores already has the earlier hints.
             earlier = [] if prompt.previous_id else position.hints
             data = await send(prompt.with_hints([*earlier, *hints]))
-            provider_tools[:] = _checked(request, data).provider_tools
+            live = _checked(request, data)
+            provider_tools[:] = live.provider_tools
             return StoredCall(
                 response=_packed(data),
                 previous=b"" if position.previous is None else position.previous.path,
@@ -234,7 +235,7 @@ class StepRecorder:
             )
 
         def shown(stored: StoredCall) -> Response:
-            response = _interpreted(request, _unpacked(stored))
+            response = live or _interpreted(request, _unpacked(stored))
             return response.text, response.tool_calls
 
         view = ModelView((), _new_messages(prompt, position, hints)[::-1], shown, provider_tools)
@@ -242,7 +243,7 @@ class StepRecorder:
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
         data = _unpacked(stored)
-        response = _interpreted(request, data)
+        response, is_live = live or _interpreted(request, data), live is not None
         if stored["may_replace"] and not is_live:
             await on_host(self._journal, self._matcher.note_unmatched(position))
         if stored["hint"] and (after := prompt.hint_position):
