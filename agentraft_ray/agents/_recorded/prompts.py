@@ -45,7 +45,7 @@ def as_text(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=convert)
 
 
-class Part(NamedTuple):
+class PromptPart(NamedTuple):
     """One item of a request.
 
     Attributes:
@@ -66,10 +66,10 @@ class PartCache:
 
     def __init__(self) -> None:
         self._began = time.time()
-        self._parts: dict[bytes, Part] = {}
-        self._latest: list[tuple[Json, Part]] = []
+        self._parts: dict[bytes, PromptPart] = {}
+        self._latest: list[tuple[Json, PromptPart]] = []
 
-    def parts_of(self, items: list[Json]) -> list[Part]:
+    def parts_of(self, items: list[Json]) -> list[PromptPart]:
         """Return the description of each item. A comparison is much faster than a digest."""
         # The older of two equal items is kept, so that the garbage collector has less to do.
         pairs = zip(items, self._latest, strict=False)
@@ -78,7 +78,7 @@ class PartCache:
         self._latest = known
         return [part for _, part in known]
 
-    def part_of(self, item: Json) -> Part:
+    def part_of(self, item: Json) -> PromptPart:
         """Return the description of an item."""
         try:
             data = _encode(item)
@@ -89,7 +89,7 @@ class PartCache:
                 self._parts.clear()
             messages = list(_messages_in(item))
             said = self.timeless([message for message in messages if message[0] != "system"])
-            part = self._parts[exact] = Part(messages, exact, self.timeless(item), said)
+            part = self._parts[exact] = PromptPart(messages, exact, self.timeless(item), said)
         return part
 
     def timeless(self, *values: Any) -> bytes:
