@@ -25,7 +25,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     StepRaised,
     StepReturned,
-    Usage,
+    UsageReport,
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
@@ -124,7 +124,7 @@ class CoordinatorRecorder:
         self._call = call
 
     async def record(
-        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: Usage
+        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: UsageReport
     ) -> CallAcknowledged | None:
         """Record calls in the run's log, and return the coordinator's acknowledgement.
 

@@ -25,7 +25,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     StepRaised,
     StepReturned,
-    Usage,
+    UsageReport,
     VerdictReturned,
     Verify,
 )
@@ -115,7 +115,7 @@ class LocalRecorder:
         self._manager = manager
 
     async def record(
-        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: Usage
+        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: UsageReport
     ) -> CallAcknowledged | None:
         """Durably append journal events. Return None if the attempt was abandoned."""
         done: asyncio.Future[CallAcknowledged | None] = asyncio.get_running_loop().create_future()

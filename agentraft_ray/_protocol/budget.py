@@ -8,7 +8,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.attempt import Attempt
-from agentraft_ray._protocol.messages import Usage
+from agentraft_ray._protocol.messages import UsageReport
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import NO_COST, AttemptStarted, ChildCharged
 from agentraft_ray._protocol.run import Run
@@ -57,7 +57,7 @@ def reserve(
     return exceeded_limit
 
 
-def note_usage(run: Run, attempt: Attempt, call: int, usage: Usage) -> None:
+def note_usage(run: Run, attempt: Attempt, call: int, usage: UsageReport) -> None:
     """Log the totals of an execution's child runs, and note the estimate of its calls in flight."""
     if usage.in_flight != FREE or run.in_flight:
         run.in_flight[call] = usage.in_flight

@@ -81,7 +81,7 @@ __all__ = [
     "StopForBudget",
     "Tick",
     "TraceChanges",
-    "Usage",
+    "UsageReport",
     "VerdictReturned",
     "Verify",
     "WaitEntry",
@@ -184,7 +184,7 @@ class ChildTotal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     when: Literal["found", "waiting", "ended"]
 
 
-class Usage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class UsageReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The part of a step's message that concerns budgets, apart from the step's own cost.
 
     Attributes:
@@ -316,7 +316,7 @@ class StepCalled(_Event, frozen=True):
     requests: tuple[JournalRequest, ...]
     cost: Cost = FREE
     sequence: int = 0
-    usage: Usage = Usage()
+    usage: UsageReport = UsageReport()
 
 
 class StepAsked(_Event, frozen=True):

@@ -55,7 +55,6 @@ from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
-from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier
 
 __all__ = [
     "ROLLBACK_DEPTH",
@@ -332,6 +331,8 @@ def _own_identity(step: Step) -> str:
 
 
 def _combined(step: Step, general: Verifier) -> Verifier:
+    from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier  # noqa: PLC0415 - slow import
+
     if isinstance(general, ImplicitVerifier) and not general.judges(step):
         general = TieredVerifier(l1=general.l1)
     own = step.verifier

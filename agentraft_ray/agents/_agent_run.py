@@ -70,7 +70,7 @@ class _Unrecorded(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class ToolCall:
+class AgentToolCall:
     """A model's call of a tool.
 
     Attributes:
@@ -217,7 +217,7 @@ class AgentRun:
         answer = self.journal.question(self.journal.scope, question, None, b"", approves=call)
         return bool(await awaited(answer) == "yes")
 
-    async def run_tool(self, call: ToolCall, work: Work) -> Any:
+    async def run_tool(self, call: AgentToolCall, work: Work) -> Any:
         """Return the result of a tool call, from the journal or from `work`.
 
         If only the receipt of an effect is left, the result is the value of `call.view`.
@@ -228,7 +228,7 @@ class AgentRun:
         """
         return await self.record(call, lambda: self.perform(call, work))
 
-    async def perform(self, call: ToolCall, work: Work) -> Any:
+    async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
         if (declared := self._declaration(call)) is not None:
             self.journal.note_tool_call(
@@ -260,7 +260,7 @@ class AgentRun:
         return results[-1] if results else LOST_RESULT if receipt is None else receipt
 
     async def record(
-        self, call: ToolCall, work: Work, passthrough: tuple[type[BaseException], ...] = ()
+        self, call: AgentToolCall, work: Work, passthrough: tuple[type[BaseException], ...] = ()
     ) -> Any:
         """Record the outcome of `work` as a tool call. `passthrough` exceptions are no outcome."""
         is_effect = self._declaration(call) is not None or self._is_named_effect(call)
@@ -308,7 +308,11 @@ class AgentRun:
                 )
 
     async def _run_again(
-        self, call: ToolCall, scope: Scope, work: Work, passthrough: tuple[type[BaseException], ...]
+        self,
+        call: AgentToolCall,
+        scope: Scope,
+        work: Work,
+        passthrough: tuple[type[BaseException], ...],
     ) -> Work:
         """Run a tool even in a replay, and return a function that repeats its outcome."""
         if not call.is_agent:
@@ -359,11 +363,11 @@ class AgentRun:
         if has_model and self.waits_for_outage and self.journal.execution.outage_in(error):
             await fail(self.journal, error)
 
-    def _declaration(self, call: ToolCall) -> DeclaredEffect | None:
+    def _declaration(self, call: AgentToolCall) -> DeclaredEffect | None:
         with self.checking():
             return self.options.declaration_of(call.name, call.tool)
 
-    def _is_named_effect(self, call: ToolCall) -> bool:
+    def _is_named_effect(self, call: AgentToolCall) -> bool:
         if call.is_agent and call.name in self.options.named_effects:
             self.reject(
                 f"An effect must not be a sub-agent, got {call.name!r}. Declare the sub-agent's "

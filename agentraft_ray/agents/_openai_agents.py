@@ -44,7 +44,7 @@ from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.scopes import current_scope
 from agentraft_ray.agents._agent_run import (
     AgentRun,
-    ToolCall,
+    AgentToolCall,
     ToolFailed,
     ToolPaused,
     running_agent,
@@ -271,7 +271,7 @@ class _Run(AgentRun):
             return result
 
         async def invoke(context: ToolContext[Any], arguments: str) -> Any:
-            call = ToolCall(
+            call = AgentToolCall(
                 name,
                 dict(by_name(arguments)),
                 tool.params_json_schema,
@@ -295,7 +295,9 @@ class _Run(AgentRun):
 
         async def needs_approval(context: Any, arguments: dict[str, Any], call_id: str) -> bool:
             # Like the SDK, do not trust a decision on arguments that validation will change.
-            received = ToolCall(name, arguments, tool.params_json_schema, tool, _view).received()
+            received = AgentToolCall(
+                name, arguments, tool.params_json_schema, tool, _view
+            ).received()
             is_changed = is_local(tool) and received != arguments
             return is_changed or await awaited(tool.needs_approval(context, arguments, call_id))
 

@@ -47,7 +47,7 @@ from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import (
     AgentRun,
-    ToolCall,
+    AgentToolCall,
     ToolFailed,
     ToolPaused,
     running_agent,
@@ -288,7 +288,7 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
         """Return the recorded result of a tool call, or run the tool."""
         leaves: list[AbstractToolset[Any]] = []
         self.wrapped.apply(leaves.append)
-        call = ToolCall(
+        call = AgentToolCall(
             name,
             _as_json_data(_model_arguments.get(tool_args)),
             tool.tool_def.parameters_json_schema,

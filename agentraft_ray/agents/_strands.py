@@ -41,7 +41,7 @@ from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import (
     AgentRun,
-    ToolCall,
+    AgentToolCall,
     ToolFailed,
     ToolPaused,
     running_agent,
@@ -270,7 +270,9 @@ class _Hooks:
             # The tool's action depends on the answers.
             arguments, schema = {"input": arguments, "answers": self._answers[key]}, {}
         is_agent, is_approved = _agent_of(tool) is not None, key in self._answers
-        call = ToolCall(use["name"], arguments, schema, tool, _view, None, is_approved, is_agent)
+        call = AgentToolCall(
+            use["name"], arguments, schema, tool, _view, None, is_approved, is_agent
+        )
         running = asyncio.Lock()
 
         async def work() -> Any:

@@ -7,7 +7,7 @@ from typing import Any
 
 from agentraft_ray import Guard, StepContext
 from agentraft_ray._util.blocking import awaited
-from agentraft_ray.agents._agent_run import AgentRun, ToolCall, ToolFailed
+from agentraft_ray.agents._agent_run import AgentRun, AgentToolCall, ToolFailed
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.hints import describe_effects
 
@@ -33,7 +33,7 @@ async def call_tool(
     is_approved: bool = False,
 ) -> Any:
     """Call a tool. A block or a repeat raises its own exception instead of becoming a message."""
-    call = ToolCall(name, arguments, {}, None, lambda result: result, is_approved=is_approved)
+    call = AgentToolCall(name, arguments, {}, None, lambda result: result, is_approved=is_approved)
     try:
         return await run.run_tool(call, work)
     except ToolFailed as failure:

@@ -106,7 +106,9 @@ async def test_requests_and_tokens_are_counted(
 async def test_fallback_models_have_their_own_limits(
     server: ModelServer, sdk: openai.AsyncOpenAI, granted: Granted
 ) -> None:
-    server.script = lambda request: Reply(status=500 if request.model == "first" else 200)
+    server.script = lambda request: (
+        Reply(status=500) if request.model == "first" else Reply(text="Hello.")
+    )
     provider = OpenAIProvider(openai_client=sdk.with_options(max_retries=0))
     names = ("first", "second", "third")
     model = FallbackModel(*(OpenAIChatModel(name, provider=provider) for name in names))

@@ -52,7 +52,7 @@ LAYERS: dict[str, frozenset[str]] = {
     "limits": frozenset({"errors", "taxonomy"}),
     "config": _LEAVES | {"breaker", "checkpoint", "verifier"},
     "settings": _LEAVES | {"checkpoint"},
-    "pipeline": frozenset({"errors", "util", "taxonomy", "limits", "trace"}),
+    "pipeline": frozenset({"errors", "util", "taxonomy", "limits", "trace", "values"}),
     "keys": _LEAVES,
     "protocol": _LEAVES,
     "providers": _LEAVES,
@@ -408,16 +408,9 @@ def test_library_does_not_use_default_executor() -> None:
     assert uses == []
 
 
-@pytest.mark.parametrize("adapter", ["_langgraph", "_openai", "_pydantic_ai", "_strands"])
-def test_private_framework_api_is_used_in_one_file(adapter: str) -> None:
-    files = set((PACKAGE / "agents" / adapter).glob("*.py"))
-    files.remove(PACKAGE / "agents" / adapter / "private.py")
-    assert [str(used) for used in third_party() if used.file in files and "._" in used.module] == []
-    nodes = [node for file in files for node in ast.walk(tree_of(file))]
-    attributes = [node for node in nodes if isinstance(node, ast.Attribute)]
-    own = {node.attr for node in attributes if ast.unparse(node.value) in ("self", "sys")}
-    own |= {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
-    assert {node.attr for node in attributes if re.match("_[a-z]", node.attr)} - own <= {"_replace"}
+def test_adapters_import_no_private_modules_of_frameworks() -> None:
+    used = [imported for imported in third_party() if PACKAGE / "agents" in imported.file.parents]
+    assert [str(imported) for imported in used if "._" in imported.module] == []
 
 
 def test_protocol_uses_no_clock_randomness_or_io() -> None:

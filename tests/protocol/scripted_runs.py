@@ -27,7 +27,7 @@ from agentraft_ray._protocol.messages import (
     StepRaised,
     StepReturned,
     Tick,
-    Usage,
+    UsageReport,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -164,7 +164,7 @@ class ScriptedRun:
     def reports(self, *children: ChildTotal, tokens: int = 0, in_flight: int = 0) -> ScriptedRun:
         """Report the running step's cost, its calls in flight and the totals of its children."""
         running = next(command for command in self.open if isinstance(command, RunStep))
-        usage = Usage(ReportCost(), Cost(in_flight), children=children)
+        usage = UsageReport(ReportCost(), Cost(in_flight), children=children)
         self.messages += 1
         return self.feed(StepCalled(running.call, 1, (), Cost(tokens), self.messages, usage))
 

@@ -13,7 +13,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     StepRaised,
     StepReturned,
-    Usage,
+    UsageReport,
     VerdictReturned,
     Verify,
     WorkerLost,
@@ -354,7 +354,9 @@ def result_of(sample: int = 0) -> CallEvent:
 def report(run: ScriptedRun, event: CallEvent | RequestBudget, cost: Cost, sample: int = 0) -> None:
     running = [command for command in run.open if isinstance(command, RunStep)]
     run.messages += 1
-    events, usage = ((event,), Usage()) if isinstance(event, CallEvent) else ((), Usage(event))
+    events, usage = (
+        ((event,), UsageReport()) if isinstance(event, CallEvent) else ((), UsageReport(event))
+    )
     run.feed(StepCalled(running[sample].call, 1, events, cost, run.messages, usage))
 
 

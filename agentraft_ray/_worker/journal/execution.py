@@ -29,7 +29,7 @@ from agentraft_ray._protocol.messages import (
     Replay,
     ReplayEntry,
     TraceChanges,
-    Usage,
+    UsageReport,
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Question, Wait
@@ -70,7 +70,7 @@ class Recorder(Protocol):
     """The connection from a running step to its run's owner, used on the host's event loop."""
 
     async def record(
-        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: Usage
+        self, requests: tuple[JournalRequest, ...], cost: Cost, sequence: int, usage: UsageReport
     ) -> CallAcknowledged | None:
         """Send requests, and wait until they are durable. Return None if the attempt is over."""
 

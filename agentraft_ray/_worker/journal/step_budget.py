@@ -21,7 +21,7 @@ from agentraft_ray._protocol.messages import (
     Replay,
     RequestBudget,
     StopForBudget,
-    Usage,
+    UsageReport,
 )
 from agentraft_ray._protocol.records import NO_COST, RunCost
 from agentraft_ray._worker.journal.bridges import HostLoop
@@ -29,7 +29,7 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
-_NO_USAGE = Usage()
+_NO_USAGE = UsageReport()
 _POLL_S = 0.1  # The interval between requests while calls of other steps hold the budget.
 _CHILDREN_GRACE_S = 30.0
 
@@ -110,7 +110,7 @@ class StepBudget:
             with contextlib.suppress(RuntimeError):  # The loop may be closed.
                 self._execution.host.loop.call_soon_threadsafe(self._has_released.set)
 
-    def usage(self, request: BudgetRequest | None, in_flight: Cost) -> Usage:
+    def usage(self, request: BudgetRequest | None, in_flight: Cost) -> UsageReport:
         """Return the budget part of the next message."""
         if request is None and in_flight is FREE and not self._released and not self._totals:
             return _NO_USAGE
@@ -119,7 +119,7 @@ class StepBudget:
             in_flight += quote.most
         released = tuple(self._released.popleft() for _ in range(len(self._released)))
         totals, self._totals = self._totals, []
-        return Usage(request, in_flight, released, tuple(totals))
+        return UsageReport(request, in_flight, released, tuple(totals))
 
     async def report_releases(self) -> None:
         """Send the ended quotes now, because other runs may be waiting for them."""

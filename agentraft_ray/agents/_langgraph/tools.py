@@ -18,7 +18,7 @@ from pydantic_core import to_jsonable_python
 
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._worker.journal.questions import as_json
-from agentraft_ray.agents._agent_run import ToolCall, ToolFailed
+from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
 from agentraft_ray.agents._results import plain_or
@@ -37,7 +37,7 @@ async def run_tool(
     call_id, schema = options.get("tool_call_id"), _schema_of(tool)
     arguments = to_jsonable_python(_model_arguments(tool_input, schema), fallback=str)
     is_approved = call_key(tool.name, arguments) in run.approved
-    call = ToolCall(tool.name, arguments, schema, tool, _view, is_approved=is_approved)
+    call = AgentToolCall(tool.name, arguments, schema, tool, _view, is_approved=is_approved)
 
     async def work(config: RunnableConfig) -> Any:
         with invalid_answers_escaping():

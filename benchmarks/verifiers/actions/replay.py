@@ -24,7 +24,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._worker.journal.call import CallSpec
-from agentraft_ray.agents._agent_run import AgentRun, ToolCall, ToolFailed
+from agentraft_ray.agents._agent_run import AgentRun, AgentToolCall, ToolFailed
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents.transcript import ConversationRecorder, Message, ModelView
 from agentraft_ray.errors import AgentRaftError, EffectNotPerformed
@@ -134,7 +134,8 @@ class _Replay:
 
         try:
             await run.run_tool(
-                ToolCall(call.name, dict(call.arguments), {}, None, lambda result: result), tool
+                AgentToolCall(call.name, dict(call.arguments), {}, None, lambda result: result),
+                tool,
             )
         except (ToolFailed, RecordedError):
             if call.status != "failed":

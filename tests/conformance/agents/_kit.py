@@ -17,7 +17,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, cached_property
 from typing import Any, Protocol
-from urllib.parse import unquote, urlsplit
+from urllib.parse import urlsplit
 
 import httpx2
 from openai import AsyncOpenAI
@@ -251,8 +251,7 @@ class Kit:
         from botocore.awsrequest import AWSResponse
 
         loop, running = _host.get()
-        model = unquote(request.url.split("/")[-2])
-        with self._reporting_loss({**json.loads(request.body), "modelId": model}):
+        with self._reporting_loss(json.loads(request.body)):
             if running.done():
                 raise asyncio.CancelledError
             work = self._respond(urlsplit(request.url).path, request.body)
