@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["Schema", "normalized", "with_declared_types"]
+__all__ = ["Schema", "normalized"]
 
 Schema = Mapping[str, Any]
 
@@ -37,15 +37,6 @@ def normalized(arguments: Any, schema: Schema) -> Any:
     Ambiguous values are left unchanged.
     """
     return _value(arguments, schema, schema, 0)
-
-
-def with_declared_types(arguments: Mapping[str, Any], schema: Schema) -> dict[str, Any]:
-    """Convert quoted numbers and booleans to their declared types, as a remote tool would."""
-    properties = schema.get("properties") or {}
-    return {
-        name: _value(value, properties.get(name), schema, 0) if type(value) is str else value
-        for name, value in arguments.items()
-    }
 
 
 def _value(value: Any, declared: Any, root: Schema, depth: int) -> Any:

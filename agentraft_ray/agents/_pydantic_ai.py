@@ -68,7 +68,6 @@ _Messages = Sequence[ModelMessage]
 _History = _Messages | Callable[[StepContext], _Messages | Awaitable[_Messages]]
 
 _model_arguments: ContextVar[Any] = ContextVar("agentraft_tool_arguments")
-_PAUSES = (exceptions.ApprovalRequired, exceptions.CallDeferred)
 _CHANGES_OF_THE_RUN = ("enqueue", "load_capability", "submit_output")  # Methods of `RunContext`.
 
 
@@ -210,7 +209,7 @@ def pydantic_ai(
     finished = tuple(kind for kind in outputs if kind is not DeferredToolRequests)
     declared = Any if not finished or Any in finished else typing.Union[finished]  # noqa: UP007 - the members are known only at run time
     return step_function(
-        running_agent(run_agent, options, pauses=_PAUSES),
+        running_agent(run_agent, options, pauses=[exceptions.ApprovalRequired]),
         f"the PydanticAI agent {agent.name or ''!r}",
         declared if returns is None else returns,
         options.other_tools(tools),
@@ -222,8 +221,12 @@ class _Retry(ToolFailed):
     """A tool has raised `ModelRetry`."""
 
 
-class _Deferred(ToolPaused):
-    """A tool has raised `CallDeferred`. It may have started a job."""
+@dataclass
+class _Deferred:
+    """The result of a tool that has raised `CallDeferred`. It may have started a job."""
+
+    metadata: Any
+    kind: str
 
 
 @dataclass
@@ -314,19 +317,19 @@ class _RecordedTools(WrapperToolset[Any]):  # type: ignore[misc]
             except exceptions.ApprovalRequired as error:
                 raise ToolPaused(json.dumps(_as_json_data(error.metadata))) from None
             except exceptions.CallDeferred as error:
-                raise _Deferred(json.dumps([_as_json_data(error.metadata), error.kind])) from None
+                return _Deferred(_as_json_data(error.metadata), error.kind)
 
         try:
-            return await self.run.run_tool(call, work)
+            result = await self.run.run_tool(call, work)
         except _Retry as error:
             raise exceptions.ModelRetry(str(error)) from None
         except ToolFailed as error:
             raise exceptions.ToolFailed(str(error)) from None
-        except _Deferred as error:
-            metadata, kind = json.loads(str(error))
-            raise exceptions.CallDeferred(metadata, kind=kind) from None
         except ToolPaused as error:
             raise exceptions.ApprovalRequired(json.loads(str(error))) from None
+        if isinstance(result, _Deferred):
+            raise exceptions.CallDeferred(result.metadata, kind=result.kind)
+        return result
 
     def _reject_change(self, tool: str, method: str, /, *_: object, **__: object) -> NoReturn:
         self.run.reject(f"stateful must list the tool {tool!r}, because it calls ctx.{method}().")

@@ -326,10 +326,10 @@ class _Hooks:
             events.append(last)
             raise ToolPaused(json.dumps(asdict(last.interrupts[0]), default=str))
         result, error = dict(last.tool_result), last.exception
-        if error is not None or (result.get("isError") and self._run.journal.scope.is_effect):
+        if error is not None or result["status"] == "error":
             if str(error).startswith("Validation failed for input parameters"):
                 error = EffectNotPerformed()
-            raise ToolFailed(_text_of(result["content"])) from error
+            raise ToolFailed(_text_of(result["content"]) or as_json(result["content"])) from error
         del result["toolUseId"]
         match result:
             case {"status": "success", "content": [{"text": text}]} if len(result) == 2:

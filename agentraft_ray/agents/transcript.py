@@ -10,7 +10,7 @@ from agentraft_ray._providers.responses import ProviderTool
 from agentraft_ray._worker.journal.recording import TraceSpec, tolerating_errors
 from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import REJECTION_NOTICE
-from agentraft_ray.trace import TracedCall, TraceKind
+from agentraft_ray.trace import TracedCall
 
 __all__ = [
     "ConversationRecorder",
@@ -19,7 +19,6 @@ __all__ = [
     "Response",
     "by_name",
     "text_of",
-    "tool_trace",
 ]
 
 Message = tuple[Literal["system", "user", "human", "assistant", "tool"], str]
@@ -131,27 +130,6 @@ class ConversationRecorder:
         self._instructions.update(map(hash, instructions))
         self.has_begun = True
         return [*(("system", text) for text in instructions), *reversed(new)]
-
-
-def tool_trace(
-    tool: str,
-    arguments: Any,
-    result: Callable[[Any], Any] | None,
-    *,
-    is_effect: bool,
-    received: Callable[[], Mapping[str, Any]] | None = None,
-) -> TraceSpec:
-    """Return the trace description of a tool call.
-
-    Args:
-        tool: The name of the tool.
-        arguments: The arguments as a mapping or as JSON text.
-        result: Converts the recorded result to the value that the model sees, or None.
-        is_effect: Whether the call is an effect.
-        received: Returns the validated arguments and defaults.
-    """
-    kind: TraceKind = "effect" if is_effect else "tool"
-    return TraceSpec(kind, tool, lambda: by_name(arguments), result, received)
 
 
 def text_of(content: Any) -> str:

@@ -29,7 +29,6 @@ from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.execution import Backoff, Execution, Pause
 from agentraft_ray._worker.journal.failures import decode_failure, encode_failure, inner_paths_of
 from agentraft_ray._worker.journal.recording import (
-    ErrorResult,
     ToolReport,
     TraceSpec,
     encode_actions,
@@ -361,11 +360,7 @@ class StepCall:
                 if calls := trace.remote_calls():
                     actions = encode_actions(calls, self.execution.limits.max_payload_bytes)
                     self.details = replace(self.details, actions=actions)
-            view, text = (
-                (None, shown.text or "error")
-                if isinstance(shown, ErrorResult)
-                else (encode_view(shown, outcome.data), "")
-            )
+            view = encode_view(shown, outcome.data)
         self.details = replace(self.details, view=view, error=plain_text(text, _MAX_ERROR_CHARS))
 
     async def _produced(self) -> CallOutcome:

@@ -23,7 +23,6 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.trace import BlockedAction, TracedCall, TraceKind
 
 __all__ = [
-    "ErrorResult",
     "ToolReport",
     "TraceSpec",
     "bound_arguments",
@@ -68,7 +67,7 @@ class TraceSpec:
         arguments: Returns the arguments by parameter name. It is called before the function runs,
             and not in a replay.
         result: Converts the function's return value to the result in the trace. By default they are
-            the same. It returns an `ErrorResult` if that value reports a failure.
+            the same.
         received: Returns the validated arguments and defaults, by which rules find the call.
         remote_calls: Returns the calls that a service made inside this call, after it has ended.
     """
@@ -89,13 +88,6 @@ class TraceSpec:
                     for name, value in self.received().items()
                 }
         return None
-
-
-@dataclass(frozen=True, slots=True)
-class ErrorResult:
-    """A result with which a tool reports a failure to the model instead of raising an exception."""
-
-    text: str
 
 
 class ToolReport(Exception):

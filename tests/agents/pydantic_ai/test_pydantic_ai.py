@@ -459,6 +459,19 @@ async def test_model_in_the_process_is_told_about_effects_after_a_rejection() ->
     assert (result.output, paid, result.cost.usd) == ("Dear guest", [1], None)
 
 
+async def test_effect_that_defers_its_result_has_happened(log: list[Any]) -> None:
+    async def start_job() -> str:
+        log.append("started")
+        raise CallDeferred
+
+    agent = Agent(scripted(log, calls("start_job"), calls("start_job")), tools=[start_job])
+    result = await run_step(pydantic_ai(agent, effects=["start_job"]), lambda _: "finished")
+    assert (log.count("started"), [effect.status for effect in result.effects]) == (
+        1,
+        ["succeeded"],
+    )
+
+
 async def test_stateful_tool_cannot_need_approval(log: list[Any]) -> None:
     agent = Agent(scripted(log, calls("add")), tools=[Tool(add, requires_approval=True)])
     result = await run_step(pydantic_ai(agent, deps=Cart, stateful=["add"]))

@@ -555,6 +555,18 @@ async def test_stateful_tools_run_again(provider: Provider) -> None:
     )
 
 
+async def test_effect_that_returns_an_error_status_is_unknown(provider: Provider) -> None:
+    @tool
+    async def pay() -> dict[str, Any]:
+        return {"status": "error", "content": [{"text": "The bank is closed."}]}
+
+    provider.scripts["main"] = [calls("pay"), DONE]
+    model = provider.bedrock()
+    result = await run(strands(lambda: agent_of(model, pay), effects=["pay"]))
+    assert [effect.status for effect in result.effects] == ["unknown"]
+    assert last_results(provider) == ["The bank is closed."]
+
+
 async def test_undeclared_change_of_the_agent_fails_the_step(provider: Provider) -> None:
     @tool(context=True)
     async def remember(tool_context: ToolContext) -> None:
