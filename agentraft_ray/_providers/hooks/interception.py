@@ -160,7 +160,8 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
                     exchange.finish()
                 return
             elif request.wire is not None or "json" in headers.get("content-type", ""):
-                exchange.received(decoded(await call.read()), _usage_in(headers))
+                usage = _usage_in(headers) if request.wire == "invoke_model" else None
+                exchange.received(decoded(await call.read()), usage)
             else:  # Audio may be played while it arrives.
                 exchange.received({})
         except BaseException as error:

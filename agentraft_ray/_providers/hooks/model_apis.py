@@ -75,10 +75,10 @@ def model_request(
     wire: Wire | None
     if ending in _OPERATIONS:
         wire, fields = _OPERATIONS[ending]
-        is_from_sdk = "x-stainless-lang" in headers
-        if not body and is_from_sdk:  # An upload, or a body that cannot be read.
+        is_known = model or "x-stainless-lang" in headers
+        if not body and is_known:  # An SDK's upload, or a body that cannot be read.
             wire = None
-        elif body.keys().isdisjoint(fields) or not (model or is_from_sdk or wire == "openai_chat"):
+        elif body.keys().isdisjoint(fields) or not (is_known or wire == "openai_chat"):
             return None
         vendor = "anthropic" if ending.startswith("/v1/") else "openai"
         provider, operation = "bedrock" if is_aws else vendor, ending
@@ -103,7 +103,8 @@ def model_request(
         is_streamed, wire = ending.startswith(":stream"), _google_wire(ending, body, parts.query)
     tier = body.get("service_tier") or body.get("serviceTier")
     tier = tier.get("type") if isinstance(tier, dict) else tier
-    tier = tier or headers.get("x-amzn-bedrock-service-tier")
+    if wire == "invoke_model":
+        tier = headers.get("x-amzn-bedrock-service-tier", tier)
     return ModelRequest(
         provider, operation, wire, str(model or ""), base_url, body, is_streamed, is_async, tier
     )

@@ -146,7 +146,8 @@ class _BotocoreCall(HttpCall):
     async def read(self) -> bytes:
         old = self.response
         content: bytes = old.content
-        self.response = self.supply(old.status_code, dict(old.headers), content)
+        if self._operation.has_streaming_output:  # The caller reads `raw`.
+            self.response = self.supply(old.status_code, dict(old.headers), content)
         return content
 
     def tap(self, tap: StreamTap) -> None:
@@ -159,11 +160,11 @@ class _BotocoreCall(HttpCall):
 
 def _as_text(headers: Mapping[Any, Any]) -> dict[str, str]:
     """Return headers with names in lower case. Both libraries also accept bytes."""
+    return {_text(name).lower(): _text(value) for name, value in headers.items()}
 
-    def text(value: object) -> str:
-        return value.decode("latin-1") if isinstance(value, bytes) else str(value)
 
-    return {text(name).lower(): text(value) for name, value in headers.items()}
+def _text(value: object) -> str:
+    return value.decode("latin-1") if type(value) is bytes else str(value)
 
 
 def _tap(response: Any, tap: StreamTap) -> None:

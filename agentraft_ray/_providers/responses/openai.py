@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import Any
 
 from agentraft_ray._providers.responses.stops import first_incomplete
@@ -99,7 +99,7 @@ def _usage(body: Json, input_key: str, output_key: str) -> ModelUsage | None:
 def _charge(usage: Json) -> float | None:
     """Return the dollars that OpenRouter, Perplexity or xAI reports for a call, or None."""
     cost = usage.get("cost")
-    parts = [cost.get("total_cost") if isinstance(cost, Mapping) else cost]
+    parts = [cost.get("total_cost") if isinstance(cost, dict) else cost]
     if usage.get("is_byok"):  # With the user's own key, `cost` is only OpenRouter's fee.
         parts.append((usage.get("cost_details") or {}).get("upstream_inference_cost"))
     if isinstance(ticks := usage.get("cost_in_usd_ticks"), int):
