@@ -91,6 +91,20 @@ MAX_NAME_CHARS = 200
 _ARGUMENTS = Codec(sort_keys=True, on_secret=lambda secret: secret.get_secret_value())
 
 
+@dataclasses.dataclass(slots=True)
+class EffectToolCall:
+    """A model's call of a tool that is an effect. See `StepJournal.note_tool_call`.
+
+    Attributes:
+        is_result_lost: Whether the call has returned None for an earlier execution of the effect,
+            as it does after a human's confirmation.
+    """
+
+    arguments: Mapping[str, Any]
+    parameters: Collection[str]
+    is_result_lost: bool = False
+
+
 class StepJournal:
     """The journal of one execution of a step.
 
@@ -132,9 +146,7 @@ class StepJournal:
         self.pauses: tuple[type[BaseException], ...] = ()
         self._effects: dict[Scope, EffectSpec] = {}
         self._functions: dict[DeclaredEffect, tuple[EffectFunction, OutputType]] = {}
-        self._tool_calls: dict[
-            tuple[Scope, DeclaredEffect], tuple[Mapping[str, Any], Collection[str]]
-        ] = {}
+        self._tool_calls: dict[tuple[Scope, DeclaredEffect], EffectToolCall] = {}
         self._count = 0
         self._clarifications = dict(replay.clarifications)
 
@@ -264,13 +276,14 @@ class StepJournal:
 
     def note_tool_call(
         self, declared: DeclaredEffect, arguments: Mapping[str, Any], parameters: Collection[str]
-    ) -> None:
+    ) -> EffectToolCall:
         """Note that the next call of an effect in the current scope is a model's tool call.
 
         The model's `arguments` then identify the call, because a framework may add random defaults.
         The function's parameters other than the tool's `parameters` are the framework's own.
         """
-        self._tool_calls[self.scope, declared] = arguments, parameters
+        call = self._tool_calls[self.scope, declared] = EffectToolCall(arguments, parameters)
+        return call
 
     async def _perform(
         self,
@@ -283,14 +296,12 @@ class StepJournal:
         function, output_type = self._functions.get(declared) or self._describe(declared)
         given = without_contexts(bind_to(function.signature, args, kwargs))
         # Copy the arguments, so that the caller cannot change them after the rules run.
-        requested, parameters = self._tool_calls.pop((parent, declared), (None, ()))
-        if set(parameters) <= function.signature.parameters.keys() and parameters:
-            given = {key: value for key, value in given.items() if key in parameters}
+        tool = self._tool_calls.pop((parent, declared), None)
+        if tool and tool.parameters and {*tool.parameters} <= function.signature.parameters.keys():
+            given = {key: value for key, value in given.items() if key in tool.parameters}
         arguments = snapshot(given, declared.defaults)
         args, kwargs = function.replaced(args, kwargs, arguments)
-        identity = self._identity(
-            parent, declared, function, arguments if requested is None else requested
-        )
+        identity = self._identity(parent, declared, function, tool.arguments if tool else arguments)
         checked = {**declared.defaults, **arguments}
         spec = CallSpec(
             name=plain_text(f"{name} {as_json(arguments)}", MAX_NAME_CHARS),
@@ -304,13 +315,18 @@ class StepJournal:
         effect = EffectSpec(
             key, "repeatable" if declared.is_repeatable else "single", declared, checked
         )
+        scope = parent.child(key)
         try:
-            result = self._start_effect(parent.child(key), spec, effect)
-            return await result if has_event_loop() else result
+            result = self._start_effect(scope, spec, effect)
+            result = await result if has_event_loop() else result
         except ActionBlocked:
             raise
         except CallFailed as failure:
             error = failure.__cause__ or failure
+        else:
+            if tool is not None:
+                tool.is_result_lost = result is None and not scope.effect_id
+            return result
         # Raise outside the `except` block, so that the error's own cause and context stay intact.
         raise error
 

@@ -231,10 +231,13 @@ class AgentRun:
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
         if (declared := self._declaration(call)) is not None:
-            self.journal.note_tool_call(
+            noted = self.journal.note_tool_call(
                 declared, call.normalized, call.schema.get("properties", {})
             )
-        if declared is not None or not self._is_named_effect(call):
+            result = await work()
+            # A model that sees None would take the action for failed, and repeat it.
+            return LOST_RESULT if noted.is_result_lost else result
+        if not self._is_named_effect(call):
             return await work()
         results = []
 

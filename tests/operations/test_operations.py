@@ -124,3 +124,13 @@ def test_agent_counts_equal_calls_whose_outcomes_a_replay_has_swapped() -> None:
     assert not agent.next_refunds(
         {"call_0_0": "error", "call_0_1": "receipt", "call_2_1": "receipt"}
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("route", [route for route in ROUTES if route.endswith("/tool")])
+def test_model_is_told_that_a_confirmed_effect_has_happened(route: str) -> None:
+    def sequence(state: Operations) -> None:
+        code = Code(route, Agent((Refund(17, 20),)), policy="repeatable")
+        state.start(code=code, trouble=Trouble(event="crash", point="after paying"))
+
+    assert play(sequence).world.counts["outcome", "payment"] == 1
