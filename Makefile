@@ -75,7 +75,7 @@ test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a 
 programs: ## Install the optional programs of the tests (needs apt and micromamba)
 	@.ci/programs
 
-test-agents: $(DEV) ## Test further frameworks, LiteLLM and Logfire in .venv-agents
+test-agents: $(DEV) ## Test the table of frameworks, LiteLLM and Logfire in .venv-agents
 	@$(RUN) benchmarks.environments agents
 	@.venv-agents/bin/python -m pytest tests/agents/apart $(ARGS)
 
@@ -126,7 +126,7 @@ operations: $(DEV) ## Check SEQUENCES generated sequences of retries, forks and 
 conformance: $(DEV) ## Replay AGENTS generated agents for each framework
 	@$(RUN) tests.agents.campaign --agents $(AGENTS) --seed $(SEED) $(ARGS)
 
-conformance-newest: ## Test the adapters on the newest framework releases, beyond the caps
+conformance-newest: ## Test the adapters on the newest framework releases
 	@$(MAKE) --no-print-directory .venv-frameworks/.ready-to-test VENV=.venv-frameworks
 	@.ci/install .venv-frameworks/bin/python --upgrade $(FRAMEWORKS)
 	@.venv-frameworks/bin/python -m pip freeze | grep -E '^(lang|openai-agents|pydantic.ai|strands)'

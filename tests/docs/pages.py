@@ -56,6 +56,13 @@ def blocks_of(page: Path) -> list[Block]:
     return [Block(*match) for match in _BLOCK.findall(page.read_text())]
 
 
+def first_table(page: Path) -> list[dict[str, str]]:
+    """Return the rows of a page's first table, with their cells by column."""
+    table = re.findall(r"(?:^\|.*\n)+", page.read_text(), re.MULTILINE)[0]
+    columns, _, *rows = (line.strip("| ").split(" | ") for line in table.splitlines())
+    return [dict(zip(columns, row, strict=True)) for row in rows]
+
+
 def page_id(page: Path) -> str:
     """Return the name of a page in test ids."""
     return str(page.relative_to(ROOT))

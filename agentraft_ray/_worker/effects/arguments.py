@@ -21,8 +21,10 @@ from agentraft_ray.guard._tools import bind_arguments
 
 # The classes whose instances frameworks inject into tools, by package.
 _CONTEXTS = {
+    "agent_framework": ("FunctionInvocationContext",),
     "agentraft_ray": ("BaseContext",),
     "agents": ("RunContextWrapper",),
+    "agno": ("RunContext",),
     "google": ("ReadonlyContext",),
     "langchain_core": ("BaseRunManager",),
     "langgraph": ("Runtime", "ToolRuntime"),
