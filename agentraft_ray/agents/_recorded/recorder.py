@@ -14,6 +14,7 @@ from agentraft_ray._providers.responses import ModelResponse, ProviderTool, Stre
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import TraceSpec
@@ -81,8 +82,11 @@ class StepRecorder:
     Its coroutines suspend only in a thread that has an event loop. Otherwise they block.
     """
 
-    def __init__(self, ctx: StepContext, read_only: Collection[str]) -> None:
+    def __init__(
+        self, ctx: StepContext, read_only: Collection[str], unknown_cost: ThrottledWarning
+    ) -> None:
         self._ctx = ctx
+        self._unknown_cost = unknown_cost
         self._journal = journal_of(ctx)
         self._read_only = read_only
         self._transcript = ConversationRecorder(ctx.task)
@@ -161,13 +165,12 @@ class StepRecorder:
     def _mark_cost_unknown(self) -> None:
         ctx = self._ctx
         ctx.add_cost(Cost(0, None), is_extra=True)
-        _log.warning(
+        self._unknown_cost.log(
             "run %s: step %r made no model call that recorded() could observe, so its cost is "
             "unknown, and a replay repeats its model calls. %s",
             ctx.run_id,
             ctx.step_name,
             _UNOBSERVED,
-            extra={"run_id": ctx.run_id},
         )
 
     def _warn_about_thread(self) -> None:

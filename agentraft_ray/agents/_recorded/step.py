@@ -11,6 +11,7 @@ from typing import Any, TypeVar, cast
 from agentraft_ray._providers.hooks import current_recorder
 from agentraft_ray._util.blocking import is_async, run_blocking
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._recorded.recorder import StepRecorder
@@ -41,17 +42,17 @@ def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
             f"fn must be a step function, got {type(fn).__name__}. Write "
             "Step(name, recorded(function))."
         )
-    names = read_only_names(read_only)
+    names, unknown_cost = read_only_names(read_only), ThrottledWarning()
 
     async def async_step(ctx: StepContext) -> Any:
         if _is_recording():
             return await fn(ctx)
-        return await _awaiting(ctx, StepRecorder(ctx, names), lambda: fn(ctx))
+        return await _awaiting(ctx, StepRecorder(ctx, names, unknown_cost), lambda: fn(ctx))
 
     def sync_step(ctx: StepContext) -> Any:
         if _is_recording():
             return fn(ctx)
-        recorder = StepRecorder(ctx, names)
+        recorder = StepRecorder(ctx, names, unknown_cost)
         with _recording(ctx, recorder):
             output = fn(ctx)
         if inspect.isawaitable(output):

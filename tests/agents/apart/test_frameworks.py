@@ -44,6 +44,8 @@ def guarded_agent(shop: Shop, framework: str, **options: Any) -> Function:
         text = json.dumps(request.body)
         if "paid-back" in text or len(shop.sent) > 3 * TURNS:
             return shop.answer(ANSWER)
+        if "call was interrupted" in text:  # The process of the Claude SDK outlives a crash.
+            return Reply(text="Stopping.")
         if "in-stock" not in text:
             return Reply(tools=(("lookup", {"order": "order-1"}),))
         return Reply(

@@ -277,6 +277,14 @@ async def test_unobserved_model_has_an_unknown_cost(
     assert "its cost is unknown" in (caplog.text if budget is None else str(result.error))
 
 
+async def test_many_runs_with_an_unknown_cost_log_one_warning(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with shop.coordinator(recorded(lambda _: "Done.")) as coordinator:
+        costs = [(await coordinator.run(Task(GOAL))).cost.usd for _ in range(3)]
+    assert (costs, caplog.text.count("its cost is unknown")) == ([None] * 3, 1)
+
+
 @pytest.mark.parametrize(("tokens", "usd"), [(150, 0.5), (0, 0.0)])
 async def test_step_may_report_an_unobserved_cost(shop: Shop, tokens: int, usd: float) -> None:
     step = recorded(lambda ctx: ctx.spend(tokens=tokens, usd=usd) or "Done.")
