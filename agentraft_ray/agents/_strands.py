@@ -317,10 +317,10 @@ class _Hooks:
             *events[:], last = [event async for event in proceed(context)]
         except InterruptException as stop:
             raise ToolPaused(json.dumps(asdict(stop.interrupt), default=str)) from None
-        if self._run.options.stateful is None and _state_of(context.agent) != state:
+        if not self._run.options.stateful and _state_of(context.agent) != state:
             self._run.reject(
-                f"stateful must list the tools that change the agent, such as {name!r}, got "
-                "None. These tools run again in a replay."
+                f"stateful must list the tools that change the agent, such as {name!r}. "
+                "These tools run again in a replay."
             )
         if not isinstance(last, ToolResultEvent):
             events.append(last)

@@ -567,14 +567,17 @@ async def test_effect_that_returns_an_error_status_is_unknown(provider: Provider
     assert last_results(provider) == ["The bank is closed."]
 
 
-async def test_undeclared_change_of_the_agent_fails_the_step(provider: Provider) -> None:
+@pytest.mark.parametrize("stateful", [None, []])
+async def test_undeclared_change_of_the_agent_fails_the_step(
+    provider: Provider, stateful: Any
+) -> None:
     @tool(context=True)
     async def remember(tool_context: ToolContext) -> None:
         tool_context.agent.state.set("seen", True)
 
     provider.scripts["main"] = [calls("remember"), DONE]
     model = provider.bedrock()
-    result = await run(strands(lambda: agent_of(model, remember)))
+    result = await run(strands(lambda: agent_of(model, remember), stateful=stateful))
     assert "stateful must list the tools that change the agent" in failure_of(result)
 
 
