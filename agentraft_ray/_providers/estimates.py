@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 import re
 from collections.abc import Mapping
-
-from pydantic import BaseModel
 
 from agentraft_ray._providers.responses.values import Json
 
@@ -27,7 +24,7 @@ _OUTPUT_LIMITS = (
 
 
 def tokens_in(value: object) -> int:
-    """Return the approximate tokens of the text and media in JSON data or a framework's objects."""
+    """Return the approximate tokens of the text and media in JSON data."""
     return -(-_size(value, _MAX_DEPTH) // _BYTES_PER_TOKEN)
 
 
@@ -36,8 +33,6 @@ def _size(value: object, depth: int) -> int:
         return len(value.encode(errors="replace"))
     if isinstance(value, str | bytes):
         return _MEDIA_TOKENS * _BYTES_PER_TOKEN
-    if isinstance(value, BaseModel) or dataclasses.is_dataclass(value):
-        value = getattr(value, "__dict__", ())
     if isinstance(value, Mapping):
         value = list(value.values())
     if depth and isinstance(value, list | tuple):

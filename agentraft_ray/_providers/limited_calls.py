@@ -41,16 +41,6 @@ __all__ = [
 
 # A request that is sent this long after its permit was granted needs a new permit.
 _MAX_PERMIT_AGE_S = MAX_TRANSIT_S - 2.0
-_PROVIDER_ALIASES = {  # maps the frameworks' provider names to those that verifiers use
-    "amazon_bedrock": "bedrock",
-    "bedrock_converse": "bedrock",
-    "google": "gemini",
-    "google-cloud": "gemini",
-    "google-gla": "gemini",
-    "google-vertex": "gemini",
-    "google_genai": "gemini",
-    "google_vertexai": "gemini",
-}
 _counting = threading.RLock()
 
 Wait = Callable[["concurrent.futures.Future[None]"], Awaitable[None] | None]
@@ -123,8 +113,8 @@ class LimitedCall:
     ) -> None:
         """Wait for the permit, as `limited` describes. Call `release` even if this raises.
 
-        The call also shares the slots of the calls in `beside`. Unless `can_wait`, it is only
-        counted.
+        Without `tokens`, they are estimated from `prompt`. The call also shares the slots of the
+        calls in `beside`. Unless `can_wait`, it is only counted.
         """
         if self._scope is None or not self.limits:
             return
@@ -189,7 +179,7 @@ class LimitedCall:
     @contextlib.contextmanager
     def http_request(self, *, is_async: bool) -> Iterator[Awaitable[None] | None]:
         """Count one HTTP request, and acquire another permit if the call's permit is used up."""
-        # An adapter may know the same request under further names.
+        # A verifier that step code calls may know the same request under further names.
         outer = self.outer.limits if self.outer and self.outer.is_sized else {}
         claims = tuple(
             LimitClaim(name, limit, needs_slot=False)
@@ -218,7 +208,6 @@ async def limited(
     *,
     is_verdict: bool = False,
     tokens: int | None = None,
-    prompt: object = None,
     timeout_s: float | None = None,
 ) -> AsyncIterator[LimitedCall]:
     """Wait until the named rate limits allow a call, and count the block as that call.
@@ -230,7 +219,6 @@ async def limited(
         names: The names that the call matches. Names without a limit are ignored.
         is_verdict: Whether a verifier makes the call.
         tokens: An upper bound on the call's tokens, if one is known.
-        prompt: The request's content, from which its tokens are estimated otherwise.
         timeout_s: The longest wait on an event loop, in seconds.
 
     Raises:
@@ -238,7 +226,7 @@ async def limited(
     """
     call, has_failed = LimitedCall(names), True
     try:
-        await call.acquire(is_verdict=is_verdict, tokens=tokens, prompt=prompt, timeout_s=timeout_s)
+        await call.acquire(is_verdict=is_verdict, tokens=tokens, timeout_s=timeout_s)
         with call.active():
             yield call
         has_failed = False
@@ -324,11 +312,7 @@ def priority_of(*, is_verdict: bool) -> Priority:
 
 def model_names(provider: str, model: str, base_url: object = None) -> Iterator[str]:
     """Yield the names that match a model call: provider, model, ``provider:model`` and host."""
-    # LiteLLM writes model names as "provider/model".
-    if not provider and "/" in model and not model.startswith(("arn:", "models/")):
-        provider = model.partition("/")[0]
-    for name in (provider, _PROVIDER_ALIASES.get(provider, provider)):
-        yield name
-        yield from model_keys(name, [model])
+    yield provider
+    yield from model_keys(provider, [model])
     url = urlsplit(str(base_url or ""))
     yield from (url.hostname or "", url.netloc.rpartition("@")[2])

@@ -12,7 +12,6 @@ from enum import Enum
 from typing import NamedTuple
 
 __all__ = [
-    "BEDROCK_ID",
     "DEFAULT_MODELS",
     "TOOL_PROVIDERS",
     "Mechanism",
@@ -212,7 +211,7 @@ def bills_search_per_prompt(model: str) -> bool:
     return "gemini-2" in model
 
 
-BEDROCK_ID = re.compile(
+_BEDROCK_ID = re.compile(
     r"(?:[a-z-]+\.)?(?P<unrouted>(?:ai21|amazon|anthropic|cohere|deepseek|google|meta|mistral|"
     r"openai|qwen|writer)\.(?P<name>[a-z].*?)(?:-v\d+(?::\d+)?)?)"
 )
@@ -222,7 +221,7 @@ _DATE_SUFFIX = re.compile(r"[-@](?:\d{4}-\d{2}-\d{2}|\d{8}|[01]\d[0-3]\d|00\d|la
 def model_keys(provider: str, models: list[str]) -> Iterator[str]:
     """Yield the keys under which a user may have listed a model, most specific first."""
     names = [*models, *(model.rpartition("/")[2] for model in models)]
-    for found in [BEDROCK_ID.fullmatch(name) for name in names]:
+    for found in [_BEDROCK_ID.fullmatch(name) for name in names]:
         names += found.group("unrouted", "name") if found else ()
     for name in dict.fromkeys([*names, *(_DATE_SUFFIX.sub("", name) for name in names)]):
         yield f"{provider}:{name}"

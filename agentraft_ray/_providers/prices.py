@@ -17,7 +17,7 @@ from types import MappingProxyType
 from typing import Any
 
 from agentraft_ray._providers.base import MAY_BE_BILLED, Completion
-from agentraft_ray._providers.models import BEDROCK_ID, model_keys
+from agentraft_ray._providers.models import model_keys
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import missing_modules
@@ -188,9 +188,7 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
             cache_write_tokens=usage.cache_write_tokens,
             **{unit: count for unit, _, count in extras},
         )
-        found = catalogue.calc_price(
-            used, model, price_context=context or None, **_seller(usage, model)
-        )
+        found = catalogue.calc_price(used, model, price_context=context or None, **_seller(usage))
     except (LookupError, ValueError):
         return None
     if context and not _has_variant(found, context):
@@ -201,16 +199,11 @@ def _list_price(usage: ModelUsage, model: str) -> float | None:
     return float(found.total_price) or None  # The catalogue returns 0 for a model without a price.
 
 
-def _seller(usage: ModelUsage, model: str) -> dict[str, str]:
+def _seller(usage: ModelUsage) -> dict[str, str]:
     """Return the arguments of `calc_price` that select a provider."""
     if usage.base_url:
         return {"provider_api_url": usage.base_url}
-    if usage.provider:
-        return {"provider_id": usage.provider}
-    if BEDROCK_ID.fullmatch(model.rpartition("/")[2]):
-        return {"provider_id": "aws"}
-    # This pseudo-provider reads names such as "provider/model".
-    return {"provider_id": "litellm"} if "/" in model else {}
+    return {"provider_id": usage.provider}
 
 
 def _has_variant(found: Any, context: Mapping[str, str]) -> bool:

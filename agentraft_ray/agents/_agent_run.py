@@ -26,7 +26,7 @@ from agentraft_ray._worker.journal.questions import approval_text, checked_quest
 from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import journal_of
-from agentraft_ray.agents._arguments import Schema, normalized
+from agentraft_ray.agents._arguments import Schema, by_name, normalized
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import describe_effects, read_records, rejected_openings
@@ -35,7 +35,6 @@ from agentraft_ray.agents._recorded.recorder import current_agent
 from agentraft_ray.agents._recorded.step import recorded
 from agentraft_ray.agents._results import ResultCodec, shown_part
 from agentraft_ray.agents.adapter import describe_rejection
-from agentraft_ray.agents.transcript import by_name
 from agentraft_ray.errors import (
     ActionBlocked,
     EffectRepeated,

@@ -8,10 +8,11 @@ value in each call.
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["Schema", "normalized"]
+__all__ = ["Schema", "by_name", "normalized"]
 
 Schema = Mapping[str, Any]
 
@@ -29,6 +30,25 @@ _BOOLEANS = dict.fromkeys(("1", "on", "t", "true", "y", "yes"), True) | dict.fro
     ("0", "off", "f", "false", "n", "no"), False
 )
 _MAX_EXACT_FLOAT = 2**53
+
+
+def by_name(arguments: Any) -> Mapping[str, Any]:
+    """Return a tool call's arguments, which may be JSON text, by parameter name.
+
+    A value that is not a mapping gets the name "input".
+    """
+    if isinstance(arguments, str) and arguments.lstrip().startswith("{"):
+        try:
+            arguments = json.loads(arguments)
+        except (ValueError, RecursionError):
+            return {"input": arguments}
+    if isinstance(arguments, Mapping):
+        return arguments
+    return (
+        {}
+        if arguments is None or (isinstance(arguments, str) and not arguments)
+        else {"input": arguments}
+    )
 
 
 def normalized(arguments: Any, schema: Schema) -> Any:

@@ -24,11 +24,7 @@ _READING_TOOLS = (
 _ALLOWED = frozenset(f"{_CLIENT_TOOLS} {_READING_TOOLS}".split())
 _SANDBOXES = frozenset({"code_execution", "code_interpreter", "shell"})
 _VERSION = re.compile(r"(_preview)?(_\d+)*$")
-_TOOL_LISTS = ("tools", "mcp_servers", "anthropic_tools", "gemini_tools", "openai_native_tools")
-_NESTED_SETTINGS = (
-    "additional_args additional_model_request_fields additional_request_fields "
-    "bedrock_additional_model_requests_fields extra_args extra_body model_kwargs params toolConfig"
-).split()
+_NESTED_FIELDS = ("additionalModelRequestFields", "toolConfig")  # These belong to Bedrock.
 
 
 def read_only_names(read_only: Collection[str]) -> frozenset[str]:
@@ -41,9 +37,9 @@ def read_only_names(read_only: Collection[str]) -> frozenset[str]:
     return frozenset(read_only)
 
 
-def hosted_tool_problem(read_only: Collection[str], *settings: object) -> str | None:
-    """Return the error message if the settings of a request enable a tool that may write."""
-    names = sorted({name for item in settings for name in _writers(item)}.difference(read_only))
+def hosted_tool_problem(read_only: Collection[str], body: object) -> str | None:
+    """Return the error message if the body of a request enables a tool that may write."""
+    names = sorted(set(_writers(body)).difference(read_only))
     if not names:
         return None
     return (
@@ -53,20 +49,18 @@ def hosted_tool_problem(read_only: Collection[str], *settings: object) -> str | 
     )
 
 
-def _writers(settings: object) -> Iterator[str]:
-    if not isinstance(settings, Mapping):
+def _writers(body: object) -> Iterator[str]:
+    if not isinstance(body, Mapping):
         return
-    for key in _NESTED_SETTINGS:
-        yield from _writers(settings.get(key))
-    for key in _TOOL_LISTS:
-        tools = settings.get(key)
+    for key in _NESTED_FIELDS:
+        yield from _writers(body.get(key))
+    for key in ("tools", "mcp_servers"):
+        tools = body.get(key)
         for tool in tools if isinstance(tools, list | tuple) else ():
             if isinstance(tool, Mapping):
                 yield from _writers_in(tool, is_server=key == "mcp_servers")
-            elif type(tool).__module__.startswith("google.genai."):
-                yield from _writers_in(vars(tool), is_server=False)
     # A prompt that the provider stores can include any tool.
-    if isinstance(prompt := settings.get("prompt"), Mapping) and "id" in prompt:
+    if isinstance(prompt := body.get("prompt"), Mapping) and "id" in prompt:
         yield str(prompt["id"])
 
 

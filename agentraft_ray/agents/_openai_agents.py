@@ -49,13 +49,13 @@ from agentraft_ray.agents._agent_run import (
     ToolPaused,
     running_agent,
 )
+from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._options import AgentOptions, OnOutage
 from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
 from agentraft_ray.agents._recorded.recorder import agent_of_step
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import new_name
 from agentraft_ray.agents.adapter import model_settings_of, step_function
-from agentraft_ray.agents.transcript import by_name
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
 from agentraft_ray.guard._tools import is_local

@@ -23,8 +23,8 @@ ONLINE = {"type": "container_auto", "network_policy": {"type": "allowlist"}}
         ({"tools": [{"type": "shell", "environment": ONLINE}]}, "shell"),
         ({"tools": [{"type": "checkout_20270101"}]}, "checkout"),
         ({"tools": [MCP | {"require_approval": "always"}]}, "shop"),
-        ({"params": {"extra_body": {"mcp_servers": [{"name": "shop"}]}}}, "shop"),
-        ({"gemini_tools": [{"mcp_servers": []}]}, "mcp_servers"),
+        ({"additionalModelRequestFields": {"mcp_servers": [{"name": "shop"}]}}, "shop"),
+        ({"tools": [{"mcpServers": []}]}, "mcp_servers"),
         ({"prompt": {"id": "pmpt_1"}}, "pmpt_1"),
     ],
 )

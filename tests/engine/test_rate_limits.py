@@ -396,8 +396,7 @@ def test_rate_limit_with_invalid_fields_is_rejected(fields: dict[str, Any]) -> N
 @pytest.mark.parametrize(
     ("call", "expected"),
     [
-        (("google_genai", "flash"), {"gemini", "gemini:flash", "google_genai", "flash"}),
-        (("", "anthropic/small-20260101"), {"anthropic", "anthropic:small", "small"}),
+        (("anthropic", "small-20260101"), {"anthropic", "anthropic:small", "small"}),
         (
             ("openai", "small", "https://user:secret@gateway:4000/v1"),
             {"gateway", "gateway:4000", "openai"},

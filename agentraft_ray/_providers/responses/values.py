@@ -64,8 +64,7 @@ class ModelUsage:
     """The token usage of one model call.
 
     Attributes:
-        provider: The provider's name, such as "openai" or "bedrock". If empty, the provider is
-            inferred from `model`.
+        provider: The provider's name, such as "openai" or "bedrock".
         model: The model's name, preferably as the response reports it.
         input_tokens: All input tokens, including cache reads and cache writes.
         output_tokens: All output tokens, including reasoning tokens.

@@ -189,8 +189,6 @@ class Bridge:
     and threads.
     """
 
-    blocks_thread = False
-
     def __init__(self, host: HostLoop) -> None:
         self._host = host
 
@@ -304,8 +302,6 @@ class _ThreadBridge(_RemoteBridge):
 
     It blocks the thread instead of awaiting, so its coroutines never suspend.
     """
-
-    blocks_thread = True
 
     def __init__(self, host: HostLoop) -> None:
         super().__init__(host)

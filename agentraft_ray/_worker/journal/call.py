@@ -259,9 +259,7 @@ class StepCall:
         if substitute is None or outcome.error is not None:
             self._describe(output, outcome)
         else:
-            self.details = self.details and replace(
-                self.details, view=substitute.view, error=substitute.error
-            )
+            self.details = self.details and replace(self.details, view=substitute.view, error="")
         if outcome.error is None:
             self.execution.note_success(self.public_name, is_live=True)
         return outcome

@@ -260,7 +260,6 @@ class Execution:
     @contextmanager
     def opened(self, bridge: Bridge, scope: Scope) -> Iterator[None]:
         """Keep the step from being suspended while a call is in progress."""
-        scope.holds_thread = bridge.blocks_thread
         self._open[scope] = self._open.get(scope, 0) + 1
         try:
             yield
@@ -893,15 +892,12 @@ class Execution:
             self._suspension = self.host.loop.call_later(_SUSPEND_DELAY_S, self._suspend_if_idle)
 
     def _suspend_if_idle(self) -> None:
-        # If a blocked call holds a thread, the calls that are queued for a thread may never get
-        # one, so the suspension does not wait for them.
-        may_starve = any(call.holds_thread for call in self._paused)
         active = (
             self._innermost_calls()
             - self._paused.keys()
             - {call for call, turn in self._turns.items() if not turn.done()}
         )
-        if not self._paused or not all(may_starve and call.is_queued for call in active):
+        if not self._paused or active:
             return
         if self._writer is not None:
             self._consider_suspending()

@@ -40,12 +40,10 @@ class Substitute(NamedTuple):
     Attributes:
         data: The encoded result.
         view: The result as the trace shows it; see `CallDetails.view`.
-        error: The text of a failure that the result reports.
     """
 
     data: bytes
     view: Payload | None = None
-    error: str = ""
 
 
 class ChangedArguments(NamedTuple):

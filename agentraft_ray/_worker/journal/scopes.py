@@ -34,8 +34,6 @@ class Scope:
             keeps its outcome.
         is_sequential: Whether this call's function has made its own calls one at a time, without
             cancelling any.
-        is_queued: Whether this call is waiting for a thread.
-        holds_thread: Whether this call blocks a thread while it waits.
         is_generated: Whether this node is a model call, contains one, or has spent tokens.
         cost: The usage of this call, excluding the traced calls inside it, or None if this node is
             not in the trace.
@@ -49,13 +47,11 @@ class Scope:
         "ancestors",
         "cost",
         "effect_id",
-        "holds_thread",
         "is_effect",
         "is_generated",
         "is_guarded",
         "is_in_guard",
         "is_pinned",
-        "is_queued",
         "is_sequential",
         "parent",
         "path",
@@ -72,8 +68,6 @@ class Scope:
         self.is_pinned = False
         self.is_sequential = True
         self._open_calls = 0
-        self.is_queued = False
-        self.holds_thread = False
         self.is_generated = False
         self.cost: Cost | None = None
         self._key, self._ordinal = b"", 0

@@ -21,8 +21,8 @@ from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import AgentToolCall, ToolFailed
 from agentraft_ray.agents._langgraph.interrupts import invalid_answers_escaping, with_interrupts
 from agentraft_ray.agents._langgraph.run import GraphRun, Unrecordable, call_key
+from agentraft_ray.agents._recorded.prompts import text_of
 from agentraft_ray.agents._results import plain_or
-from agentraft_ray.agents.transcript import text_of
 from agentraft_ray.errors import CallFailed, OutputNotEncodable
 
 

@@ -13,8 +13,8 @@ from typing import Any
 
 from agentraft_ray._providers.hooks import WireData
 from agentraft_ray._providers.responses import ModelResponse
+from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._recorded.prompts import Hint, PartCache, Prompt, as_text, digest_of
-from agentraft_ray.agents.transcript import by_name
 
 
 @dataclass(eq=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
@@ -13,7 +13,9 @@ from agentraft_ray._providers.hooks.exchange import ModelRequest
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.identity import digest
 from agentraft_ray.agents._recorded.clocks import without_clock
-from agentraft_ray.agents.transcript import Message, text_of
+
+Message = tuple[Literal["system", "user", "assistant", "tool"], str]
+"""The role and text of a message. The text of an assistant's message is not read."""
 
 _MESSAGE_FIELDS = ("messages", "contents", "input", "prompt", "inputText", "message")
 _SYSTEM_FIELDS = ("system", "instructions", "systemInstruction")
@@ -43,6 +45,18 @@ def as_text(value: Any) -> str:
         return dict(item) if isinstance(item, Mapping) else str(item)
 
     return json.dumps(value, sort_keys=True, default=convert)
+
+
+def text_of(content: Any) -> str:
+    """Return the text of a message's content, omitting files.
+
+    The content is a string, or a list of strings and parts with a "text" key.
+    """
+    if isinstance(content, str):
+        return content
+    parts = content if isinstance(content, (list, tuple)) else ()
+    texts = (part.get("text") if isinstance(part, Mapping) else part for part in parts)
+    return "\n".join(text for text in texts if isinstance(text, str))
 
 
 class PromptPart(NamedTuple):

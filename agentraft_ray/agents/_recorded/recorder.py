@@ -20,6 +20,7 @@ from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.recording import TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope, agent_step
 from agentraft_ray._worker.step_journal import StepJournal, journal_of
+from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
 from agentraft_ray.agents._recorded.calls import invoke, label, on_host, reject
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
@@ -29,12 +30,12 @@ from agentraft_ray.agents._recorded.hints import (
     rejected_openings,
 )
 from agentraft_ray.agents._recorded.matching import CONTINUING, OPENING, Matcher, StoredCall
-from agentraft_ray.agents._recorded.prompts import Hint, Prompt, digest_of
+from agentraft_ray.agents._recorded.prompts import Hint, Message, Prompt, digest_of
 from agentraft_ray.agents.adapter import describe_rejection
-from agentraft_ray.agents.transcript import ConversationRecorder, Message, ModelView, Response
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputRejected
-from agentraft_ray.pipeline import StepContext
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.pipeline import StepContext, Task
+from agentraft_ray.taxonomy import REJECTION_NOTICE, Cost
+from agentraft_ray.trace import TracedCall
 
 T = TypeVar("T")
 
@@ -89,7 +90,6 @@ class StepRecorder:
         self._unknown_cost = unknown_cost
         self._journal = journal_of(ctx)
         self._read_only = read_only
-        self._transcript = ConversationRecorder(ctx.task)
         if self._journal.history.preconditions:  # Each recorder would discard the other's calls.
             reject(
                 self._journal,
@@ -111,7 +111,8 @@ class StepRecorder:
                 self._has_seen_model = True
                 self._warn_about_thread()
             return None
-        self._check_hosted_tools(request.body)
+        if problem := hosted_tool_problem(self._read_only, request.body):
+            reject(self._journal, problem)
         # An agent whose client is not observed may still use an SDK for embeddings or in an effect.
         self._has_seen_model |= request.wire is not None and not self._journal.scope.is_in_effect
         if problem := _problem_with(request):
@@ -186,10 +187,6 @@ class StepRecorder:
             extra={"run_id": ctx.run_id},
         )
 
-    def _check_hosted_tools(self, body: Json) -> None:
-        if problem := hosted_tool_problem(self._read_only, body):
-            reject(self._journal, problem)
-
     def _reject(self, problem: str) -> None:
         if _in_caller(lambda: self._journal.scope) is self._root:
             reject(
@@ -219,7 +216,6 @@ class StepRecorder:
         position.path = scope.path
         live: ModelResponse | None = None
         hints = [] if execution.has_result(scope.path) else await self._new_hints(prompt, position)
-        provider_tools: list[ProviderTool] = []
 
         async def call() -> StoredCall:
             nonlocal live
@@ -227,7 +223,6 @@ class StepRecorder:
             earlier = [] if prompt.previous_id else position.hints
             data = await send(prompt.with_hints([*earlier, *hints]))
             live = _checked(request, data)
-            provider_tools[:] = live.provider_tools
             return StoredCall(
                 response=_packed(data),
                 previous=b"" if position.previous is None else position.previous.path,
@@ -237,12 +232,21 @@ class StepRecorder:
                 hint=(hints[0].attempt, hints[0].text) if hints else None,
             )
 
-        def shown(stored: StoredCall) -> Response:
+        def shown(stored: StoredCall) -> Json:
             response = live or _interpreted(request, _unpacked(stored))
-            return response.text, response.tool_calls
+            calls = [
+                {"name": it.name, "arguments": by_name(it.given)} for it in response.tool_calls
+            ]
+            return {"content": response.text, "tool_calls": calls}
 
-        view = ModelView((), _new_messages(prompt, position, hints)[::-1], shown, provider_tools)
-        trace = self._transcript.model_trace(_name_of(request), view)
+        messages = _described(_new_messages(prompt, position, hints), self._ctx.task)
+        trace = TraceSpec(
+            "model",
+            _name_of(request),
+            lambda: {"messages": messages},
+            shown,
+            remote_calls=lambda: [*map(_traced, live.provider_tools if live else ())],
+        )
         arguments = (OPENING if position.is_opening else CONTINUING) + identity
         stored = await self._invoke(scope, request, call, arguments, trace)
         data = _unpacked(stored)
@@ -379,3 +383,29 @@ def _new_messages(prompt: Prompt, position: Position, hints: list[Hint]) -> list
     for item in prompt.messages[position.start :]:
         messages += [message for message in item if message[0] in roles]
     return [*messages, *(("user", hint.text) for hint in hints)]
+
+
+def _described(messages: list[Message], task: Task) -> list[dict[str, str]]:
+    """Return messages as the trace shows them. A model may have written a child run's goal."""
+
+    def origin_of(text: str) -> str:
+        if text == task.goal and not task.parent:
+            return "task"
+        return "hint" if REJECTION_NOTICE in text else "pipeline"
+
+    return [
+        {"role": role, "content": text, "origin": origin_of(text)}
+        for role, text in messages
+        if text
+    ]
+
+
+def _traced(tool: ProviderTool) -> TracedCall:
+    return TracedCall(
+        kind="tool",
+        name=tool.name,
+        arguments=by_name(tool.given),
+        result=tool.result,
+        status="failed" if tool.has_failed else "succeeded",
+        is_generated=tool.name == "advisor",  # This tool consults another model.
+    )

@@ -317,12 +317,11 @@ class TrialInterceptor:
             if record.output is not None and is_same_effect(
                 record, call.details.name, call.spec.arguments
             ):
-                assert record.details is not None
                 outcome = CallOutcome.of(record)
                 self._charge(call, record)
                 if outcome.cause is not None:
                     raise outcome.cause
-                return Substitute(outcome.data, record.details.view, record.details.error)
+                return Substitute(outcome.data)
         return None
 
     async def _stub(self, call: InterceptedCall) -> Substitute:

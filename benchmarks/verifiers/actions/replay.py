@@ -24,9 +24,9 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._worker.journal.call import CallSpec
+from agentraft_ray._worker.journal.recording import TraceSpec
 from agentraft_ray.agents._agent_run import AgentRun, AgentToolCall, ToolFailed
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.agents.transcript import ConversationRecorder, Message, ModelView
 from agentraft_ray.errors import AgentRaftError, EffectNotPerformed
 from agentraft_ray.evaluation._training.chats import Chat
 from agentraft_ray.guard import RuleVerdict
@@ -113,10 +113,10 @@ class _Replay:
         effects = {call.name for call in self._calls if call.kind == "effect"}
         run = AgentRun(ctx, AgentOptions(effects, effects, None, self._guard, (), "wait"))
         run.note_tools(run.options.named_effects)
-        transcript, number = ConversationRecorder(ctx.task), 0
+        number = 0
         for call in self._calls:
             if call.kind == "model":
-                await _call_model(run, transcript, call)
+                await _call_model(run, call)
                 continue
             if call.status in ("succeeded", "failed"):
                 await self._call_tool(run, number, call)
@@ -224,14 +224,17 @@ def _report_position(calls: Sequence[TracedCall]) -> int | None:
     return next(reversed(reports or answers), None)
 
 
-async def _call_model(run: AgentRun, transcript: ConversationRecorder, call: TracedCall) -> None:
+async def _call_model(run: AgentRun, call: TracedCall) -> None:
     async def respond() -> Any:
         return call.result
 
-    messages: list[Message] = [
-        ("system" if role == "system" else "human", text) for role, text in messages_of(call)
+    messages = [
+        {"role": role, "content": text, "origin": "pipeline"}
+        if role == "system"
+        else {"role": "user", "content": text, "origin": "human"}
+        for role, text in messages_of(call)
+        if text
     ]
-    requests = [(request["name"], request["arguments"]) for request in call.result["tool_calls"]]
-    view = ModelView((), reversed(messages), lambda result: (result["content"], requests))
-    spec = CallSpec(name=call.name, fn=respond, trace=transcript.model_trace(call.name, view))
+    trace = TraceSpec("model", call.name, lambda: {"messages": messages})
+    spec = CallSpec(name=call.name, fn=respond, trace=trace)
     await run.journal.invoke(run.journal.scope.child(b"model"), spec)

@@ -30,9 +30,8 @@ from agentraft_ray._protocol.records import CallRecorded, encode_record
 from agentraft_ray._protocol.state import fold
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._worker.journal.call import CallSpec
-from agentraft_ray._worker.journal.recording import encode_arguments, encode_view
+from agentraft_ray._worker.journal.recording import TraceSpec, encode_arguments, encode_view
 from agentraft_ray._worker.step_journal import journal_of
-from agentraft_ray.agents.transcript import ConversationRecorder, ModelView
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import decode_view
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
@@ -396,21 +395,15 @@ async def test_call_succeeds_if_its_adapter_cannot_describe_it(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async def step(ctx: StepContext) -> str:
-        view = ModelView(
-            [],
-            (("user", message["text"]) for message in [{}]),
-            lambda response: (response["text"], []),
-        )
-        journal, trace = journal_of(ctx), ConversationRecorder(ctx.task).model_trace("model", view)
+        journal = journal_of(ctx)
+        trace = TraceSpec("model", "model", result=lambda response: response["text"])
         spec = CallSpec(name="model", fn=lambda: "done", trace=trace)
         return await journal.invoke(journal.scope.child(b"model"), spec)
 
     verifier = Recording()
     assert (await run_with_answers(coordinator_for(step, verifier=verifier))).output == "done"
-    assert [(call.arguments, call.result) for call in verifier.requests[0].calls] == [
-        ({"messages": []}, None)
-    ]
-    assert caplog.text.count("is incomplete") == 2
+    assert [(call.arguments, call.result) for call in verifier.requests[0].calls] == [({}, None)]
+    assert caplog.text.count("is incomplete") == 1
 
 
 async def test_verifier_of_a_call_sees_its_arguments_and_earlier_work() -> None:
