@@ -38,7 +38,6 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
     ORPHANED,
-    CallDetails,
     CallRecorded,
     CallsForgotten,
     CostReported,
@@ -252,7 +251,7 @@ def _exhausted(run: Run, attempt: Attempt, event: StepCalled) -> tuple[str, floa
 
 def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
     """Log an effect or child run of another run, unless this run's own record takes precedence."""
-    state, output = run.state, record.output
+    state = run.state
     known = state.effects.get(record.id)
     if (
         (known is not None and known.is_over and not known.has_failed)
@@ -262,10 +261,8 @@ def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
         return
     run.persist(
         replace(
-            record,
+            record.with_payloads(run.stored),
             step=attempt.step if record.lineage == ORPHANED else record.step,
-            output=output and run.stored(output),
-            details=record.details and _stored_details(run, record.details),
             check=record.check and replace(record.check, is_copy=True),
             is_inherited=True,
         )
@@ -313,8 +310,7 @@ def called_late(run: Run, event: StepCalled) -> None:
 def _record(run: Run, step: int, lineage: int, number: int, logged: CallEvent, cost: Cost) -> None:
     if logged.stage in EFFECT_END_STAGES:
         run.running_effects.pop(logged.id, None)
-    output = None if logged.data is None else run.stored(run.state.payload_of(logged.data))
-    details = logged.details and _stored_details(run, logged.details)
+    output = None if logged.data is None else run.state.payload_of(logged.data)
     run.persist(
         CallRecorded(
             step,
@@ -335,7 +331,7 @@ def _record(run: Run, step: int, lineage: int, number: int, logged: CallEvent, c
             logged.path,
             logged.is_delivered,
             logged.is_pinned,
-            details,
+            logged.details,
             logged.is_generated,
             logged.check,
             logged.disproves,
@@ -343,16 +339,7 @@ def _record(run: Run, step: int, lineage: int, number: int, logged: CallEvent, c
             logged.key,
             logged.outer,
             elapsed_s=logged.elapsed_s,
-        )
-    )
-
-
-def _stored_details(run: Run, details: CallDetails) -> CallDetails:
-    return replace(
-        details,
-        arguments=details.arguments and run.stored(details.arguments),
-        view=details.view and run.stored(details.view),
-        actions=details.actions and run.stored(details.actions),
+        ).with_payloads(run.stored)
     )
 
 

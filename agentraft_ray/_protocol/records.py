@@ -438,7 +438,7 @@ class CallDetails(_Value, frozen=True):
             are none.
         view: The result in a framework-neutral form (see `encode_view`), or None if the record's
             output is the result.
-        error: The error text. It is also set if a tool returned a result that reports a failure.
+        error: The error text.
         cost: The tokens and money that the call used, excluding the traced calls inside it.
         sample: The number of the sample that made the call, if the step votes.
         actions: The effects and blocked calls of a child run that has ended (see `encode_actions`),
@@ -613,6 +613,16 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
             else (self.output, details.arguments, details.view, details.actions)
         )
         return list(filter(None, payloads))
+
+    def with_payloads(self, convert: Callable[[Payload], Payload]) -> CallRecorded:
+        """Return a copy in which `convert` has replaced each of `payloads`."""
+        details = self.details and replace(
+            self.details,
+            arguments=self.details.arguments and convert(self.details.arguments),
+            view=self.details.view and convert(self.details.view),
+            actions=self.details.actions and convert(self.details.actions),
+        )
+        return replace(self, output=self.output and convert(self.output), details=details)
 
 
 class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):

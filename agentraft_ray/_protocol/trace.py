@@ -66,11 +66,7 @@ def status_of(record: CallRecorded) -> CallStatus:
         return "cancelled"
     if record.stage in ("began", "interrupted"):
         return "unknown"
-    return (
-        "failed"
-        if record.error is not None or (record.details is not None and record.details.error)
-        else "succeeded"
-    )
+    return "succeeded" if record.error is None else "failed"
 
 
 def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:

@@ -12,7 +12,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-__all__ = ["Schema", "by_name", "normalized"]
+__all__ = ["Schema", "by_name", "normalized", "resolved"]
 
 Schema = Mapping[str, Any]
 
@@ -59,6 +59,14 @@ def normalized(arguments: Any, schema: Schema) -> Any:
     return _value(arguments, schema, schema, 0)
 
 
+def resolved(reference: str, root: Schema) -> object:
+    """Return the part of `root` that a reference names, or None."""
+    found: object = root if reference.startswith("#") else None
+    for name in reference.split("/")[1:]:
+        found = found.get(name) if isinstance(found, Mapping) else None
+    return found
+
+
 def _value(value: Any, declared: Any, root: Schema, depth: int) -> Any:
     if depth > _MAX_DEPTH:
         return value
@@ -82,10 +90,7 @@ def _options(schema: Any, root: Schema, followed: tuple[str, ...] = ()) -> list[
     if not isinstance(schema, Mapping) or schema.get("$ref") in followed:
         return [{}]
     if isinstance(reference := schema.get("$ref"), str):
-        target: Any = root if reference.startswith("#") else None
-        for key in reference.split("/")[1:]:
-            target = target.get(key) if isinstance(target, Mapping) else None
-        return _options(target, root, (*followed, reference))
+        return _options(resolved(reference, root), root, (*followed, reference))
     if "allOf" in schema:
         return (
             _options(schema["allOf"][0], root, followed)

@@ -7,7 +7,6 @@ which belongs to the ancestor's batch. Either account exists only if it has limi
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
@@ -26,7 +25,6 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.taxonomy import Cost
 
 VERDICT_ENDED = ("tokens", 0.0)
@@ -132,10 +130,7 @@ class BudgetAccounts:
 
     async def _outermost(self, run: ActiveRun) -> str:
         """Return the lineage of a run's outermost ancestor. A fork shares its origin's children."""
-        name, parent, seen = run.state.keys_of or run.run_id, run.state.task.parent, {""}
-        with contextlib.suppress(RunNotFound, RunExpired):
-            while parent not in seen:
-                seen.add(name := parent)
-                first = await self._logs.first_record(parent)
-                name, parent = first.keys_of or parent, first.task.parent
-        return name
+        state = run.state
+        if ancestors := await self._logs.ancestors(state.task.parent):
+            return ancestors[-1].task.parent or ancestors[-1].keys_of or ancestors[-1].run
+        return state.task.parent or state.keys_of or run.run_id

@@ -151,17 +151,14 @@ class EntityLeases:
         path = outer.request.path
         if (outer.run_id, outer.call) == (own.run_id, own.call):
             return own.request.path != path and own.request.path.startswith(path)
-        child, parent, seen = own.request.lineage, self._parent_of(own), {""}
-        with contextlib.suppress(RunNotFound, RunExpired):
-            while parent not in seen:
-                seen.add(parent)
-                first = await self._logs.first_record(parent)
-                lineage = first.keys_of or parent
-                if lineage == outer.request.lineage:
+        child = own.request.lineage
+        for first in await self._logs.ancestors(self._parent_of(own)):
+            if (lineage := first.keys_of or first.run) == outer.request.lineage:
+                with contextlib.suppress(RunNotFound, RunExpired):
                     children = (await self._logs.fold(outer.run_id)).started_children
                     started = children.get(child_record_id(child))
                     return started is not None and started.path.startswith(path)
-                child, parent = lineage, first.task.parent
+            child = lineage
         return False
 
     async def _start(self, hold_id: str, own: Hold) -> LeaseReply:

@@ -11,6 +11,7 @@ from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import CallEvent, ChildStatus, ReportCost, StartChild
 from agentraft_ray._protocol.records import CallStage, Wait
 from agentraft_ray._util.identity import digest
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import ChildMode, child_record_id
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
@@ -125,14 +126,9 @@ class ChildCall(StepCall):
         """Return the child's result and report its cost, or suspend the step if the child waits."""
         execution, run_id, interceptor = self.execution, self.spec.name, self.execution.interceptor
         pipeline = self._pipeline if interceptor is None else interceptor.child(self._pipeline)
-        token = agent_step.set(None)
         # The calling thread may lack the step's context.
-        intercepted = current_interceptor.set(interceptor)
-        try:
+        with assigned(agent_step, None), assigned(current_interceptor, interceptor):
             result = await execution.recorder.run(pipeline, self._task, run_id, status.budget, mode)
-        finally:
-            current_interceptor.reset(intercepted)
-            agent_step.reset(token)
         execution.budget.note_child(result, "waiting" if result.is_parked else "ended")
         if result.is_parked:
             await execution.request(ReportCost())
@@ -159,7 +155,3 @@ class ChildCall(StepCall):
         """Return an event of this child run."""
         outer = self.scope.enclosing_effect()
         return super().event(stage, outcome, key=self._key, outer=outer, **fields)
-
-    def cancellation(self) -> CallEvent:
-        """Return an event without details, so that the trace still shows the child as started."""
-        return replace(super().cancellation(), id=b"", kind="call", details=None)

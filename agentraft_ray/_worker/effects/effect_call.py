@@ -408,10 +408,6 @@ class EffectCall(StepCall):
         key = self._effect.key if self._effect.kind == "repeatable" else b""
         return super().event(stage, outcome, key=key, outer=self._outer, **fields)
 
-    def cancellation(self) -> CallEvent:
-        """Return an event without details, so that the trace still shows the effect as started."""
-        return replace(super().cancellation(), id=b"", kind="call", details=None)
-
     # --- the meaning of the function's outcome ---
 
     async def _run(self, fn: Callable[[], Any]) -> Any:

@@ -18,6 +18,7 @@ from agentraft_ray._protocol.records import (
     GuardVerdict,
 )
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.identity import EffectSpec
@@ -132,16 +133,13 @@ class RuleCheck:
             calls = await execution.host.enter(lambda bridge: bridge.on_host(execution.trace()))
             root = None if ledger.root_task is None else task_copy(ledger.root_task)
             trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx), root_task=root)
-        token = current_scope.set(self._gate.fresh_scope(self._call.scope))
-        try:
+        with assigned(current_scope, self._gate.fresh_scope(self._call.scope)):
             verdicts = await self._guard.check(trace, use_threads=True, verifier_timeout_s=limit_s)
             for index, verdict in enumerate(verdicts):
                 if verdict.cost is not FREE:
                     ctx.add_cost(verdict.cost, is_extra=True)
                 if verdict.outcome != "pass":
                     verdicts[index] = self._logged(verdict)
-        finally:
-            current_scope.reset(token)
         return verdicts
 
     def _logged(self, verdict: RuleVerdict) -> RuleVerdict:

@@ -12,12 +12,12 @@ import http.client  # noqa: F401 - observed even if an effect is the first to im
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 from agentraft_ray._util.outages import outage_of
-from agentraft_ray._util.running_step import blocked_submitter
+from agentraft_ray._util.running_step import assigned, blocked_submitter
 
 _Method = Callable[..., Any]
 
@@ -51,14 +51,9 @@ class WriteRequests:
         """Whether a write was not refused, or a library was imported too late to observe it."""
         return self.count != 0 or any(package in sys.modules for package in self._unobserved)
 
-    @contextmanager
-    def observing(self) -> Iterator[None]:
+    def observing(self) -> AbstractContextManager[None]:
         """Count the requests that the block makes."""
-        token = _observers.set((*_observers.get(), self))
-        try:
-            yield
-        finally:
-            _observers.reset(token)
+        return assigned(_observers, (*_observers.get(), self))
 
 
 def _current_observers() -> tuple[WriteRequests, ...]:

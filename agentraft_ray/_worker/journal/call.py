@@ -22,6 +22,7 @@ from agentraft_ray._providers.callers import unmetered
 from agentraft_ray._providers.hooks.errors import revealed
 from agentraft_ray._providers.limited_calls import limited
 from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
@@ -234,15 +235,16 @@ class StepCall:
 
     def cancellation(self) -> CallEvent:
         """Return the event that records the cancellation of this call."""
-        return replace(self.event("cancelled"), name=self.public_name)
+        event = replace(self.event("cancelled"), name=self.public_name)
+        # The trace must still show an effect or child run as started.
+        return event if self.kind == "call" else replace(event, id=b"", kind="call", details=None)
 
     async def attempt(self, fn: Callable[[], Any]) -> CallOutcome:
         """Run `fn` once inside this call's scope, and return its outcome."""
         spec, interceptor, substitute = self.spec, self.execution.interceptor, None
         self.scope.restart()
-        token = current_scope.set(self.scope)
         try:
-            with self.execution.running(self.scope):
+            with assigned(current_scope, self.scope), self.execution.running(self.scope):
                 substitute = None if interceptor is None else await interceptor.result(self)
                 output = await self._run(fn) if substitute is None else None
                 outcome = CallOutcome(
@@ -254,8 +256,6 @@ class StepCall:
             raise
         except Exception as error:  # noqa: BLE001 - user code may raise anything
             output, outcome = None, self.failed(revealed(error))
-        finally:
-            current_scope.reset(token)
         if substitute is None or outcome.error is not None:
             self._describe(output, outcome)
         else:
@@ -273,9 +273,8 @@ class StepCall:
 
     def charge(self, cost: Cost, scope: Scope | None) -> None:
         """Charge `cost` to the step, and to the call `scope` unless that is None."""
-        token = current_scope.set(scope)
-        self.execution.host.ctx.add_cost(cost, is_extra=True)
-        current_scope.reset(token)
+        with assigned(current_scope, scope):
+            self.execution.host.ctx.add_cost(cost, is_extra=True)
 
     def encode(self, output: Any) -> bytes:
         """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""

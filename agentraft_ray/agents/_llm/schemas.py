@@ -11,9 +11,8 @@ import msgspec
 import pydantic
 from pydantic.json_schema import GenerateJsonSchema
 
+from agentraft_ray.agents._arguments import Schema, resolved
 from agentraft_ray.errors import InvalidConfig
-
-Schema = Mapping[str, Any]
 
 WRAPPER = "value"  # Structured output needs an object at the top.
 # The keywords that every provider's structured output accepts. Constraints such as `minimum` are
@@ -94,8 +93,8 @@ class RequestSchema:
         """Return the conversion of a reference or a union, or None for any other schema."""
         if isinstance(reference := schema.get("$ref"), str):
             self._references += 1
-            is_inlined = reference not in within and self._references <= _MAX_REFERENCES
-            target = _resolved(reference, self._root) if is_inlined else None
+            is_inlined = reference not in ("#", *within) and self._references <= _MAX_REFERENCES
+            target = resolved(reference, self._root) if is_inlined else None
             return self._convert(target, (*within, reference))
         if "type" in schema:
             return None
@@ -127,14 +126,6 @@ class RequestSchema:
             if isinstance(others, bool)
             else self._convert(others, within),
         }
-
-
-def _resolved(reference: str, root: Schema) -> object:
-    """Return the part of `root` that a reference names, or None."""
-    found: object = root if reference.startswith("#/") else None
-    for name in reference.split("/")[1:]:
-        found = found.get(name) if isinstance(found, Mapping) else None
-    return found
 
 
 def _closed(properties: Mapping[str, Schema]) -> Schema:

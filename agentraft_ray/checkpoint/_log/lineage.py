@@ -196,15 +196,8 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
 
 async def _root_task(logs: RunLogs, parent: str) -> TaskRecord | None:
     """Return the task of a run's outermost ancestor, or None if it has none or that has expired."""
-    task, seen = None, {""}
-    while parent not in seen:
-        seen.add(parent)
-        try:
-            task = (await logs.first_record(parent)).task
-        except (RunNotFound, RunExpired):
-            return None
-        parent = task.parent
-    return task
+    ancestors = await logs.ancestors(parent)
+    return next((first.task for first in ancestors if not first.task.parent), None)
 
 
 async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:

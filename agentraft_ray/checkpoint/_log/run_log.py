@@ -372,6 +372,15 @@ class RunLogs:
             raise RunNotFound(f"run {run_id!r} has no log in this store.", run_id=run_id)
         return record
 
+    async def ancestors(self, parent: str) -> list[RunAdmitted]:
+        """Return the first records of `parent` and its ancestors, until a log is missing."""
+        found: dict[str, RunAdmitted] = {}
+        with contextlib.suppress(RunNotFound, RunExpired):
+            while parent and parent not in found:
+                found[parent] = await self.first_record(parent)
+                parent = found[parent].task.parent
+        return list(found.values())
+
     async def record(self, run_id: str, position: int) -> Record | None:
         """Return the record at a log position, or None. May raise LogCorrupted."""
         stored = await self.store.read(run_id, position, 1)

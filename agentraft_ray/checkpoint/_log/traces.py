@@ -10,7 +10,6 @@ import time
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import fields
-from operator import attrgetter
 from typing import Any, NamedTuple
 
 import msgspec
@@ -117,12 +116,6 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
         seconds=record.seconds,
         cost=details.cost.view(),
     )
-
-
-def _outcome(record: CallRecorded) -> CallStatus:
-    """Return the status of an effect that is not known to have failed."""
-    returned_error = record.error is None and status_of(record) == "failed"
-    return "succeeded" if record.is_performed and not returned_error else "unknown"
 
 
 def _action(record: CallRecorded, run_id: str, step: str, status: CallStatus) -> Action:
@@ -302,7 +295,8 @@ class CallReader:
                 continue
             step = state.plan.name(record.step)
             if record.kind == "effect":
-                actions.append(_action(record, self._run_id, step, _outcome(record)))
+                status: CallStatus = "succeeded" if record.is_performed else "unknown"
+                actions.append(_action(record, self._run_id, step, status))
             elif record.details.actions is not None or record.stage != "ended":
                 children[record.name] = step
         return _OwnActions(state.head, actions, children, _Balance.of(state))
@@ -367,29 +361,14 @@ class CallReader:
         return records
 
     async def _with_blobs(self, record: CallRecorded, position: int) -> CallRecorded:
-        if None not in map(attrgetter("data"), record.payloads):
-            return record
-        details = record.details
-        if details is not None:
-            arguments, view = (
-                await self._loaded(details.arguments, position),
-                await self._loaded(details.view, position),
-            )
-            details = replace(
-                details,
-                arguments=arguments,
-                view=view,
-                actions=await self._loaded(details.actions, position),
-            )
-        return replace(record, output=await self._loaded(record.output, position), details=details)
-
-    async def _loaded(self, payload: Payload | None, position: int) -> Payload | None:
-        if payload is None or payload.data is not None:
-            return payload
-        data = await read_blob(self._store, self._cipher, self._run_id, payload.digest)
-        if data is None:
-            raise self._missing(position)
-        return replace(payload, data=data)
+        loaded = {}
+        for payload in record.payloads:
+            if payload.data is None:
+                data = await read_blob(self._store, self._cipher, self._run_id, payload.digest)
+                if data is None:
+                    raise self._missing(position)
+                loaded[payload] = replace(payload, data=data)
+        return record.with_payloads(lambda it: loaded.get(it, it)) if loaded else record
 
     def _missing(self, position: int) -> LogCorrupted:
         message = (

@@ -365,25 +365,7 @@ class Recording:
         ]
 
     def _with_blobs(self, record: CallRecorded) -> CallRecorded:
-        if not self._logs.blobs:
-            return record
-
-        def loaded(payload: Payload | None) -> Payload | None:
-            return (
-                payload
-                if payload is None or payload.data is not None
-                else replace(payload, data=self._logs.blobs[payload.digest])
-            )
-
-        details = record.details
-        if details is not None:
-            details = replace(
-                details,
-                arguments=loaded(details.arguments),
-                view=loaded(details.view),
-                actions=loaded(details.actions),
-            )
-        return replace(record, output=loaded(record.output), details=details)
+        return record.with_payloads(lambda payload: replace(payload, data=self.data(payload)))
 
     # --- sites ---
 
