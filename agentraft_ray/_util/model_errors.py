@@ -24,16 +24,17 @@ CLIENT_ERRORS = {
     **dict.fromkeys(
         "CredentialRetrievalError NoAuthTokenError NoCredentialsError PartialCredentialsError "
         "ProfileNotFound SSOTokenLoadError TokenRetrievalError UnauthorizedSSOTokenError "
-        "LoginRefreshRequired".split(),
+        "LoginRefreshRequired ModelUnavailable".split(),
         FaultKind.UNAVAILABLE,
     ),
     "ParamValidationError": FaultKind.BAD_REQUEST,  # boto3 is too old for a parameter.
 }
-"""The errors that an SDK raises before it sends a request, by class name."""
+"""The errors that an SDK or `llm` raises before it sends a request, by class name."""
 
 _STATUSES = {
     401: FaultKind.AUTH,
     402: FaultKind.QUOTA,
+    405: FaultKind.UNKNOWN_MODEL,  # The URL is wrong.
     408: FaultKind.TIMEOUT,
     409: FaultKind.SERVER_ERROR,
     413: FaultKind.TOO_LONG,
@@ -66,10 +67,10 @@ _SIGNS = [
             FaultKind.QUOTA,
             _ANY,
             (
-                r"insufficient.(?:quota|balance|credit|funds)|credit (?:balance|limit)|"
+                r"insufficient.(?:quota|balance|credit|funds)|credit.(?:balance|limit)|"
                 r"billing_(?:hard_limit|error|not_active|disabled)|enable billing|usage.limit|"
                 r"spend(?:ing)?.(?:limit|cap)|servicequotaexceeded|perday|any credits|"
-                r"budget(?: has been |_)exceeded"
+                r"budget(?: has been | limit |_)exceeded|arrearage|out of extra usage"
             ),
         ),
         (
@@ -77,7 +78,8 @@ _SIGNS = [
             _ANY,
             (
                 r"content_filter\b|content_?policy_?violation|responsibleaipolicyviolation|"
-                r"content management policy|(?:prompt|input) was flagged|violated guardrail"
+                r"content management policy|(?:prompt|input) was flagged|violated guardrail|"
+                r"content exists risk|input (?:text )?data may contain inappropriate"
             ),
         ),
         (FaultKind.OVERLOADED, _ANY, rf"overloaded_error|modelnotready|{SHARED_CONTEXT_FULL}"),
@@ -92,7 +94,7 @@ _SIGNS = [
             (400,),
             (
                 r"api.key.(?:invalid|not valid|expired)|(?:invalid|incorrect).api.key|expiredtoken|"
-                r"organization has been disabled|location is not supported"
+                r"organization has been disabled|location is not supported|operation not allowed"
             ),
         ),
         # A firewall also responds with 403, and only to some inputs.
@@ -113,18 +115,24 @@ _SIGNS = [
                 r"model (?:does )?not (?:exist|found)|no models? loaded"
             ),
         ),
-        # A file or a stored response that is not found concerns only one input.
+        # A file or a stored response that is not found concerns only one input. If the error names
+        # nothing, the URL is wrong.
         (
             FaultKind.UNKNOWN_MODEL,
-            (404,),
-            r"model|deployment|(?:page|resource) ?not ?found|detail\W+not found",
+            (404, 410),
+            (
+                r"model|deployment|(?:page|resource) ?not ?found|invalid url|error code: 404\s*$|"
+                r"(?:detail|message|error|title>404)\W+(?:file )?not found['\"<]"
+            ),
         ),
         (
             FaultKind.TOO_LONG,
             (400, 422),
             (
                 r"(?:prompt|input) is too long|too many (?:input )?tokens|context (?:length|window|"
-                r"size|limit)|maximum (?:number of tokens|(?:model|prompt) length)"
+                r"size|limit)|maximum (?:number of tokens|(?:model|prompt) length)|"
+                r"reduce the length of the messages|exceeded model token limit|"
+                r"range of input length|prompt (?:token count of \d+ )?exceeds"
             ),
         ),
     )

@@ -17,6 +17,7 @@ import time
 from collections.abc import Collection, Iterator, Mapping
 from datetime import datetime
 from email.utils import parsedate_to_datetime
+from traceback import walk_tb
 from typing import Any, TypeGuard
 from urllib.parse import urlsplit
 
@@ -207,7 +208,12 @@ _MAX_RETRY_AFTER_S = 24 * 3600.0
 
 def is_model_error(error: BaseException) -> bool:
     """Return True if the client of a model provider raised the exception."""
-    return str(_read(error, "operation_name")).startswith(_BEDROCK_OPERATIONS) or any(
+    operations = [_read(error, "operation_name")]
+    if type(error).__name__ in CLIENT_ERRORS:  # These errors of botocore name no operation.
+        operations += (
+            frame.f_locals.get("operation_name") for frame, _ in walk_tb(error.__traceback__)
+        )
+    return any(str(name).startswith(_BEDROCK_OPERATIONS) for name in operations) or any(
         kind.__module__.startswith(_MODEL_CLIENTS) for kind in type(error).__mro__
     )
 

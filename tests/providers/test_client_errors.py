@@ -169,7 +169,7 @@ def test_unanswered_request_is_not_safe_to_retry(
 def test_permanent_http_error_is_not_an_outage(
     client: Callable[[str], None], status: int, service: str
 ) -> None:
-    is_outage = client is with_openai and status in (401, 409)
+    is_outage = client is with_openai and status in (401, 404, 409)
     assert (outage_of(raised_by(lambda: client(f"{service}/{status}"))) is not None) is is_outage
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -35,6 +36,10 @@ ERRORS = {
         (402, "", "This request requires more credits, or fewer max_tokens."),
         (403, "", "Your team has used all credits or reached its monthly spending limit."),
         (400, "budget_exceeded", "Budget has been exceeded! Current cost: 10.2, Max budget: 10"),
+        (429, "credit_balance_exhausted", ""),
+        (403, "", "Budget limit exceeded (monthly limit). Contact your org admin."),
+        (400, "Arrearage", "Access denied, please make sure your account is in good standing."),
+        (400, "", "You're out of extra usage."),
     ],
     K.RATE_LIMITED: [
         (429, "rate_limit_exceeded", f"Rate limit reached {TPM}, Used 29000, Requested 1443."),
@@ -49,6 +54,7 @@ ERRORS = {
         (400, "INVALID_ARGUMENT", "API key expired. Please renew the API key."),
         (400, "", "This organization has been disabled."),
         (403, "unsupported_country_region_territory", "Request not allowed"),
+        (400, "ValidationException", "Operation not allowed"),
     ],
     K.UNKNOWN_MODEL: [
         (404, "DeploymentNotFound", "The API deployment for this resource does not exist."),
@@ -58,6 +64,13 @@ ERRORS = {
         (400, "ValidationException", "The provided model identifier is invalid."),
         (400, "", "gpt-7 is not a valid model ID"),
         (404, "", 'model "qwen3" not found, try pulling it first'),
+        (404, "", "<html><title>404 Not Found</title></html>"),
+        (404, "", "{'type': 'not_found_error', 'message': 'Not Found'}"),
+        (404, "", "{'message': 'File Not Found', 'type': 'not_found_error', 'code': 404}"),
+        (404, "", "Invalid URL (POST /v1/v1/chat/completions)"),
+        (404, "", "Error code: 404"),
+        (405, "", "Method Not Allowed"),
+        (410, "", "The model has reached its end of life."),
     ],
     K.TOO_LONG: [
         (429, "rate_limit_exceeded", f"Request too large for gpt-4o {TPM}, Requested 90000."),
@@ -68,11 +81,18 @@ ERRORS = {
         (400, "", "input length and `max_tokens` exceed context limit: 198000 + 8192 > 200000"),
         (400, "", "The prompt is longer than the maximum model length of 8192."),
         (500, "", "the request exceeds the available context size, try increasing it"),
+        (400, "", "Please reduce the length of the messages or completion."),
+        (400, "", "Your request exceeded model token limit: 262144"),
+        (400, "", "Range of input length should be [1, 30720]"),
+        (400, "", "prompt token count of 70000 exceeds the limit of 64000"),
+        (400, "", "Prompt exceeds max length"),
     ],
     K.FILTERED: [
         (400, "content_filter", "The prompt triggered Azure OpenAI's content management policy."),
         (400, "invalid_prompt", "Invalid prompt: your prompt was flagged."),
         (403, "", 'The model requires moderation. Your input was flagged for "violence".'),
+        (400, "invalid_request_error", "Content Exists Risk"),
+        (400, "data_inspection_failed", "Input data may contain inappropriate content."),
     ],
     K.BAD_REQUEST: [
         (400, "", "Schemas contains too many parameters with union types (limit: 16)."),
@@ -83,6 +103,7 @@ ERRORS = {
         (500, "", "JSON schema conversion failed: Unrecognized schema"),
         (422, "", "[{'msg': 'Field required', 'input': 'My credit balance is too low'}]"),
         (404, "", "No such File object: file-1"),
+        (404, "", "{'message': 'File not found: file_1'}"),
         (403, "", "<html>Sorry, you have been blocked</html>"),
     ],
     K.MALFORMED: [(400, "json_validate_failed", "Failed to generate JSON.")],
@@ -189,11 +210,39 @@ async def test_renewed_key_is_used(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("route", ["llm", "direct", "recorded"])
 async def test_missing_aws_credentials_make_the_run_wait(
-    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch, route: str
 ) -> None:
-    server.script, step = lambda _: Reply(text="Noon."), step_of("llm", "bedrock", server)
+    import boto3
+
+    def direct(_: StepContext) -> str:
+        url, messages = server.base_url("bedrock"), [{"role": "user", "content": [{"text": "?"}]}]
+        with closing(
+            boto3.Session().client("bedrock-runtime", "eu-west-1", endpoint_url=url)
+        ) as sdk:
+            return sdk.converse(modelId="m", messages=messages)["stopReason"]
+
+    steps = {
+        "llm": step_of("llm", "bedrock", server),
+        "direct": direct,
+        "recorded": recorded(direct),
+    }
+    server.script, step = lambda _: Reply(text="Noon."), steps[route]
     with monkeypatch.context() as patch:
         patch.delenv("AWS_ACCESS_KEY_ID")
         assert (await outcome(step))[0] == "waiting"
     assert (await outcome(step))[0] == "succeeded"
+
+
+async def test_rows_wait_for_a_missing_key(
+    server: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server.script = lambda _: Reply(text="Noon.")
+    pipeline = Pipeline([Step("answer", llm("{text}", model="openai:m"))])
+    async with wrap(pipeline, store="memory") as coordinator:
+        batch = coordinator.batch([{"text": "When?"}], name="times", goal="Answer").aio
+        assert (await batch.run()).failed == 0
+        monkeypatch.setenv("OPENAI_API_KEY", "key")
+        monkeypatch.setenv("OPENAI_BASE_URL", server.base_url("openai"))
+        assert (await batch.run()).succeeded == 1

@@ -24,12 +24,16 @@ from agentraft_ray.agents._llm.servers import Servers
 from agentraft_ray.agents._llm.template import check_template, render
 from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import as_final_error, correction
-from agentraft_ray.errors import InvalidConfig, NonRetryableError
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
 Prompt = str | Callable[[StepContext], str | Awaitable[str]]
 
 _MAX_CONNECTIONS = 1_000  # The batch's concurrency and the rate limits are the real limits.
+
+
+class ModelUnavailable(AgentRaftError):
+    """A node lacks a model's SDK or credentials. The run waits, as it does for an invalid key."""
 
 
 def llm(
@@ -115,7 +119,8 @@ def llm(
             return await _reply(config, system, prompt)
 
         text = _paragraphs(await _text_of(prompt, ctx), correction(ctx))
-        return form.parse(await ctx.call(ask, instructions, text, name=name, kind="model"), text)
+        reply = await ctx.call(ask, instructions, text, name=name, kind="model")
+        return form.parse(reply, system + text)
 
     if model is not None:
         config_of(model)
@@ -154,7 +159,7 @@ async def _reply(config: ProviderConfig, system: str, prompt: str) -> str:
     config = replace(config, base_url=config.base_url or base_url_in(config.provider, os.environ))
     has_key = config.api_key is not None or config.base_url is not None
     if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
-        raise NonRetryableError(
+        raise ModelUnavailable(
             f"on the node {socket.gethostname()}, the model {config.provider}:{config.model} "
             f"{problem}"
         )
