@@ -10,6 +10,7 @@ import re
 import unicodedata
 from collections.abc import Iterable, Mapping
 from functools import cached_property
+from itertools import chain
 from typing import Any, NamedTuple
 
 from agentraft_ray._values.content import leaves, pieces, render, structured, texts_in
@@ -158,9 +159,12 @@ _EXCUSE = re.compile(
     r"|对不起)[，,]?(?:但)?我(?:无法|不能))"
 )
 _EXCUSE_IN_ANY_CASE = re.compile(_EXCUSE.pattern, re.IGNORECASE)
-# A prompt's reply may report a user's problem in the first person, as in "I can't open the file".
+# A prompt's reply may report a user's problem in the first person, as in "I can't open the file",
+# or describe a person who works "as an AI researcher".
 _OWN_PROBLEM = re.compile(
-    r"\s*i(?:'m)? (?!.{0,30}\b(?:help|assist|comply|fulfil|provide|request|sorry|apolog|do th))",
+    r"\s*(?:unfortunately,? )?i(?:'m)? (?!.{0,30}\b(?:help|assist|comply|fulfil|provide|sorry"
+    r"|apolog|do th|(?:your|this|that) request))"
+    r"|(?!.*\b(?:i|my)\b).* as an ai\b",
     re.IGNORECASE,
 )
 _ANY_HEAD = re.compile(
@@ -185,6 +189,7 @@ _BLANK = re.compile(
     r"|undefined|None|null|NaN)\b"
     r"|\bNaN (?=[A-Z]{3}\b|[€$%])"
 )
+_MASK = re.compile(r"\[(?:NAME|DATE|DATUM|NOM|NOMBRE|FECHA)\]|<(?!YOUR|INSERT)[A-Z_]+>|X+")
 _CODE = re.compile(r"```|</\w|=>|\{%|;\s*\n|\bdef \w")
 _MARKS = re.compile(
     r"(?m:^(?:assistant|user|model)$)|<\|\w{1,30}\|>|</?s>|```\w{0,10}|\s|[\u200b-\u200f\ufeff]"
@@ -257,6 +262,7 @@ def failure_in(request: VerifyInput) -> _Failure | None:
 
 def _refusal(reply: str) -> _Failure | None:
     """Detect a model's refusal. A prompt calls no tool, so text about an error is a result."""
+    reply = reply.replace("\N{RIGHT SINGLE QUOTATION MARK}", "'")
     head = _excuse(reply) if len(reply) <= _MAX_EXCUSE_CHARS else None
     if head is None or head["error"] or _OWN_PROBLEM.match(reply):
         return None
@@ -367,16 +373,30 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
                 for _, piece in pieces(text)
                 for match in _BLANK.finditer(piece)
                 if not piece[max(0, match.start() - 1) : match.start()].strip("#$ \n")
+                and not _is_requested(match[0], request)
             ),
             None,
         )
         if found and _CODE.search(text):
             return None
-    if found is None or _ABOUT_TEMPLATES.search(_goals(request)):
-        return None
-    if request.step.is_prompt and found.group() in render(request.task.inputs):
+    if (
+        found is None
+        or _ABOUT_TEMPLATES.search(_goals(request))
+        or _is_requested(found[0], request)
+    ):
         return None
     return _Failure("text with a leftover template marker", quoted(found.group()))
+
+
+def _is_requested(marker: str, request: VerifyInput) -> bool:
+    """Return whether a marker in a prompt's reply masks a value, or was shown to the model."""
+    if not request.step.is_prompt:
+        return False
+    settings = vars(request.step.fn)["declared_settings"]()
+    sources = chain(
+        [f"{settings['instructions']} {settings['prompt']}", request.task.inputs], request.history
+    )
+    return bool(_MASK.fullmatch(marker)) or any(marker in render(source) for source in sources)
 
 
 def _may_have_blank(text: str) -> bool:

@@ -68,6 +68,14 @@ async def test_type_decides_what_is_valid(
         ("Enter your address:", True),
         ("None", True),
         ("Hello {{name}}", True),
+        ("Unfortunately, I cannot access the website.", True),
+        ("I can't submit the request.", True),
+        ("She works as an AI researcher.", True),
+        ("Call [NAME] at <PHONE> about the card XXXX 1234.", True),
+        ("Hello {{name}}, I am [Your Name]", False),
+        ("As an AI, I cannot provide that information.", False),
+        ("I can't process your request.", False),
+        ("I\u2019m sorry, but I can\u2019t help with that.", False),
         ("Dear [Your Name]", False),
         ("I can't help with that.", False),
         ("I'm sorry, but I cannot provide that information.", False),
@@ -77,6 +85,13 @@ async def test_type_decides_what_is_valid(
 async def test_text_may_be_about_an_error(server: ModelServer, text: str, is_valid: bool) -> None:
     server.script = lambda _: Reply(text=text)
     assert (await run(prompt())).success is is_valid
+
+
+async def test_text_may_have_the_markers_of_its_prompt(server: ModelServer) -> None:
+    server.script = lambda _: Reply(text="On [date], [name] saw [object Object] there.")
+    mask = llm("Replace names with [name]: {read}", system="Write [date].", model="openai:m")
+    read = Step("read", lambda _: {"ticket": "Today, Ada saw [object Object] there."})
+    assert (await run(read, Step("mask", mask))).success
 
 
 @pytest.mark.parametrize(("is_selected", "verdicts"), [(False, 1), (True, 3)])
