@@ -157,6 +157,7 @@ _MODEL_TRAITS["compatible"] = (
 
 _THINKING_WORDS = re.compile(r"think|reasoning|effort", re.IGNORECASE)
 _SYSTEM_WORDS = re.compile(r"system|developer instruction", re.IGNORECASE)
+_FIELD_PATH = re.compile(r"properties(?:[./\[]|', ?')\w+")
 _WEAKER_MODE = {Mechanism.SCHEMA: Mechanism.JSON, Mechanism.JSON: Mechanism.PROMPT}
 _WEAKER_TOOL = {
     Mechanism.SCHEMA: Mechanism.STRICT_TOOL,
@@ -181,6 +182,7 @@ def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | N
 
     They omit the option that the error message names, or else have a weaker output format.
     """
+    message = _FIELD_PATH.sub("", message)  # A field of the schema may be named like an option.
     if traits.temperature and "temperature" in message:
         return traits._replace(temperature=False)
     if provider == "openai" and (

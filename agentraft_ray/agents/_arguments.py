@@ -61,7 +61,7 @@ def normalized(arguments: Any, schema: Schema) -> Any:
 
 def resolved(reference: str, root: Schema) -> object:
     """Return the part of `root` that a reference names, or None."""
-    found: object = root if reference.startswith("#") else None
+    found: object = root if reference.partition("/")[0] == "#" else None
     for name in reference.split("/")[1:]:
         found = found.get(name) if isinstance(found, Mapping) else None
     return found

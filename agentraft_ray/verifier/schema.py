@@ -136,17 +136,20 @@ class SchemaVerifier(Verifier):
             return rejection
         return VerificationResult.ok(reasoning="the output matches the schema", verifier=self.name)
 
-    def rejection_of(self, output: Any, *, may_be_empty: bool = False) -> VerificationResult | None:
+    def rejection_of(
+        self, output: Any, *, may_be_empty: bool = False, is_parsed: bool = False
+    ) -> VerificationResult | None:
         """Return the verdict on an output that does not match the schema, or None.
 
         Args:
             output: The output to validate.
             may_be_empty: Whether None and blank text pass if the schema allows them.
+            is_parsed: Whether the output is parsed JSON, so that a string is not parsed again.
         """
         if is_empty(output) and not may_be_empty and not isinstance(output, (dict, list, tuple)):
             return self._reject([_Flaw("", "the output is empty", True)])
         try:
-            flaws = self._flaws_of(output)
+            flaws = self._flaws(output) if is_parsed else self._flaws_of(output)
         except RecursionError:
             flaws = [_Flaw("", "the output is nested too deeply", False)]
         return self._reject(flaws) if flaws else None

@@ -54,3 +54,12 @@ async def test_schema_that_is_not_strict_is_enforced(
         result = await runs.run(Task("Tell a story about 2 January 2026."))
     assert result.success, result.error
     assert dt.date.fromisoformat(result.output["day"])
+
+
+async def test_untyped_part_need_not_be_an_object(llama_cpp: str) -> None:
+    step = llm(
+        "{goal}", output=list, model="openai:tiny", base_url=llama_cpp, temperature=0, max_tokens=60
+    )
+    async with wrap(Pipeline([Step("ask", step)]), max_retries=0, store="memory") as runs:
+        result = await runs.run(Task('Repeat this JSON: {"value": ["Paris", 12]}'))
+    assert result.output == ["Paris", 12], result.error

@@ -85,6 +85,10 @@ EXTENSIBLE = {
     "patternProperties": {"^x-": {"type": "string"}},
     "additionalProperties": False,
 }
+ANCHORED = {
+    "properties": {"id": {"$ref": "#id"}},
+    "$defs": {"id": {"$anchor": "id", "type": "integer"}},
+}
 
 
 async def run(
@@ -171,6 +175,15 @@ async def test_text_has_no_format_or_system_prompt(server: ModelServer, provider
         (Tree, {"children": [{"children": []}]}, Tree(children=[Tree(children=[])]), False),
         (tuple[str, int], {"value": ["a", 1]}, ("a", 1), False),
         (EXTENSIBLE, {"id": 1, "x-a": "b"}, {"id": 1, "x-a": "b"}, False),
+        ({"properties": {"a": {"type": "string", "default": None}}}, {}, {}, False),
+        ({"properties": {"a": {"type": ["string", "null"], "enum": ["b"]}}}, {}, {}, False),
+        (
+            {"properties": {"a": {"type": "array", "items": {"const": 1}, "minItems": 1}}},
+            {},
+            {},
+            False,
+        ),
+        (ANCHORED, {"id": 1}, {"id": 1}, False),
     ],
 )
 async def test_structured_output_allows_valid_values(
@@ -182,6 +195,36 @@ async def test_structured_output_allows_valid_values(
     assert (result.output, sent["strict"]) == (expected, is_strict), result.error
     if not is_strict:
         jsonschema.validate(reply, sent["schema"])
+
+
+@pytest.mark.parametrize(
+    ("output", "wrong", "right", "feedback"),
+    [
+        (Contact, {"phon": "1"}, {}, "phon"),
+        (Contact, {"properties": {"phone": "1"}}, {"phone": "1", "note": "a"}, "properties"),
+        (list[Delivery] | None, [{"day": "2026-01-02", "too": BREMEN}], [], "too"),
+        (dict[str, Contact], {"a": {"fax": "1"}}, {"a": {}}, "fax"),
+        (Delivery | Address, {"day": "2026-01-02", "fax": "1"}, {"value": BREMEN}, "fax"),
+        ({"type": "object"}, "{}", {"a": 1}, "object"),
+    ],
+)
+async def test_reply_of_another_shape_is_rejected(
+    server: ModelServer, output: Any, wrong: Any, right: Any, feedback: str
+) -> None:
+    replies = Reply(text=json.dumps(wrong)), Reply(text=json.dumps(right))
+    assert (await run(server, *replies, output=output)).success
+    assert feedback in server.requests[-1].user
+
+
+async def test_field_in_an_error_is_not_taken_for_an_option(server: ModelServer) -> None:
+    error = Reply(status=400, message="At ('properties', 'system', 'properties', 'temperature')")
+    server.script = lambda asked: error if asked.mechanism == "schema" else Reply(text="21")
+    url = server.base_url("openai")
+    step = llm("{text}", output=int, model="openai:m", base_url=url, temperature=0)
+    async with wrap(Pipeline([Step("read", step)]), store="memory") as coordinator:
+        assert (await coordinator.run(TASK)).success
+    assert server.requests[-1].body["temperature"] == 0
+    assert server.requests[-1].system
 
 
 async def test_open_schema_is_a_tool_for_claude(server: ModelServer) -> None:
@@ -286,6 +329,9 @@ async def test_unknown_stop_reason_is_named(server: ModelServer) -> None:
         'Is it {"value": 11}? No.\n</think>\n\n',
         "It is not 11.</think>",
         "[THINK]It is not 11.[/THINK]",
+        "<reasoning>It is not 11.</reasoning>",
+        "<thought>It is not 11.</thought>",
+        "It is not 11.\n</thought>\n",
         "<|channel|>analysis<|message|>Not 11.<|end|><|start|>assistant<|channel|>final<|message|>",
         "Not 11.<|end|><|start|>assistant<|channel|>final <|constrain|>json<|message|>",
         "analysisIt is not 11.assistantfinal",
@@ -313,6 +359,12 @@ async def test_tags_in_an_answer_are_kept(server: ModelServer, reply: str, outpu
     assert result.output == (reply if output is str else json.loads(reply))
 
 
+async def test_reasoning_that_the_prompt_requests_is_kept(server: ModelServer) -> None:
+    reply = "<reasoning>It is short.</reasoning> Accept it."
+    result = await run(server, Reply(text=reply), output=str, prompt="Use <reasoning>. {text}")
+    assert result.output == reply
+
+
 CONTEXT = StepContext(
     Task("Ship", {"Price ($)": 1.5, "note": "{goal}", "both": 1}),
     {"to": Address(**BREMEN), "both": 2},
@@ -335,7 +387,13 @@ def test_unknown_placeholder_is_an_error(template: str) -> None:
 
 @pytest.mark.parametrize(
     "wrong",
-    [{"model": "gpt-4o"}, {"prompt": "Split $text"}, {"output": ModelServer}, {"max_tokens": 0}],
+    [
+        {"model": "gpt-4o"},
+        {"prompt": "Split $text"},
+        {"output": ModelServer},
+        {"output": None},
+        {"max_tokens": 0},
+    ],
 )
 def test_invalid_argument(wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig, match=f"{next(iter(wrong))} must"):

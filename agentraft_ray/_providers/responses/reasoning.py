@@ -17,7 +17,11 @@ _CHANNEL = re.compile(r"\s*(?:(?:<\|start\|>\w{0,20})?<\|channel\|?>|analysis[A-
 _ANSWER = r"<\|channel\|>final[^\n]{0,40}?<\|message\|>|<channel\|>"
 _ANSWER_CHANNEL = re.compile(rf"{_ANSWER}|assistantfinal")
 _CONTROL = re.compile(r"<\|(?:return|end|im_end|eot_id|endoftext)\|>\s*\Z")
-_CLOSING = re.compile(rf"[<\[◁]/(?:\w{{1,12}}:)?think(?:ing)?[>\]▷]|{_ANSWER}", re.IGNORECASE)
+# Some servers put reasoning into these tags, but a prompt may also request them.
+_AMBIGUOUS = ("<reasoning>", "<thought>")
+_CLOSING = re.compile(
+    rf"[<\[◁]/(?:\w{{1,12}}:)?think(?:ing)?[>\]▷]|</thought>|{_ANSWER}", re.IGNORECASE
+)
 # A tag between quotes or between the words of a sentence. NUL stands for the tag.
 _MENTION = re.compile(r"(?s)\w \0[ .,]|.?([`'\"])\0\1")
 
@@ -46,7 +50,9 @@ def without_reasoning(
         if ends := list(_ANSWER_CHANNEL.finditer(reply)):
             return _CONTROL.sub("", reply[ends[-1].end() :])
         return None if "<" in channel[0] else reply
-    if opening and (opening["own"] or not is_text):
+    if opening and (
+        opening["own"] or not is_text or (opening[1] in _AMBIGUOUS and opening[1] not in prompt)
+    ):
         tag = opening[1]
         closing = tag.replace("begin", "end") if "begin" in tag else f"{tag[0]}/{tag[1:]}"
         end = re.compile(re.escape(closing), re.IGNORECASE).search(reply, opening.end())

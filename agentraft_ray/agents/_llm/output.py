@@ -10,7 +10,14 @@ from typing import Any
 from agentraft_ray._providers.base import ReplyFormat
 from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._values.content import data_of
-from agentraft_ray.agents._llm.schemas import WRAPPER, RequestSchema, annotation_of, schema_of
+from agentraft_ray._values.quoting import quoted
+from agentraft_ray.agents._llm.schemas import (
+    WRAPPER,
+    RequestSchema,
+    annotation_of,
+    misnamed_keys,
+    schema_of,
+)
 from agentraft_ray.errors import OutputRejected
 from agentraft_ray.verifier.schema import SchemaVerifier
 
@@ -30,7 +37,7 @@ class OutputFormat:
         self._verifier = SchemaVerifier(output) if isinstance(output, Mapping) else None
         schema = self._verifier.schema if self._verifier else schema_of(output)
         full, plain = (RequestSchema(schema, has_formats=has) for has in (True, False))
-        self._is_wrapped = full.is_wrapped
+        self._schema, self._is_wrapped = full.schema, full.is_wrapped
         subject = f'a JSON object whose key "{WRAPPER}"' if self._is_wrapped else "JSON that"
         text = json.dumps(schema, ensure_ascii=False)
         self.annotation = annotation_of(schema) if self._verifier else output
@@ -65,7 +72,8 @@ class OutputFormat:
             data = data[WRAPPER]
         if (
             self._verifier is not None
-            and (verdict := self._verifier.rejection_of(data, may_be_empty=True)) is not None
+            and (verdict := self._verifier.rejection_of(data, may_be_empty=True, is_parsed=True))
+            is not None
         ):
             raise OutputRejected(
                 verdict.reasoning,
@@ -73,4 +81,7 @@ class OutputFormat:
                 output=data,
                 error_type=verdict.error_type,
             )
+        if keys := misnamed_keys({WRAPPER: data} if self._is_wrapped else data, self._schema):
+            message = f"The reply has the unknown key {quoted(keys[0])}. Use the schema's keys."
+            raise OutputRejected(message, output=data)
         return data

@@ -41,6 +41,8 @@ class _LocalTimes(GenerateJsonSchema):
 
 def schema_of(output: Any) -> Schema:
     """Return the JSON Schema of a type, or raise InvalidConfig."""
+    if output is None:
+        raise InvalidConfig("output must be a data type or a JSON Schema, got None. Text is str.")
     try:
         return pydantic.TypeAdapter(output).json_schema(schema_generator=_LocalTimes)
     except pydantic.PydanticUserError:  # pydantic supports neither Structs nor attrs classes.
@@ -87,7 +89,7 @@ class RequestSchema:
         if "object" in types:
             return {**self._object(schema, within), **found}
         self.is_strict &= bool(found.keys() - {"description"})
-        return found
+        return found or {"description": "Any value"}  # For llama.cpp, {} allows only objects.
 
     def _inner(self, schema: Schema, within: tuple[str, ...]) -> Schema | None:
         """Return the conversion of a reference or a union, or None for any other schema."""
@@ -112,9 +114,7 @@ class RequestSchema:
             others = True
         # A strict schema requires every field, so an optional field needs a value for "absent".
         is_forced = any(
-            not _is_omittable(properties[name])
-            and not (isinstance(given[name], Mapping) and "default" in given[name])
-            for name in given.keys() - required
+            not _is_omittable(given[name], properties[name]) for name in given.keys() - required
         )
         if others is False and not is_forced:
             return _closed(properties)
@@ -142,9 +142,36 @@ def _types_of(schema: Schema) -> list[str]:
     return [types] if isinstance(types, str) else types
 
 
-def _is_omittable(field: Schema) -> bool:
-    options = (field, *field.get("anyOf", ()))
-    return any(name in ("null", "array") for option in options for name in _types_of(option))
+def _is_omittable(given: object, converted: Schema) -> bool:
+    """Return whether a field has a valid value for "absent": its default, [] or null."""
+    return isinstance(given, Mapping) and (
+        given.get("default") is not None
+        or (given.get("type") == "array" and not given.get("minItems"))
+        or any(
+            "null" in _types_of(option) and None in option.get("enum", [None])
+            for option in (converted, *converted.get("anyOf", ()))
+        )
+    )
+
+
+def misnamed_keys(data: object, schema: Schema | bool) -> list[str]:
+    """Return the unknown keys of each object that also omits a field of a `RequestSchema`.
+
+    Validation would ignore such a key, and give the intended field its default.
+    """
+    if isinstance(schema, bool) or not isinstance(data, dict | list):
+        return []
+    if "anyOf" in schema:
+        kind = "array" if isinstance(data, list) else "object"
+        options = [option for option in schema["anyOf"] if kind in (_types_of(option) or [kind])]
+        return min((misnamed_keys(data, option) for option in options), key=len, default=[])
+    if isinstance(data, list):
+        return [key for item in data for key in misnamed_keys(item, schema.get("items", True))]
+    fields, others = schema.get("properties", {}), schema.get("additionalProperties", True)
+    unknown = data.keys() - fields if others is False and fields.keys() - data else ()
+    return sorted(unknown) or [
+        key for name, item in data.items() for key in misnamed_keys(item, fields.get(name, others))
+    ]
 
 
 def annotation_of(schema: Schema) -> Any:
