@@ -2,17 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
-from agentraft_ray._providers.base import (
-    Completion,
-    ProviderConfig,
-    SdkClient,
-    read_sdk_response,
-)
+from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.registry import api_key_for
+from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
@@ -22,26 +16,27 @@ async def open_client(config: ProviderConfig) -> AnthropicClient:
     """Create an Anthropic client for the server and key in `config`."""
     import anthropic  # noqa: PLC0415 - optional dependency
 
-    key = api_key_for(config, os.environ)
-    return AnthropicClient(anthropic.AsyncAnthropic, anthropic.Timeout, config, key)
+    return AnthropicClient(anthropic, anthropic.AsyncAnthropic, config)
 
 
 class AnthropicClient(SdkClient):
     """A wrapper around one `AsyncAnthropic` client."""
 
+    wire = "anthropic"
+
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send one Messages request. The SDK's errors propagate."""
-        message = await self._sdk.messages.create(
-            model=config.model,
+        return await self._create(
+            self._sdk.messages.with_raw_response.create,
+            config,
+            timeout_s,
             messages=[{"role": "user", "content": user}],
             **({"system": system} if system else {}),
             max_tokens=config.output_token_limit(traits),
-            timeout=self._timeout(timeout_s, config.limits),
-            **_options(config, traits),
+            extra_body=_options(config, traits),
         )
-        return read_sdk_response("anthropic", message, config.endpoint)
 
 
 def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
@@ -71,6 +66,5 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     if output:
         options["output_config"] = output
     if traits.temperature and config.temperature is not None:
-        # The SDK's signature no longer has a temperature parameter.
-        options["extra_body"] = {"temperature": config.temperature}
+        options["temperature"] = config.temperature
     return options

@@ -36,18 +36,17 @@ __all__ = [
     "Completion",
     "ProviderConfig",
     "ReplyFormat",
-    "SdkClient",
     "StopReason",
     "completion_of",
     "fault_of",
     "is_shared_context_full",
     "read",
-    "read_sdk_response",
 ]
 
 T = TypeVar("T")
 
 OFFICIAL_HOSTS = {"openai": "api.openai.com", "anthropic": "api.anthropic.com"}
+_MAX_QUICK_TOKENS = 8_192  # NAT gateways drop a connection after four silent minutes or more.
 _PROBE_TOKENS = 16  # the lowest output limit that every gateway accepts
 
 
@@ -126,7 +125,13 @@ class ProviderConfig:
     @cached_property
     def client_key(self) -> tuple[object, ...]:
         """The settings that requests must have in common to share a client."""
-        return self.provider, self.api_key, self.region, self.base_url, self.limits
+        server = self.provider, self.api_key, self.region, self.base_url
+        return *server, self.limits, self.needs_keepalive
+
+    @property
+    def needs_keepalive(self) -> bool:
+        """Whether a reply may take so long that it needs the TCP keepalive of Anthropic's SDK."""
+        return self.provider == "anthropic" and self.max_tokens > _MAX_QUICK_TOKENS
 
     def output_token_limit(self, traits: ModelTraits) -> int:
         """Return a request's output token limit, including reasoning tokens if needed."""
@@ -197,28 +202,6 @@ def completion_of(wire: Wire, body: Mapping[str, Any]) -> Completion:
         fingerprint=body.get("system_fingerprint") or "",
         response=response,
     )
-
-
-class SdkClient:
-    """The base class of the OpenAI and Anthropic clients, whose SDKs work alike."""
-
-    def __init__(
-        self, sdk_class: Any, timeout_class: Any, config: ProviderConfig, api_key: str | None
-    ) -> None:
-        self._sdk = sdk_class(
-            api_key=api_key,
-            base_url=config.base_url,
-            max_retries=0,
-            timeout=config.limits.call_timeout_s,
-        )
-        self._timeout_class = timeout_class
-
-    def _timeout(self, timeout_s: float, limits: ProviderLimits) -> Any:
-        return self._timeout_class(timeout_s, connect=min(timeout_s, limits.connect_timeout_s))
-
-    async def close(self) -> None:
-        """Close the SDK's connections."""
-        await self._sdk.close()
 
 
 # The JSON Schema of a verdict, in the form that every provider's strict mode accepts: all
@@ -302,15 +285,6 @@ def read(reader: Callable[[Any], T], answer: Any, source: str) -> T | VerifierFa
             f"the response cannot be parsed: {brief(error)}"[:_MAX_MESSAGE_CHARS],
             source,
         )
-
-
-def read_sdk_response(wire: Wire, response: Any, source: str) -> Completion | VerifierFault:
-    """Convert the pydantic model that an SDK returned, or return a MALFORMED fault."""
-    return read(
-        lambda model: completion_of(wire, model.model_dump(by_alias=True, warnings=False)),
-        response,
-        source,
-    )
 
 
 def _line(text: str) -> str:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from typing import Any
 
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
-    read_sdk_response,
+    completion_of,
+    read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
 from agentraft_ray._providers.registry import api_key_for
@@ -51,7 +53,8 @@ class GeminiClient:
         response = await self._sdk.aio.models.generate_content(
             model=config.model, contents=user, config=self._settings(config, traits, system)
         )
-        return read_sdk_response("gemini", response, config.endpoint)
+        body = response.model_dump(by_alias=True, warnings=False)
+        return read(partial(completion_of, "gemini"), body, config.endpoint)
 
     async def close(self) -> None:
         """Close the SDK's connections."""

@@ -6,17 +6,11 @@ it, with the same strict schema.
 
 from __future__ import annotations
 
-import os
 from typing import Any
 
-from agentraft_ray._providers.base import (
-    Completion,
-    ProviderConfig,
-    SdkClient,
-    read_sdk_response,
-)
+from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.registry import api_key_for
+from agentraft_ray._providers.sdk_client import SdkClient
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["OpenAIClient", "open_client"]
@@ -28,12 +22,13 @@ async def open_client(config: ProviderConfig) -> OpenAIClient:
     """Create an OpenAI client for the server and key in `config`."""
     import openai  # noqa: PLC0415 - optional dependency
 
-    key = api_key_for(config, os.environ)
-    return OpenAIClient(openai.AsyncOpenAI, openai.Timeout, config, key)
+    return OpenAIClient(openai, openai.AsyncOpenAI, config)
 
 
 class OpenAIClient(SdkClient):
     """A wrapper around one `AsyncOpenAI` client."""
+
+    wire = "openai_chat"
 
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
@@ -54,15 +49,11 @@ class OpenAIClient(SdkClient):
             options["reasoning_effort"] = _EFFORTS[traits.thinking]
         # llama.cpp ignores reasoning_effort.
         if traits.ran_out_thinking and traits.template_options:
-            options["extra_body"] = {"chat_template_kwargs": {"enable_thinking": False}}
+            options["chat_template_kwargs"] = {"enable_thinking": False}
         if traits.temperature and config.temperature is not None:
             options["temperature"] = config.temperature
         messages = [{"role": "system", "content": system}] if system else []
         messages.append({"role": "user", "content": user})
-        response = await self._sdk.chat.completions.create(
-            model=config.model,
-            messages=messages,
-            timeout=self._timeout(timeout_s, config.limits),
-            **options,
-        )
-        return read_sdk_response("openai_chat", response, config.endpoint)
+        create = self._sdk.chat.completions.with_raw_response.create
+        # The SDK walks through its named parameters, but sends `extra_body` as it is.
+        return await self._create(create, config, timeout_s, messages=messages, extra_body=options)

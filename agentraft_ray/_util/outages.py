@@ -260,7 +260,8 @@ def outage_of(
                 ]
             )
         if isinstance(cause, ssl.SSLCertVerificationError):
-            return None
+            is_for_model = is_model_call or is_model_error(error)
+            return Outage(FaultKind.UNAVAILABLE, True, endpoint) if is_for_model else None
         endpoint = endpoint or _endpoint_of(cause)
         classify = model_fault if is_model_call or is_model_error(cause) else _service_fault
         if reported := classify(cause):
@@ -325,6 +326,10 @@ def _code_of(error: BaseException) -> str:
 def _classify(error: BaseException) -> _Classification | None:
     if isinstance(error, OSError) and error.errno in _UNSENT_ERRNOS:
         return _UNSENT
+    # The aiohttp transport of httpx raises these even after it has sent the request.
+    is_from_aiohttp = type(error.__cause__).__module__.startswith("aiohttp")
+    if is_from_aiohttp and type(error).__name__ in ("ConnectError", "ConnectTimeout"):
+        return _CONNECTION
     name = _grpc_status(error)
     if name:
         return _classify_by_message(error, _GRPC.get(name))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import resource
 import signal
 import socket
 from collections.abc import AsyncIterator, Callable, Generator
@@ -12,6 +11,7 @@ from dataclasses import dataclass
 from types import FrameType
 
 from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.open_files import raise_open_file_limit
 
 with importing_extra("The HTTP server", "serve"):
     import uvicorn
@@ -24,8 +24,6 @@ from agentraft_ray.serve.settings import ServeSettings, with_token
 
 __all__ = ["ListenAddress", "listening", "run"]
 
-# With a higher limit, subprocesses are slow to close inherited descriptors.
-_MAX_OPEN_FILES = 65_536
 _DRAIN_S = 10
 _BACKLOG = 2_048
 _POLL_S = 0.01
@@ -121,7 +119,7 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddres
 
     Raises InvalidConfig, and any error from opening the services.
     """
-    _raise_files_limit()
+    raise_open_file_limit()
     settings, token = with_token(settings)
     app = create_app(settings, opening)
 
@@ -153,11 +151,3 @@ async def _served(
 
 def _url(host: str, found: socket.socket) -> str:
     return f"http://{f'[{host}]' if ':' in host else host}:{found.getsockname()[1]}"
-
-
-def _raise_files_limit() -> None:
-    """Raise the process's soft limit on open files to the hard limit, up to 65,536."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = _MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, _MAX_OPEN_FILES)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

@@ -20,7 +20,6 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-import httpx
 import pytest
 import ray
 
@@ -44,7 +43,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._engine.definitions import Definition
-from agentraft_ray._providers.base import ProviderConfig, SdkClient
+from agentraft_ray._providers.base import ProviderConfig
 from agentraft_ray._providers.models import Thinking, traits_of
 from agentraft_ray._settings import ClusterOptions, ClusterSettings, settings_of
 from agentraft_ray._util.event_loop import run_sync_loop
@@ -748,13 +747,12 @@ def test_provider_limits_reach_the_request() -> None:
         "openai",
         "model",
         max_tokens=10,
-        limits=ProviderLimits(connect_timeout_s=0.7, thinking_tokens=7),
+        limits=ProviderLimits(thinking_tokens=7),
     )
     assert (
         config.output_token_limit(traits_of("openai", "model")._replace(thinking=Thinking.LEAST))
         == 17
     )
-    assert SdkClient(dict, httpx.Timeout, config, None)._timeout(30.0, config.limits).connect == 0.7
 
 
 def test_ray_options_are_passed_to_ray_init(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import time
-from types import SimpleNamespace
 
-import httpx2
+import openai
 import pytest
 
-from agentraft_ray._providers import DEFAULT_MODELS, PROVIDERS
+from agentraft_ray._providers import DEFAULT_MODELS, PROVIDERS, generate
 from agentraft_ray._providers.base import (
     VERDICT_SCHEMA,
     ProviderConfig,
@@ -16,10 +15,10 @@ from agentraft_ray._providers.base import (
     fault_of,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking, adapted, traits_of
-from agentraft_ray._providers.openai import OpenAIClient
 from agentraft_ray._util.outages import duration_s, retry_after_s
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Advice, FaultKind, VerifierFault
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier.llm._parse import parse_reply
 
 
@@ -100,22 +99,14 @@ def test_exceptions_map_to_fault_kinds(error: Exception, kind: str) -> None:
     assert fault_of(error, "p:m").kind.value == kind
 
 
-async def test_rate_limit_error_with_numeric_code_is_recognized() -> None:
+async def test_rate_limit_error_with_numeric_code_is_recognized(server: ModelServer) -> None:
     """OpenRouter and vLLM send numeric codes, which many SDK versions pass through."""
-    import openai
-
-    async def create(**_: object) -> None:
-        request = httpx2.Request("POST", "http://127.0.0.1/v1/chat/completions")
-        response = httpx2.Response(429, headers={"retry-after": "7"}, request=request)
-        error = openai.RateLimitError("slow down", response=response, body=None)
-        error.code = 429  # type: ignore[assignment]
-        raise error
-
-    sdk = SimpleNamespace(chat=SimpleNamespace(completions=SimpleNamespace(create=create)))
-    config = ProviderConfig("openai", "m")
-    client = OpenAIClient(lambda **_: sdk, openai.Timeout, config, "key")
+    body = b'{"error": {"message": "slow down", "code": 429}}'
+    server.script = lambda _: Reply(status=429, body=body, headers={"retry-after": "7"})
+    config = ProviderConfig("openai", "m", base_url=server.base_url("openai"))
     with pytest.raises(openai.RateLimitError) as raised:
-        await client.send(config, FULL, "system", "user", 5.0)
+        await generate(config, "system", "user")
+    raised.value.code = 429  # type: ignore[assignment]
     fault = fault_of(raised.value, config.endpoint)
     assert isinstance(fault, VerifierFault)
     assert (fault.kind, fault.retry_after_s) == (FaultKind.RATE_LIMITED, 7.0)

@@ -90,17 +90,19 @@ def is_of_interest(method: str, url: str) -> bool:
 
 
 def _may_be_observed(method: str, url: str) -> bool:
-    return (
-        url.partition("?")[0].endswith(PATH_ENDINGS) and method.upper() == "POST" and is_observed()
-    )
+    is_candidate = url.partition("?")[0].endswith(PATH_ENDINGS) and method.upper() == "POST"
+    return is_candidate and not _is_covered() and is_observed()
+
+
+def _is_covered() -> bool:
+    """Return whether the caller is the transport of a model call that is already observed."""
+    return (outer := _sending.get()) is not None and outer.is_for_model
 
 
 async def intercept(call: HttpCall) -> Any:
     """Return the library's response to a request."""
-    outer = _sending.get()
-    is_covered = outer is not None and outer.is_for_model
-    if is_covered or (request := call.model_request()) is None:
-        await _send(call, is_for_model=is_covered)
+    if (request := call.model_request()) is None:
+        await _send(call, is_for_model=_is_covered())
         return call.response
 
     async def send(body: Json) -> WireData:

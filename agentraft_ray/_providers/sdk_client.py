@@ -1,0 +1,66 @@
+"""The transport and the responses of the OpenAI and Anthropic SDKs, which work alike."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Awaitable, Callable
+from types import ModuleType
+from typing import Any
+from urllib.request import getproxies
+
+from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, read
+from agentraft_ray._providers.registry import api_key_for
+from agentraft_ray._providers.responses import Wire
+from agentraft_ray._util.open_files import raise_open_file_limit
+from agentraft_ray.taxonomy import VerifierFault
+
+
+class SdkClient:
+    """The base class of the OpenAI and Anthropic clients."""
+
+    wire: Wire
+
+    def __init__(self, package: ModuleType, client_class: Any, config: ProviderConfig) -> None:
+        self._sdk = client_class(
+            api_key=api_key_for(config, os.environ),
+            base_url=config.base_url,
+            max_retries=0,
+            timeout=config.limits.call_timeout_s,
+            http_client=_aiohttp_client(package, config),
+        )
+        self._timeout_class = package.Timeout
+
+    async def _create(
+        self,
+        create: Callable[..., Awaitable[Any]],
+        config: ProviderConfig,
+        timeout_s: float,
+        **arguments: object,
+    ) -> Completion | VerifierFault:
+        """Call a method of `with_raw_response`, which spares the SDK from building its models."""
+        connect_s = min(timeout_s, config.limits.connect_timeout_s)
+        timeout = self._timeout_class(timeout_s, connect=connect_s)
+        response = await create(model=config.model, timeout=timeout, **arguments)
+        content = response.http_response.content
+        return read(lambda it: completion_of(self.wire, json.loads(it)), content, config.endpoint)
+
+    async def close(self) -> None:
+        """Close the SDK's connections."""
+        await self._sdk.close()
+
+
+def _aiohttp_client(package: ModuleType, config: ProviderConfig) -> object | None:
+    """Return the SDK's aiohttp client, or None if only its default client can serve `config`.
+
+    The default client takes CPU time in proportion to its connections, for each request.
+    """
+    if config.needs_keepalive or any(url.startswith("socks") for url in getproxies().values()):
+        return None
+    # The batch's concurrency and the rate limits are the real limits.
+    limits = type(package.DEFAULT_CONNECTION_LIMITS)(max_connections=raise_open_file_limit() // 2)
+    try:
+        client: object = package.DefaultAioHttpClient(limits=limits)
+    except (AttributeError, RuntimeError):  # The SDK is old, or lacks its extra `aiohttp`.
+        return None
+    return client
