@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, NoReturn, Protocol, TypeVar
 
 import msgspec
 
@@ -69,6 +69,7 @@ from agentraft_ray.errors import OutputMismatch, StoreError
 from agentraft_ray.result import Commits
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost"]
@@ -309,6 +310,20 @@ class SchedulerHost(Protocol[R_contra]):
         """Handle a run that was dropped because of an error."""
 
 
+class _TraceNeeded(BaseException):
+    """An inline verifier has used the trace. Its own error handling must not catch this."""
+
+
+class _UnreadTrace(Sequence[TracedCall]):
+    """A placeholder for a trace that only the executor can read from the store."""
+
+    def __len__(self) -> int:
+        raise _TraceNeeded
+
+    def __getitem__(self, index: int | slice) -> NoReturn:
+        raise _TraceNeeded
+
+
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
     """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
     # A large output may be in the store only.
@@ -332,9 +347,12 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
             history,
             command.attempt,
             command.timeout_s,
+            calls=_UnreadTrace() if command.trace else (),
             output_bytes=len(data),
         )
         verdict = verifier.verify_now(request)
+    except _TraceNeeded:
+        return None
     except Exception as error:  # noqa: BLE001 - user-defined rules may raise anything
         verdict = fault(error, described(error), verifier.name, Spending())
     return None if verdict is None else hosted.checked(verdict)
@@ -751,8 +769,7 @@ class Scheduler(Generic[R]):
     def _verify(self, run: R, command: Verify) -> None:
         if not run.machine.waits_for(command.call):
             return
-        # A trace must be read from the store, so it cannot be verified inline.
-        verdict = None if command.trace else _instant_verdict(run, command)
+        verdict = _instant_verdict(run, command)
         if verdict is None:
             verify = self.host.on_batch_work if run.batch else self.executor.verify
             verify(run, command)

@@ -556,6 +556,9 @@ class Verifier(ABC):
         verify = vars(cls).get("verify")
         if inspect.isfunction(verify) and not getattr(verify, "is_nonblocking", False):
             cls.verify = _adapted(verify)  # type: ignore[method-assign]
+        if verify is not None and "verify_now" not in vars(cls):
+            # An inherited shortcut would bypass the new `verify`.
+            cls.verify_now = Verifier.verify_now  # type: ignore[method-assign]
 
     @settable
     def name(self) -> str:
@@ -590,7 +593,8 @@ class Verifier(ABC):
 
         A host that serves thousands of runs calls this on its event loop, for outputs of a few
         kilobytes, so only verifiers with fast, fixed rules should implement it. It must not modify
-        the request, because all verdicts of a run share the task.
+        the request, because all verdicts of a run share the task. If it reads `request.calls`, the
+        host calls `verify` instead.
         """
         return None
 

@@ -526,7 +526,9 @@ class RulesVerifier(Verifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Check the output against the rules."""
-        return self.verify_now(request)
+        # `verify_now` returns None in a subclass that overrides only this method.
+        verdict: VerificationResult | None = self.verify_now(request)
+        return RulesVerifier.verify_now(self, request) if verdict is None else verdict
 
     def verify_now(self, request: VerifyInput) -> VerificationResult:
         """Check the output against the rules, without waiting."""

@@ -13,11 +13,15 @@ from agentraft_ray import (
     Criticality,
     ErrorType,
     MockVerifier,
+    Pipeline,
     RulesVerifier,
     Step,
+    StepContext,
     Task,
     TieredVerifier,
+    VerificationResult,
     VerifyInput,
+    wrap,
 )
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import AllOf, GroundingVerifier, Verifier
@@ -120,3 +124,35 @@ async def test_user_functions_run_on_caller_loop_for_long_output() -> None:
 
     await GroundingVerifier(wanted).verify(VerifyInput(Task("t"), Step("s", print), LONG))
     assert seen == [True]
+
+
+class WithoutDigits(RulesVerifier):
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        if any(map(str.isdigit, request.output)):
+            return VerificationResult.fail(ErrorType.INCOMPLETE, hint="Spell out numbers.")
+        return await super().verify(request)
+
+
+class WithoutSearches(RulesVerifier):
+    def verify_now(self, request: VerifyInput) -> VerificationResult:
+        if any(call.name == "search" for call in request.calls):
+            return VerificationResult.fail(ErrorType.SCOPE_CREEP, hint="Do not search.")
+        return super().verify_now(request)
+
+
+@pytest.mark.parametrize("has_call", [False, True])
+async def test_inherited_verify_now_does_not_bypass_an_overridden_verify(has_call: bool) -> None:
+    async def count(ctx: StepContext) -> str:
+        text = "Three apples." if ctx.hint else "3 apples."
+        return await ctx.call(str, text, name="copy") if has_call else text
+
+    async with wrap(Pipeline([Step("count", count)]), verifier=WithoutDigits()) as coordinator:
+        assert (await coordinator.run(Task("Count"))).output == "Three apples."
+
+
+async def test_verify_now_sees_the_calls_of_its_step() -> None:
+    async def answer(ctx: StepContext) -> str:
+        return "Known." if ctx.hint else await ctx.call(str, "Found.", name="search")
+
+    async with wrap(Pipeline([Step("answer", answer)]), verifier=WithoutSearches()) as coordinator:
+        assert (await coordinator.run(Task("Answer"))).output == "Known."
