@@ -21,6 +21,7 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.garbage import collect_rarely
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.actors.rpc.batched_calls import CallServer
 from agentraft_ray.actors.rpc.messages import Pong, decode, encode
@@ -230,6 +231,7 @@ class ControlledActor:
         """
         loop = asyncio.get_running_loop()
         if loop is not self._work_loop:
+            collect_rarely()
             self._heartbeat(loop)
 
     def on_work_loop(self, call: Callable[[], object]) -> None:

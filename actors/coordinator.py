@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import gc
 import logging
 import os
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -148,9 +147,6 @@ _MAX_CREDITS = 50_000  # The maximum number of open requests from this coordinat
 _MAX_RESERVED_CREDITS = 1
 _MIN_CREDITS = 16  # See `Pool`.
 _IDLE_TICKS = 20  # A coordinator without runs checks its lease this many times less often.
-# Collect garbage rarely, because a coordinator holds many live objects and every collection visits
-# them all.
-_GC_THRESHOLD = 50_000
 _LAST_NOTIFICATION_S = 12.0  # Less than the time for which the controller awaits `shut_down`.
 
 
@@ -483,7 +479,6 @@ class CoordinatorActor(ControlledActor):
         async with self._opening:
             if self._is_open:
                 return
-            gc.set_threshold(_GC_THRESHOLD)
             is_restart = await self._open()
             # Cancel the predecessor's requests before any run resumes. Otherwise a step queued at
             # one worker could start after another worker has committed it.

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.window import RunWait, undecided
 from agentraft_ray._protocol.records import TaskRecord, Wait, waits_only_for_humans
+from agentraft_ray._util.garbage import collecting_rarely
 from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._generations import Generations
@@ -218,7 +219,10 @@ class BatchDriver:
         loops = (self._admit_queued(), self._watch(), self._continue_decided())
         tasks = [asyncio.ensure_future(coroutine) for coroutine in (work, *loops)]
         try:
-            with self._coordinator.connection.notices.listening(self._on_notice):
+            with (
+                collecting_rarely(),
+                self._coordinator.connection.notices.listening(self._on_notice),
+            ):
                 ends: list[asyncio.Future[Any]] = [self._error, *tasks]
                 done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
             if self._error.done():
