@@ -56,7 +56,7 @@ class DeliveryOrder:
         self._overtaken: set[bytes] = set()  # The paths of the entries that were skipped.
         self._overtaking = 0
         self._holds = 0
-        self._has_started = False
+        self._has_started = self._is_closed = False
         self._idle_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -128,7 +128,7 @@ class DeliveryOrder:
 
     def close(self) -> None:
         """Stop delivering outcomes."""
-        self._holds += 1
+        self._is_closed = True
         self._stop_timer()
         # These callbacks refer to this object's owner, so deleting them breaks a cycle.
         del self._idle_limit_s, self._on_skipped
@@ -140,7 +140,7 @@ class DeliveryOrder:
             self._has_started = True
             self._holds += 1
             self._release(_SETTLE_ITERATIONS)
-        while not self._holds:
+        while not self._holds and not self._is_closed:
             turn = self._next()
             if turn is None:
                 if self._timer is None and (self._waiters or self._new):
@@ -167,7 +167,7 @@ class DeliveryOrder:
         return self._has_diverged and self._overtaking > 0
 
     def _release(self, iterations: int) -> None:
-        if iterations:
+        if iterations and not self._is_closed:
             asyncio.get_running_loop().call_soon(self._release, iterations - 1)
         else:
             self._holds -= 1

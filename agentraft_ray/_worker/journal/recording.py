@@ -8,7 +8,7 @@ import inspect
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -32,9 +32,12 @@ __all__ = [
     "encode_view",
     "has_mask",
     "is_lasting",
+    "lasting",
     "payload_of",
     "tolerating_errors",
 ]
+
+F = TypeVar("F", bound=Callable[..., Any])
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -159,15 +162,20 @@ def bound_arguments(
     return {**dict(zip(names, args, strict=False)), **extra, **kwargs}
 
 
+def lasting(fn: F) -> F:
+    """Declare that a nested function serves many runs, so that its signature may be cached."""
+    vars(fn)["is_lasting"] = True
+    return fn
+
+
 def is_lasting(fn: Callable[..., Any]) -> bool:
     """Return True if `fn` is safe to use as a cache key.
 
     A nested function is not, because it may be new in each run and hold that run's data.
     """
-    return (
-        inspect.isfunction(fn)
-        and fn.__closure__ is None
-        and not fn.__code__.co_flags & inspect.CO_NESTED
+    return inspect.isfunction(fn) and (
+        hasattr(fn, "is_lasting")
+        or (fn.__closure__ is None and not fn.__code__.co_flags & inspect.CO_NESTED)
     )
 
 

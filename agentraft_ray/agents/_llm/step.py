@@ -6,8 +6,9 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
+from functools import cache, lru_cache
 from typing import Any
 
 from agentraft_ray._providers import (
@@ -19,6 +20,7 @@ from agentraft_ray._providers import (
     generate,
 )
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
 from agentraft_ray.agents._llm.template import check_template, render
@@ -30,6 +32,7 @@ from agentraft_ray.pipeline import StepContext
 Prompt = str | Callable[[StepContext], str | Awaitable[str]]
 
 _MAX_CONNECTIONS = 1_000  # The batch's concurrency and the rate limits are the real limits.
+_MAX_PREPARED = 256
 
 
 class ModelUnavailable(AgentRaftError):
@@ -109,15 +112,15 @@ def llm(
         configs = map(config_of, [*voters, *([model] if model or not voters else [])])
         servers.check([f"{config.provider}:{config.model}" for config in configs])
 
-    async def step(ctx: StepContext) -> Any:
-        config = config_of(name := ctx.voter or model)
+    def prepare(name: str | None, stages: Sequence[Sequence[str]]) -> ProviderConfig:
+        config = config_of(name)
         if base_url or api_key:  # `Step` cannot check a function that other code calls.
             with as_final_error():
-                check_voters(ctx.voters or [[str(name)]])
+                check_voters(stages or [[str(name)]])
+        return config
 
-        async def ask(system: str, prompt: str) -> str:
-            return await _reply(config, system, prompt)
-
+    async def step(ctx: StepContext) -> Any:
+        ask = _sender(prepare, name := ctx.voter or model, ctx.voters)
         text = _paragraphs(await _text_of(prompt, ctx), correction(ctx))
         reply = await ctx.call(ask, instructions, text, name=name, kind="model")
         return form.parse(reply, system + text)
@@ -143,6 +146,25 @@ def llm(
     return step
 
 
+@lru_cache(maxsize=_MAX_PREPARED)
+def _sender(
+    prepare: Callable[..., ProviderConfig], name: str | None, stages: Hashable
+) -> Callable[[str, str], Awaitable[str]]:
+    """Return the function that sends a step's prompts to one model.
+
+    The cache is outside the step, because a cluster receives the step in pickled form.
+    """
+    config = prepare(name, stages)
+    at_url = cache(lambda url: replace(config, base_url=url))
+
+    @lasting
+    async def ask(system: str, prompt: str) -> str:
+        url = config.base_url or base_url_in(config.provider, os.environ)
+        return await _reply(at_url(url), system, prompt)
+
+    return ask
+
+
 def _paragraphs(*texts: str | None) -> str:
     return "\n\n".join(filter(None, texts))
 
@@ -156,7 +178,6 @@ async def _text_of(prompt: Prompt, ctx: StepContext) -> str:
 
 async def _reply(config: ProviderConfig, system: str, prompt: str) -> str:
     """Return the text of a complete reply, or raise OutputRejected."""
-    config = replace(config, base_url=config.base_url or base_url_in(config.provider, os.environ))
     has_key = config.api_key is not None or config.base_url is not None
     if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
         raise ModelUnavailable(
