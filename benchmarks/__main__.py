@@ -96,6 +96,11 @@ _PERFORMANCE = Suite(
             "performance.steps.command:main",
             "What does a step cost in AgentRaft and in other systems?",
         ),
+        "rows": Entry(
+            "performance.rows.command:main",
+            "What does a typed prompt cost per row, here and in other systems?",
+            ("cluster", "openai"),
+        ),
         "long-agent": Entry(
             "performance.long_agent.command:main",
             "Does the cost of a turn stay constant as an agent runs longer?",
@@ -135,11 +140,6 @@ _PERFORMANCE = Suite(
             "performance.rate_limits.command:main",
             "Does a rate limit hold across workers, and is it used in full?",
             ("cluster", "openai"),
-        ),
-        "metering": Entry(
-            "performance.metering.command:main",
-            "How much CPU does metering add to a direct SDK call?",
-            ("openai", "anthropic", "bedrock", "google", "prices"),
         ),
         "commands": Entry(
             "performance.commands.command:main",

@@ -20,7 +20,17 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ["AGENTS", "PEERS", "ROOT", "VLLM", "Environment", "installed", "make", "python_of"]
+__all__ = [
+    "AGENTS",
+    "CURATOR",
+    "PEERS",
+    "ROOT",
+    "VLLM",
+    "Environment",
+    "installed",
+    "make",
+    "python_of",
+]
 
 ROOT = Path(__file__).resolve().parents[1]
 
@@ -51,6 +61,9 @@ AGENTS = Environment(
     inherits_packages=True,
 )
 PEERS = Environment(ROOT / ".venv-peers", ROOT / "benchmarks" / "performance" / "requirements.txt")
+CURATOR = Environment(
+    ROOT / ".venv-curator", ROOT / "benchmarks" / "performance" / "rows" / "requirements.txt"
+)
 VLLM = Environment(
     ROOT / ".venv-vllm",
     ROOT / "benchmarks" / "verifiers" / "requirements.txt",

@@ -1,1 +1,0 @@
-"""The CPU time that metering adds to a direct SDK call."""

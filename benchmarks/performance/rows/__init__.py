@@ -1,0 +1,1 @@
+"""The cost of one typed prompt for each row of a table."""

@@ -1,0 +1,55 @@
+"""The job as a durable batch."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+
+from agentraft_ray import Pipeline, Step, Task, Vote, llm, wrap
+from agentraft_ray.checkpoint import RedisCheckpointStore
+from agentraft_ray.checkpoint.embedded import EmbeddedServer
+from benchmarks.performance.rows.job import PROMPT, Address
+from benchmarks.performance.rows.probe import System
+
+_VOTE = Vote(voters=[["openai:a", "openai:b", "openai:c"]])
+single = Pipeline([Step("extract", llm(PROMPT, output=Address, model="openai:a"))])
+voted = Pipeline([Step("extract", llm(PROMPT, output=Address), vote=_VOTE)])
+
+
+@contextmanager
+def _system(pipeline: Pipeline, in_flight: int, *, on_ray: bool) -> Iterator[System]:
+    def run(source: str, target: str) -> None:
+        batch = coordinator.batch(
+            source,
+            name=Path(source).stem,
+            goal="Extract",
+            id_column="id",
+            max_concurrency=in_flight,
+        )
+        batch.run()
+        batch.export(target)
+
+    directory, roles = Path("store").resolve(), dict[str, list[int]]()
+    with ExitStack() as stack:
+        if on_ray:
+            from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - Ray takes memory
+
+            cluster = stack.enter_context(Cluster.launch(directory=directory))
+            coordinator = wrap(pipeline, cluster=cluster)
+            for name, stats in cluster.stats().items():
+                roles.setdefault(name.split("/")[1], []).append(int(stats["pid"]))
+        else:
+            store = RedisCheckpointStore.embedded(directory)
+            coordinator = wrap(pipeline, store=store)
+            stack.callback(lambda: coordinator.connection.block_on(store.close()))
+        coordinator.run_sync(Task("Start the store", {"text": "Bremen"}))
+        server = EmbeddedServer(directory).pid
+        assert server is not None
+        yield System(run, {**roles, "store": [server]})
+
+
+one_model = partial(_system, single, on_ray=False)
+three_voters = partial(_system, voted, on_ray=False)
+on_ray = partial(_system, single, on_ray=True)

@@ -1,0 +1,20 @@
+"""The benchmark of one typed prompt per row."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks.__main__ import main
+
+
+@pytest.mark.slow
+def test_rows_are_measured_in_the_program_and_its_store(tmp_path: Path) -> None:
+    file = tmp_path / "results.json"
+    assert main(["performance", "rows", "--quick", "--rows", "20", "--json", str(file)]) == 0
+    samples = json.loads(file.read_text())["samples"]
+    assert list(samples) == ["one-model, 200", "sdk, 200"]
+    cpu_ms = samples["one-model, 200"][0]["cpu_ms"]
+    assert min(cpu_ms["program"], cpu_ms["store"]) > 0
