@@ -291,3 +291,15 @@ async def test_library_cannot_hide_a_rejection(how: str, server: ModelServer) ->
     result = await run(recorded(work) if how == "recorded" else work, 1)
     assert str(result.output).startswith("At noon. Your reply was cut off"), result.error
     assert (len(server.requests), result.cost.tokens) == (2, 300)
+
+
+async def test_error_status_that_the_client_raises_is_not_charged(server: ModelServer) -> None:
+    async def work(_: StepContext) -> str:
+        async with aiohttp.ClientSession(raise_for_status=True) as session:
+            with pytest.raises(aiohttp.ClientResponseError):
+                await session.post(f"{server.address}/v1/chat/completions", json=CHAT)
+        return "At noon."
+
+    reply_with(server, Reply(status=500))
+    result = await run(work)
+    assert (result.status, result.cost.tokens) == ("succeeded", 0)

@@ -84,6 +84,7 @@ class _Call(HttpCall):
             _cache={},
             _headers=multidict.CIMultiDictProxy(multidict.CIMultiDict(headers)),
             _loop=asyncio.get_running_loop(),
+            _raw_headers=tuple((name.encode(), value.encode()) for name, value in headers.items()),
             _real_url=self._url,
             _request_info=self._aiohttp.RequestInfo(self._url, self.method, none, self._url),
             _traces=[],

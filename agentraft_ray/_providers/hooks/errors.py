@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from types import MappingProxyType
@@ -21,8 +22,9 @@ _AWS_CODE = "x-amzn-errortype"
 _RATE_LIMIT = "rate_limit_exceeded"
 _ENCODING_HEADERS = ("content-encoding", "content-length", "transfer-encoding")
 # The modules that turn any exception of their HTTP client into a connection error, and retry it.
-_WRAPPERS = ("litellm.", "openai._base_client", "anthropic._base_client")
-# The current SDKs do not do that with their own exceptions.
+# The SDKs of OpenAI, Anthropic, Groq and others have one generator, which writes `_base_client`.
+_WRAPPERS = re.compile(r"(litellm|aiobotocore)\..+|.+\._base_client")
+# These SDKs do not do that with their own exceptions.
 _SDK_ERRORS = {"openai": "OpenAIError", "anthropic": "AnthropicError"}
 
 
@@ -105,7 +107,7 @@ def is_hidden(error: BaseException) -> bool:
     return (
         isinstance(error, OutputRejected | NonRetryableError)
         and catcher is not None
-        and catcher.tb_frame.f_globals.get("__name__", "").startswith(_WRAPPERS)
+        and _WRAPPERS.fullmatch(catcher.tb_frame.f_globals.get("__name__", "")) is not None
     )
 
 

@@ -23,7 +23,7 @@ from agentraft_ray._providers.responses import (
 )
 from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.model_errors import kind_of_response
-from agentraft_ray._util.outages import OVERLOADS, outage_of
+from agentraft_ray._util.outages import OVERLOADS, http_response_of, outage_of
 from agentraft_ray._util.running_step import blocked_submitter, thread_origin
 
 T = TypeVar("T")
@@ -234,7 +234,9 @@ class Exchange:
         outage = outage_of(error)
         if outage and outage.kind in OVERLOADS and (meter := inherited(current_meter)) is not None:
             meter.note_overload()
-        if not isinstance(error, Exception) or (outage is not None and not outage.is_harmless):
+        # A client with `raise_for_status` reports an error status as an exception.
+        is_lost = outage is not None and not outage.is_harmless and not http_response_of(error)
+        if is_lost or not isinstance(error, Exception):
             self.give_up()
         self.abandon()
 
