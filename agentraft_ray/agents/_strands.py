@@ -266,8 +266,8 @@ class _Hooks:
             return
         key, arguments, schema = as_json(use), use["input"], tool.tool_spec["inputSchema"]
         schema = schema.get("json", schema)
-        if self._answers.get(key) and use["name"] not in self._run.options.named_effects:
-            # The tool's action depends on the answers.
+        if self._answers.get(key) and self._run.options.other_tools({use["name"]: tool}):
+            # Only the interrupt makes this tool an effect, whose action depends on the answers.
             arguments, schema = {"input": arguments, "answers": self._answers[key]}, {}
         is_agent, is_approved = _agent_of(tool) is not None, key in self._answers
         call = AgentToolCall(

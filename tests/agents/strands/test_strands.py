@@ -31,6 +31,7 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 
 from agentraft_ray import (
     ErrorType,
+    Guard,
     Pipeline,
     Price,
     RunResult,
@@ -773,6 +774,25 @@ async def test_tool_approved_through_hook_counts_as_effect(
     result = await run(strands(make_agent, answers={"approve": bool}), "yes", check=reject_once())
     assert (result.output, actions) == ("Refunded 1.", [1])
     assert "receipt 1" in json.dumps(provider.requests[2])
+
+
+async def test_wording_of_an_approval_does_not_identify_a_declared_effect(
+    provider: Provider,
+) -> None:
+    @tool
+    @Guard().effect
+    def pay(amount: int) -> str:
+        """Pay an amount."""
+        actions.append(amount)
+        return "paid"
+
+    def approve(event: BeforeToolCallEvent) -> None:
+        assert event.interrupt("approve")
+
+    provider.scripts["main"] = [calls("pay", amount=1), calls("pay", amount=1), DONE]
+    model = provider.bedrock()
+    result = await run(strands(lambda: agent_of(model, pay, hooks=[approve])), "yes", "ok")
+    assert (result.output, actions) == ("Done.", [1])
 
 
 async def test_interrupt_before_model_call_receives_human_answer(provider: Provider) -> None:
