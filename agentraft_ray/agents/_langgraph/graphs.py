@@ -1,6 +1,6 @@
 """Execution of a copied graph whose nodes are journaled calls.
 
-A node is identified by its graph, its superstep and its task path.
+A node is identified by its graph, its superstep, its task path and the nodes before it.
 """
 
 from __future__ import annotations
@@ -171,6 +171,7 @@ class _Invocation:
     Attributes:
         breakpoints: The names of the nodes "before" and "after" which the graph stops, or "*".
         failures: The superstep and journal path of each node that has raised an exception.
+        started: The first superstep of each node.
     """
 
     run: GraphRun
@@ -178,6 +179,18 @@ class _Invocation:
     channels: Mapping[str, Any]
     breakpoints: Mapping[str, Any]
     failures: list[tuple[int, bytes]] = dataclasses.field(default_factory=list)
+    started: dict[str, int] = dataclasses.field(default_factory=dict)
+
+    def identify(self, node: str, step: int, path: object) -> tuple[bytes, ...]:
+        """Note the start of a node, and return the identity of its call.
+
+        The node is not replayed if its input may have changed: after an edit has replaced an
+        earlier node, or a retry has repeated a failed node with success.
+        """
+        self.started.setdefault(node, step)
+        earlier = sorted(name for name, at in self.started.copy().items() if at < step)
+        failed = sorted(failure for at, failure in self.failures if at < step)
+        return node.encode(), repr((step, path, earlier)).encode(), *failed
 
     async def confirm(self, side: str, node: str, scope: Scope, calls: list[str]) -> None:
         """Ask a human whether to continue, if the graph stops "before" or "after" a node."""
@@ -209,9 +222,7 @@ class _Node(Runnable[Any, Any]):  # type: ignore[misc,unused-ignore]
         invocation: _Invocation = config["configurable"][_INVOCATION]
         run, name, inner = invocation.run, self._node, self._inner
         step, path = config["metadata"]["langgraph_step"], config["metadata"]["langgraph_path"]
-        # If a retry repeats a failed node and that node succeeds, later nodes are not replayed.
-        failed = sorted(failure for at, failure in invocation.failures if at < step)
-        identity = name.encode(), repr((step, path)).encode(), *failed
+        identity = invocation.identify(name, step, path)
         scope, stops = (invocation.scope.child(kind, *identity) for kind in (b"node", b"stops"))
         if name.endswith(_MIDDLEWARE_NODES):
             run.mark_auxiliary(scope)
