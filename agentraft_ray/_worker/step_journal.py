@@ -96,12 +96,18 @@ class EffectToolCall:
     """A model's call of a tool that is an effect. See `StepJournal.note_tool_call`.
 
     Attributes:
+        arguments: The model's arguments. They identify the call, because a framework may add
+            random defaults.
+        parameters: The names that the model can pass, or None if they are unknown. The function's
+            other parameters are the framework's own.
+        view: Converts the function's result to the result in the trace, if they differ.
         is_result_lost: Whether the call has returned None for an earlier execution of the effect,
             as it does after a human's confirmation.
     """
 
     arguments: Mapping[str, Any]
-    parameters: Collection[str]
+    parameters: Collection[str] | None = None
+    view: Callable[[Any], Any] | None = None
     is_result_lost: bool = False
 
 
@@ -274,16 +280,9 @@ class StepJournal:
             )
         return run_blocking(self._perform(scope, declared, args, kwargs))
 
-    def note_tool_call(
-        self, declared: DeclaredEffect, arguments: Mapping[str, Any], parameters: Collection[str]
-    ) -> EffectToolCall:
-        """Note that the next call of an effect in the current scope is a model's tool call.
-
-        The model's `arguments` then identify the call, because a framework may add random defaults.
-        The function's parameters other than the tool's `parameters` are the framework's own.
-        """
-        call = self._tool_calls[self.scope, declared] = EffectToolCall(arguments, parameters)
-        return call
+    def note_tool_call(self, declared: DeclaredEffect, call: EffectToolCall) -> None:
+        """Note that the next call of an effect in the current scope is a model's tool call."""
+        self._tool_calls[self.scope, declared] = call
 
     async def _perform(
         self,
@@ -295,10 +294,11 @@ class StepJournal:
         name = declared.name
         function, output_type = self._functions.get(declared) or self._describe(declared)
         given = without_contexts(bind_to(function.signature, args, kwargs))
-        # Copy the arguments, so that the caller cannot change them after the rules run.
         tool = self._tool_calls.pop((parent, declared), None)
-        if tool and tool.parameters and {*tool.parameters} <= function.signature.parameters.keys():
-            given = {key: value for key, value in given.items() if key in tool.parameters}
+        if tool and tool.parameters is not None:
+            injected = function.injected(tool.parameters) - tool.arguments.keys()
+            given = self._without(injected, given, declared)
+        # Copy the arguments, so that the caller cannot change them after the rules run.
         arguments = snapshot(given, declared.defaults)
         args, kwargs = function.replaced(args, kwargs, arguments)
         identity = self._identity(parent, declared, function, tool.arguments if tool else arguments)
@@ -309,7 +309,9 @@ class StepJournal:
             arguments=identity,
             output_type=output_type,
             passthrough=self.pauses,
-            trace=TraceSpec("effect", name, arguments.copy, received=checked.copy),
+            trace=TraceSpec(
+                "effect", name, arguments.copy, tool.view if tool else None, checked.copy
+            ),
         )
         key = digest_of_parts(b"declared", name.encode(), identity)[:16]
         effect = EffectSpec(
@@ -329,6 +331,20 @@ class StepJournal:
             return result
         # Raise outside the `except` block, so that the error's own cause and context stay intact.
         raise error
+
+    def _without(
+        self, injected: set[str], arguments: dict[str, Any], declared: DeclaredEffect
+    ) -> dict[str, Any]:
+        """Remove a framework's own arguments, or end the step if a rule or entity names one."""
+        if injected.isdisjoint(arguments):
+            return arguments
+        rest = {name: value for name, value in arguments.items() if name not in injected}
+        try:
+            declared.guard.check_parameters({declared.name: rest})
+        except InvalidConfig as error:
+            advice = "Pass an injected argument to an inner function, and declare that function"
+            self._reject(declared.name, f"{error} {advice}")
+        return rest
 
     def _declaration(self, fn: Callable[..., Any]) -> DeclaredEffect | None:
         """Return the declaration of a function, or end the step for an undecorated original."""

@@ -20,12 +20,13 @@ from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._worker.effects.arguments import spelled_like
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.questions import approval_text, checked_question
 from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
-from agentraft_ray._worker.step_journal import journal_of
+from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import Schema, by_name, normalized
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
@@ -97,13 +98,21 @@ class AgentToolCall:
         """The arguments by name, in the form that equal calls share, with their defaults."""
         return {**self.defaults, **by_name(normalized(self.arguments, self.schema))}
 
+    def identifying(self) -> Mapping[str, Any]:
+        """Return the arguments that identify the call as an effect."""
+        given, received = self.normalized, self.received()
+        if given and len(received) == 1 and received.keys().isdisjoint(given):
+            # PydanticAI offers the fields of a function's only parameter to the model.
+            given = dict.fromkeys(received, normalized(self.arguments, self.schema))
+        return by_name(spelled_like(given, received))
+
     def received(self) -> Mapping[str, Any]:
         """Return the arguments as the tool's function receives them, by which rules find a call."""
         if self.validated is not None:
             return self.validated
         arguments, function = self.normalized, function_of(self.tool)
         for name, kind in _parameter_types(function).items() if is_routine(function) else ():
-            with suppress(KeyError, ValueError):  # The tool rejects invalid arguments itself.
+            with suppress(Exception):  # The tool rejects invalid arguments itself.
                 arguments[name] = kind.validate_python(arguments[name])
         return arguments
 
@@ -219,8 +228,6 @@ class AgentRun:
     async def run_tool(self, call: AgentToolCall, work: Work) -> Any:
         """Return the result of a tool call, from the journal or from `work`.
 
-        If only the receipt of an effect is left, the result is the value of `call.view`.
-
         Raises:
             ToolFailed: `work` has raised it, or the call was blocked or is a repeat.
             ToolPaused: `work` has raised it.
@@ -230,9 +237,8 @@ class AgentRun:
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
         if (declared := self._declaration(call)) is not None:
-            noted = self.journal.note_tool_call(
-                declared, call.normalized, call.schema.get("properties", {})
-            )
+            noted = EffectToolCall(call.identifying(), call.schema.get("properties"))
+            self.journal.note_tool_call(declared, noted)
             result = await work()
             # A model that sees None would take the action for failed, and repeat it.
             return LOST_RESULT if noted.is_result_lost else result
@@ -242,7 +248,7 @@ class AgentRun:
 
         async def effect(**_: Any) -> Any:
             results.append(await work())
-            return call.view(results[-1])
+            return self.codec.pack(results[-1], call.view)
 
         guard, is_repeatable = self._guard, call.name in self.options.repeatable
         if guard.lists(call.name):
@@ -253,13 +259,15 @@ class AgentRun:
             guard = Guard()
         function = for_this_thread(effect)
         declared = DeclaredEffect(guard, call.name, function, call.defaults, is_repeatable)
-        self.journal.note_tool_call(declared, call.normalized, ())
+        self.journal.note_tool_call(declared, EffectToolCall(call.identifying(), view=shown_part))
         arguments = call.normalized
         if call.validated is not None:  # A hook may have changed the arguments.
             given = to_jsonable_python(call.validated, fallback=str)
             arguments = replace(call, arguments=given).normalized
         receipt = await awaited(self.journal.perform(declared, (), arguments))
-        return results[-1] if results else LOST_RESULT if receipt is None else receipt
+        if results:
+            return results[-1]
+        return LOST_RESULT if receipt is None else self.codec.unpack(receipt, call.view)
 
     async def record(
         self, call: AgentToolCall, work: Work, passthrough: tuple[type[BaseException], ...] = ()

@@ -10,8 +10,11 @@ import sys
 import uuid
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
 from pydantic import BaseModel, Field
@@ -27,7 +30,7 @@ from agentraft_ray import (
     agents,
     wrap,
 )
-from agentraft_ray.errors import ActionBlocked, InvalidConfig
+from agentraft_ray.errors import ActionBlocked, EffectRepeated, InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay
 from agentraft_ray.testing._crashes import CrashingHost
@@ -728,3 +731,67 @@ async def test_log_lines_omit_the_arguments_of_an_approval(
         assert "7.0625" in str((await coordinator.run(TASK)).to_dict())
     assert line in caplog.text
     assert "7.0625" not in caplog.text
+
+
+class Currency(Enum):
+    EUR = "EUR"
+
+
+class Line(BaseModel):
+    price: Decimal
+    tags: list[str] = Field(default_factory=list)
+
+
+async def repeats_in_code(framework: str, function: Any, given: Any, *arguments: Any) -> bool:
+    """Return True if a later step's call of an effect counts as a repeat of a model's call."""
+    effect = Guard().effect(function)
+
+    async def code(_: Any) -> bool:
+        try:
+            await effect(*arguments)
+        except EffectRepeated:
+            return True
+        return False
+
+    agent = step_for(framework, Model([("refund", given)]), [effect], None)
+    pipeline = Pipeline([Step("agent", agent), Step("code", code)])
+    async with wrap(pipeline, store="memory", verifier=CallableVerifier(lambda _: True)) as runs:
+        result = await runs.run(TASK)
+    assert result.success, result.error
+    assert result.effects[0].step == "agent"
+    return bool(result.output)
+
+
+@each_framework
+@pytest.mark.parametrize(
+    ("kind", "given", "value", "is_equal"),
+    [
+        (Decimal, 50.1, Decimal("50.10"), True),
+        (Decimal, "50.00", Decimal(50), True),
+        (Decimal, "0.1", Decimal("0.1" + "0" * 30 + "1"), False),
+        (str, "50.00", "50", False),
+        (datetime, "2026-01-02T10:00:00+00:00", datetime(2026, 1, 2, 10, tzinfo=UTC), True),
+        (Annotated[Line, "The line"], {"price": 5}, Line(price=5), True),
+        (list[Line], [{"price": "5"}], [Line(price=5)], True),
+        (list[Line], [{"price": 5, "tags": []}], [Line(price=5)], True),
+        (list[Line], [{"price": 5, "tags": ["gift"]}], [Line(price=5)], False),
+    ],
+)
+async def test_model_and_code_identify_an_effect_alike(
+    framework: str, kind: Any, given: Any, value: Any, is_equal: bool
+) -> None:
+    async def refund(
+        item: Any, currency: Currency = Currency.EUR, fee: Decimal = Decimal(0)
+    ) -> str:
+        """Refund an item."""
+        return "paid"
+
+    refund.__annotations__["item"] = kind
+    assert await repeats_in_code(framework, refund, {"item": given}, value) is is_equal
+
+
+async def test_record_whose_fields_are_the_tool_parameters_identifies_an_effect() -> None:
+    async def refund(line: Line) -> str:
+        return "paid"
+
+    assert await repeats_in_code("pydantic_ai", refund, {"price": 5}, Line(price=5))

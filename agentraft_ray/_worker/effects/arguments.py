@@ -6,7 +6,8 @@ import dataclasses
 import datetime as dt
 import inspect
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
 from typing import Any
@@ -32,8 +33,10 @@ _CONTEXTS = {
     "strands": ("Agent", "ToolContext"),
     "workflows": ("Context",),
 }
-_CONTAINERS = {"Dict", "List", "Mapping", "None", "Optional", "Sequence"}
+_CONTAINERS = {"Annotated", "Dict", "List", "Mapping", "None", "Optional", "Sequence"}
+_METADATA = re.compile(r""", (['"]|[\w.]+\().*""")  # A description or `Field` in `Annotated`.
 _SCALARS = frozenset({str, int, bool, type(None)})
+_PARSED = UUID | Decimal | dt.date | dt.time
 _MAX_EXACT_FLOAT = 2**53
 
 
@@ -44,6 +47,11 @@ class EffectFunction:
         self.signature = inspect.signature(function)
         self.annotations = own_annotations(function)
         self.is_method = next(iter(self.signature.parameters), "") == "self"
+
+    def injected(self, offered: Collection[str]) -> set[str]:
+        """Return the parameters that a framework supplies, if it offers the others to a model."""
+        names = self.signature.parameters.keys()
+        return names - offered if names >= {*offered} else set()
 
     def replaced(
         self, args: tuple[Any, ...], kwargs: Mapping[str, Any], values: Mapping[str, Any]
@@ -90,7 +98,53 @@ def identifying(
     return {
         name: value if type(value) in _SCALARS else _as_json(value, str(annotations.get(name)))
         for name, value in arguments.items()
-        if name not in defaults or not is_same(value, defaults[name])
+        if name not in defaults or not _is_default(value, defaults[name])
+    }
+
+
+def _is_default(value: Any, default: Any) -> bool:
+    # A model passes these types as JSON data.
+    is_converted = isinstance(default, Enum | tuple)
+    return is_same(value, default) or (is_converted and is_same(value, _as_json(default, "")))
+
+
+def spelled_like(given: Any, validated: Any) -> Any:
+    """Return a model's JSON data in the form that `identifying` finds equal to a call from code.
+
+    Only the types of `validated` are used, because a default factory or a validator can return
+    another value in each call.
+    """
+    if isinstance(validated, _PARSED):
+        with suppress(msgspec.ValidationError):
+            return msgspec.convert(given, type(validated))
+    if isinstance(given, list) and isinstance(validated, list | tuple):
+        return [*map(spelled_like, given, validated), *given[len(validated) :]]
+    if not isinstance(given, dict):
+        return given
+    fields, defaults = _fields_of(validated) or (validated, {})
+    if not isinstance(fields, Mapping):
+        return given
+    typed = {name: spelled_like(item, fields.get(name)) for name, item in given.items()}
+    return {
+        name: item
+        for name, item in typed.items()
+        if name not in defaults or not _is_default(item, defaults[name])
+    }
+
+
+def _fields_of(value: Any) -> tuple[dict[str, Any], dict[str, Any]] | None:
+    """Return the values and defaults of a dataclass's or model's fields, or else None."""
+    declared: Mapping[str, Any]
+    if dataclasses.is_dataclass(value):
+        declared = {field.name: field for field in dataclasses.fields(value)}
+        values = {name: getattr(value, name) for name in declared}
+    elif hasattr(value, "model_fields_set"):
+        declared, values = type(value).model_fields, dict(value)
+    else:
+        return None
+    return values, {
+        name: field.default_factory() if field.default_factory in (list, dict) else field.default
+        for name, field in declared.items()
     }
 
 
@@ -98,21 +152,17 @@ def _record(
     kind: type, fields: Mapping[str, Any], defaults: Mapping[str, Any], annotation: str
 ) -> Any:
     data = identifying(fields, defaults, own_annotations(kind))
-    names = set(re.findall(r"\b[A-Z]\w*\b(?!\.)", annotation)) - _CONTAINERS
+    names = set(re.findall(r"\b[A-Z]\w*\b(?!\.)", _METADATA.sub("", annotation))) - _CONTAINERS
     return data if names == {kind.__name__} else {kind.__name__: data}
 
 
 def _as_json(value: Any, annotation: str) -> Any:
-    if isinstance(value, Enum | UUID | Decimal | dt.date | dt.time):
+    if isinstance(value, Decimal) and value.is_finite() and Decimal(str(float(value))) == value:
+        value = float(value)  # 50, 50.0 and 50.00 are one amount.
+    elif isinstance(value, Enum | _PARSED):
         value = msgspec.to_builtins(value)
-    elif dataclasses.is_dataclass(value):
-        defaults = {field.name: field.default for field in dataclasses.fields(value)}
-        return _record(
-            type(value), {name: getattr(value, name) for name in defaults}, defaults, annotation
-        )
-    elif hasattr(value, "model_fields_set"):
-        defaults = {name: field.default for name, field in type(value).model_fields.items()}
-        return _record(type(value), dict(value), defaults, annotation)
+    elif (record := _fields_of(value)) is not None:
+        return _record(type(value), *record, annotation)
     if isinstance(value, dict):
         return {key: _as_json(item, annotation) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -72,10 +72,15 @@ async def run_tool(
         return (
             str(error) if call_id is None else _message(tool, call_id, str(error), status="error")
         )
-    is_complete = isinstance(result, ToolMessage | Command) or (
-        isinstance(result, list) and any(isinstance(item, ToolMessage | Command) for item in result)
-    )
-    if call_id is None or is_complete:
+    if call_id is None:
+        return result
+    parts = result if isinstance(result, list) else [result]
+    if any(isinstance(part, ToolMessage | Command) for part in parts):
+        replies = [
+            item for part in parts for item in _messages_of(part) if isinstance(item, ToolMessage)
+        ]
+        if replies and all(reply.tool_call_id != call_id for reply in replies):
+            replies[-1].tool_call_id = call_id  # An effect's receipt answers an earlier call.
         return result
     return _message(tool, call_id, result if isinstance(result, str) else as_json(result))
 
@@ -108,11 +113,17 @@ def _schema_of(tool: BaseTool) -> dict[str, Any]:
     return {**model_json_schema(declared), "additionalProperties": takes_others}
 
 
+def _messages_of(result: Any) -> list[Any]:
+    """Return the messages that a `Command` adds, or any other result as the only item."""
+    if not isinstance(result, Command):
+        return [result]
+    messages = result.update.get("messages") if isinstance(result.update, dict) else None
+    return messages if isinstance(messages, list) else []
+
+
 def _view(result: Any) -> Any:
     """Return the part of a tool's result that the model sees."""
-    if isinstance(result, Command):
-        messages = result.update.get("messages") if isinstance(result.update, dict) else None
-        result = messages[-1] if isinstance(messages, list) and messages else None
+    result = next(reversed(_messages_of(result)), None)
     if isinstance(result, ToolMessage):
         return result.content
     return plain_or(result, lambda value: to_jsonable_python(value, fallback=str))

@@ -10,6 +10,7 @@ from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.agents._recorded.calls import on_host
 from agentraft_ray.agents._recorded.matching import OPENING
+from agentraft_ray.agents._results import shown_part
 
 _MAX_RECEIPT_CHARS = 2_000
 
@@ -50,7 +51,7 @@ def describe_effects(records: Sequence[CallRecorded]) -> str:
         elif record.error is not None:
             outcome = f"outcome unknown ({record.error.message})"
         else:
-            outcome = as_json(decode_output(record.output.data))
+            outcome = as_json(shown_part(decode_output(record.output.data)))
         is_long = len(outcome) > _MAX_RECEIPT_CHARS
         lines.append(f"- {record.name}: {outcome[:_MAX_RECEIPT_CHARS]}" + " [truncated]" * is_long)
     return "\n".join(lines)

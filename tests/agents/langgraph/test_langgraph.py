@@ -16,7 +16,7 @@ from typing import Annotated, Any, TypedDict
 import httpx2
 import numpy as np
 import pytest
-from langchain.agents import create_agent
+from langchain.agents import AgentState, create_agent
 from langchain.agents.middleware import (
     HumanInTheLoopMiddleware,
     ModelCallLimitMiddleware,
@@ -29,6 +29,7 @@ from langchain.agents.structured_output import ProviderStrategy, ToolStrategy
 from langchain.tools import ToolRuntime
 from langchain_core.language_models.fake_chat_models import GenericFakeChatModel
 from langchain_core.messages import AIMessage, HumanMessage, RemoveMessage, ToolMessage
+from langchain_core.runnables import RunnableConfig
 from langchain_core.tools import ToolException, tool
 from langchain_openai import ChatOpenAI
 from langgraph.cache.memory import InMemoryCache
@@ -37,7 +38,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from langgraph.errors import GraphInterrupt, NodeError
 from langgraph.func import entrypoint
 from langgraph.graph import END, START, MessagesState, StateGraph
-from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.prebuilt import InjectedState, ToolNode, tools_condition
 from langgraph.runtime import Runtime
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import CachePolicy, Command, Interrupt, RetryPolicy, Send, interrupt
@@ -46,6 +47,7 @@ from pydantic import BaseModel, field_validator
 
 from agentraft_ray import (
     ErrorType,
+    Guard,
     Pipeline,
     Price,
     RunResult,
@@ -56,6 +58,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.agents import current_step, langgraph
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing._wire_formats import parse_request
@@ -1127,3 +1130,92 @@ async def test_prompt_function_may_be_async(provider: Provider) -> None:
 
     await run(langgraph(create_agent(provider.model("main", DONE)), prompt=prompt))
     assert provider.requests[0][-1] == "HELLO"
+
+
+# --- effects that read and update the state ---
+
+
+class Trip(AgentState[Any]):
+    user: str
+    booking: str
+
+
+def booking_step(provider: Provider, *, is_declared: bool) -> Any:
+    async def book(hotel: str, runtime: ToolRuntime) -> Command[Any]:
+        """Book a hotel."""
+        actions.append(hotel)
+        message = ToolMessage("booked", tool_call_id=runtime.tool_call_id)
+        return Command(update={"booking": "B-1", "messages": [message]})
+
+    model = provider.model("main", calls("book", {"hotel": "Ritz"}), DONE)
+    agent = create_agent(model, [Guard().effect(book) if is_declared else book], state_schema=Trip)
+    return langgraph(agent, output="booking", effects=[] if is_declared else ["book"])
+
+
+@pytest.mark.slow
+async def test_update_of_a_named_effect_survives_a_crash(provider: Provider) -> None:
+    result = await check_exact(booking_step(provider, is_declared=False))
+    assert (result.output, result.effects[0].result) == ("B-1", "booked")
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+async def test_receipt_updates_the_state_of_a_fork(provider: Provider, is_declared: bool) -> None:
+    provider.faults[3] = Reply(tools=(("book", {"hotel": "Ritz"}),), call_ids=("another",))
+    async with coordinator_of(booking_step(provider, is_declared=is_declared))("memory") as runs:
+        await runs.run(Task("Work.", id="trip"))
+        result = await runs.resume(await runs.fork("trip", "agent"))
+    assert (result.output, actions) == ("B-1", ["Ritz"]), result.error
+    assert is_declared or provider.requests[2][0].endswith(': "booked"')
+
+
+async def test_rule_about_an_injected_argument_fails_the_step(provider: Provider) -> None:
+    guard = Guard()
+
+    @guard.effect
+    def book(hotel: str, user: Annotated[str, InjectedState("user")] = "") -> None:
+        """Book a hotel."""
+        actions.append(user)
+
+    @guard.before(book)
+    def is_welcome(user: str) -> bool:
+        return user != "banned"
+
+    model = provider.model("main", calls("book", {"hotel": "Ritz"}), DONE)
+    agent = create_agent(model, [book], state_schema=Trip)
+    result = await run(langgraph(agent, prompt=lambda _: {"messages": ["Go"], "user": "banned"}))
+    assert actions == []
+    assert_final(result, "parameters of 'book' (hotel), got ['user']")
+
+
+async def test_config_is_not_recorded_as_an_argument(provider: Provider) -> None:
+    @Guard().effect
+    def close_ticket(config: RunnableConfig) -> str:
+        """Close the ticket."""
+        return "closed"
+
+    model = provider.model("main", calls("close_ticket", {}), DONE)
+    result = await run(langgraph(create_agent(model, [close_ticket])))
+    assert [effect.arguments for effect in result.effects] == [{}]
+
+
+@pytest.mark.slow
+async def test_nodes_after_a_renamed_node_run_again(caplog: pytest.LogCaptureFixture) -> None:
+    plans, store = itertools.count(1), InMemoryCheckpointStore()
+
+    def coordinator(first: str) -> Any:
+        nodes = [
+            (first, lambda _: {"value": next(plans)}),
+            ("draft", lambda state: {"log": [state["value"]]}),
+            ("review", lambda state: {"log": [str(interrupt("Send it?"))]}),
+        ]
+        graph = StateGraph(State).add_sequence(nodes).add_edge(START, first).compile()
+        return coordinator_of(step_of(graph))(store)
+
+    async with coordinator("plan") as runs:
+        await runs.run(Task("Work.", id="r"))
+        await runs.answer("r", "first answer")
+    async with coordinator("make_plan") as runs:
+        assert (await runs.resume("r")).status == "waiting"
+        await runs.answer("r", "second answer")
+        assert (await runs.resume("r")).output == {"value": 2, "log": [2, "second answer"]}
+    caplog.clear()  # This replay is not exact.
