@@ -42,6 +42,7 @@ from tests.conformance.agents import AgentSpec, Kit
 Call = tuple[str, dict[str, Any]]
 TASK = Task("Please refund my order", id="r")
 DESK = str(Path(__file__).with_name("mcp_desk.py"))
+WITH_AGENT_TOOLS = ("openai_agents", "strands")  # The others run a sub-agent in a function.
 
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)
 
@@ -246,13 +247,14 @@ async def run(step: StepFunction) -> RunResult:
 async def test_blocked_call_returns_to_the_model_and_is_replayed(
     framework: str, delegates: bool
 ) -> None:
-    shop, trace = Shop(*["delegate"] * delegates), list[Any]()
+    guards_delegate = delegates and framework not in WITH_AGENT_TOOLS
+    shop, trace = Shop(*["delegate"] * guards_delegate), list[Any]()
     # Each framework converts the text before the rule compares it.
     turns = (refunds("150"), refunds("100"), refunds("100"))
     model = (
         Model([("delegate", {"input": "delegated"})], inner=turns) if delegates else Model(*turns)
     )
-    if delegates:
+    if guards_delegate:
         shop.guard.before("delegate", lambda **arguments: arguments["input"] == "delegated")
     step = step_for(framework, model, [shop.refund], shop.guard, delegates=delegates)
     if delegates:
@@ -272,7 +274,7 @@ async def test_blocked_call_returns_to_the_model_and_is_replayed(
         1,
     )
     assert "This call of refund did not run" in result.output
-    assert trace == [("delegate", "succeeded")] * delegates + [
+    assert trace == [("delegate", "succeeded")] * guards_delegate + [
         ("refund", "blocked"),
         ("refund", "succeeded"),
         ("refund", "succeeded"),
@@ -731,6 +733,15 @@ async def test_log_lines_omit_the_arguments_of_an_approval(
         assert "7.0625" in str((await coordinator.run(TASK)).to_dict())
     assert line in caplog.text
     assert "7.0625" not in caplog.text
+
+
+@pytest.mark.parametrize("framework", WITH_AGENT_TOOLS)
+async def test_sub_agent_cannot_be_an_effect(framework: str) -> None:
+    shop = Shop("delegate")
+    model = Model([("delegate", {"input": "delegated"})], inner=(refunds(5),))
+    result = await run(step_for(framework, model, [shop.refund], shop.guard, delegates=True))
+    assert "An effect must not be a sub-agent" in str(result.error)
+    assert shop.paid == []
 
 
 class Currency(Enum):

@@ -42,7 +42,8 @@ async def test_grounding_rejects_invented_value_echoed_by_tool_or_hint() -> None
         provider = OpenAIProvider(base_url=server.base_url("openai"), api_key="key")
         agent = Agent(OpenAIChatModel("any", provider=provider), tools=[pay])
         step = Step("agent", pydantic_ai(agent), verifier=GroundingVerifier())
-        result = await wrap(Pipeline([step]), store="memory").run(Task("Pay the bill"))
+        async with provider.client:
+            result = await wrap(Pipeline([step]), store="memory").run(Task("Pay the bill"))
     assert result.status == "failed"
     assert '"69.08 EUR"' in str(result.error)
 
