@@ -34,6 +34,7 @@ from strands.types.agent import Limits
 from strands.types.exceptions import ContextWindowOverflowException, EventLoopException
 from strands.vended_interventions.hitl import HumanInTheLoop
 
+from agentraft_ray._providers.responses.converse import text_of
 from agentraft_ray._util.blocking import awaited, user_threads
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._worker.journal.answers import HumanAnswer
@@ -329,7 +330,7 @@ class _Hooks:
         if error is not None or result["status"] == "error":
             if str(error).startswith("Validation failed for input parameters"):
                 error = EffectNotPerformed()
-            raise ToolFailed(_text_of(result["content"]) or as_json(result["content"])) from error
+            raise ToolFailed(text_of(result["content"]) or as_json(result["content"])) from error
         del result["toolUseId"]
         match result:
             case {"status": "success", "content": [{"text": text}]} if len(result) == 2:
@@ -393,7 +394,7 @@ async def _invoke(
 
 
 def _output(result: AgentResult, *, is_denied: bool) -> Any:
-    reason, text = result.stop_reason, _text_of(result.message.get("content", ()))
+    reason, text = result.stop_reason, text_of(result.message.get("content", ()))
     if reason.startswith("limit_"):
         raise NonRetryableError(
             f"The agent reached its limit on {reason.removeprefix('limit_')}. Increase it with "
@@ -402,12 +403,6 @@ def _output(result: AgentResult, *, is_denied: bool) -> Any:
     if is_denied or reason == "cancelled":
         raise NonRetryableError(f"A hook or tool cancelled the agent's request: {text}")
     return text if result.structured_output is None else result.structured_output
-
-
-def _text_of(blocks: Collection[Any]) -> str:
-    """Join the text of content blocks. With citations, one sentence has several blocks."""
-    parts = (block.get("citationsContent", {}).get("content", [block]) for block in blocks)
-    return "".join(item.get("text", "") for part in parts for item in part)
 
 
 def _view(result: Any) -> Any:

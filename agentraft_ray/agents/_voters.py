@@ -11,9 +11,6 @@ _PROVIDER_OF_CLASS = {
     "AnthropicModel": "anthropic",
     "BedrockConverseModel": "bedrock",
     "BedrockModel": "bedrock",
-    "ChatAnthropic": "anthropic",
-    "ChatBedrockConverse": "bedrock",
-    "ChatOpenAI": "openai",
     "OpenAIChatCompletionsModel": "openai",
     "OpenAIChatModel": "openai",
     "OpenAIModel": "openai",
@@ -33,13 +30,13 @@ def can_call(model: object, voter: str) -> bool:
     return provider is not None and split_voter(voter)[0] in ("", provider)
 
 
-def new_name(model: object, name: str, voter: str | None, advice: str) -> str | None:
+def new_name(model: object, name: str, voter: str, advice: str) -> str | None:
     """Return the name that a copy of `model` needs, or None if `model` is already the voter.
 
     Raises:
         NonRetryableError: The model's client cannot call the voter.
     """
-    if voter is None or voter == name or voter.endswith(f":{name}"):
+    if voter == name or voter.endswith(f":{name}"):
         return None
     if not can_call(model, voter):
         raise NonRetryableError(

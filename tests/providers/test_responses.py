@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from contextlib import closing
 from dataclasses import replace
 from functools import cache
@@ -242,8 +241,7 @@ def test_invoke_model_body(body: dict[str, Any]) -> None:
 def test_invoke_model_stream() -> None:
     metrics = {"amazon-bedrock-invocationMetrics": {"inputTokenCount": 9, "outputTokenCount": 2}}
     chunks = [{"generation": "No"}, {"generation": "on.", "stop_reason": "stop", **metrics}]
-    events = [{"chunk": {"bytes": json.dumps(chunk).encode()}} for chunk in chunks]
-    response = read_stream("invoke_model", events)
+    response = read_stream("invoke_model", chunks)
     assert (response.text, response.is_complete, response.usage.input_tokens) == ("Noon.", True, 9)
 
 

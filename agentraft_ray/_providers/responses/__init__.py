@@ -1,4 +1,4 @@
-"""The interpretation of model responses, shared by adapters, direct SDK calls and judges.
+"""The interpretation of model responses, shared by the HTTP hook, `llm` and judges.
 
 The input is plain data with the provider's field names: decoded JSON, the result of a boto3 call,
 or `model_dump(by_alias=True)` of an SDK object. It is never changed. Data of an unexpected shape
@@ -48,7 +48,7 @@ __all__ = [
 ]
 
 Wire = Literal["openai_chat", "openai_responses", "anthropic", "converse", "invoke_model", "gemini"]
-"""A wire format. "invoke_model" takes the decoded body, or the events as boto3 yields them."""
+"""A wire format. "invoke_model" takes the decoded body, or the decoded chunks."""
 
 _FORMATS: dict[Wire, tuple[Callable[[Json], ModelResponse], Callable[[], Assembler]]] = {
     "openai_chat": (openai.read_chat, openai.ChatStream),

@@ -113,7 +113,7 @@ def error_of(event: Json) -> ResponseError | None:
 
 
 class ConverseStream:
-    """The events of ConverseStream. Strands uses them for all providers, without block indexes."""
+    """The events of ConverseStream."""
 
     def __init__(self) -> None:
         self._body: dict[str, Any] = {}
@@ -130,25 +130,17 @@ class ConverseStream:
             if "text" in delta:
                 self._texts.append(delta["text"] or "")
             elif "toolUse" in delta or "toolResult" in delta:
-                index = part.get("contentBlockIndex")
-                if index not in self._open:
-                    self._start(index, delta)
-                self._open[index].append(delta)
+                self._open[part.get("contentBlockIndex")].append(delta)
             elif "reasoningContent" in delta:
                 self._has_thinking = True
         elif part := event.get("contentBlockStart"):
             if part.get("start"):
-                self._start(part.get("contentBlockIndex"), part["start"])
-        elif "contentBlockStop" in event:
-            self._open.pop(event["contentBlockStop"].get("contentBlockIndex"), None)
+                deltas = self._open[part.get("contentBlockIndex")] = []
+                self._blocks.append((part["start"], deltas))
         elif part := event.get("messageStop") or event.get("metadata"):
             self._body.update(part)
         else:
             self._error = self._error or error_of(event)
-
-    def _start(self, index: int | None, start: Json) -> None:
-        self._open[index] = []
-        self._blocks.append((start, self._open[index]))
 
     def response(self) -> ModelResponse:
         """Return the meaning of the events so far."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
 from typing import Any
 
@@ -93,7 +92,7 @@ class _TextStream:
 
 
 class InvokeModelStream:
-    """The events of InvokeModelWithResponseStream, or their decoded chunks."""
+    """The decoded chunks and the errors of InvokeModelWithResponseStream."""
 
     def __init__(self) -> None:
         self._vendor: Assembler | None = None
@@ -105,17 +104,16 @@ class InvokeModelStream:
         if error := converse.error_of(event):
             self._error = error
             return
-        chunk = json.loads(event["chunk"]["bytes"]) if "chunk" in event else event
-        if _METRICS in chunk:
-            self._added[_METRICS] = chunk[_METRICS]
-        if _TRACE in chunk:
-            self._added[_TRACE].append(chunk[_TRACE])
-        if chunk.get(_ACTION) == "INTERVENED":
+        if _METRICS in event:
+            self._added[_METRICS] = event[_METRICS]
+        if _TRACE in event:
+            self._added[_TRACE].append(event[_TRACE])
+        if event.get(_ACTION) == "INTERVENED":
             self._added[_ACTION] = "INTERVENED"
-        if "metadata" in chunk:
-            chunk = {**chunk, "metadata": _with_converse_usage(chunk["metadata"])}
-        self._vendor = self._vendor or _assembler(chunk)
-        self._vendor.feed(chunk)
+        if "metadata" in event:
+            event = {**event, "metadata": _with_converse_usage(event["metadata"])}
+        self._vendor = self._vendor or _assembler(event)
+        self._vendor.feed(event)
 
     def response(self) -> ModelResponse:
         """Return the meaning of the events so far."""
