@@ -16,7 +16,6 @@ from agentraft_ray._protocol.journal import CLARIFICATION
 from agentraft_ray._protocol.messages import AskQuestion, CallEvent, Replay
 from agentraft_ray._protocol.records import (
     CallDetails,
-    CallRecorded,
     GuardCheck,
     GuardVerdict,
     Question,
@@ -140,6 +139,7 @@ class StepJournal:
         restriction: str = "",
     ) -> None:
         self.execution = execution
+        self.host = execution.host
         self.replay = replay
         self.feedback = replay.feedback
         self._root = root
@@ -526,16 +526,14 @@ class StepJournal:
             self.execution.interrupt(AskQuestion(question_id, question))
         return self._clarifications[question_id] == "yes"
 
-    def skip_to(self, path: bytes, within: Scope) -> Any:
+    async def skip_to(self, path: bytes, within: Scope) -> None:
         """Deliver the recorded outcome at `path` ahead of the earlier outcomes in `within`.
 
         Use this if an agent framework needs that outcome first, then restarts its own code
         and only then requests the earlier outcomes.
         """
         self.history.note_replay(within.path)
-        return self.execution.host.enter(
-            lambda bridge: bridge.on_host(self.execution.skip_to(path, within.path))
-        )
+        await self.host.run(self.execution.skip_to(path, within.path))
 
     @property
     def has_earlier_effects(self) -> bool:
@@ -544,19 +542,6 @@ class StepJournal:
         A rollback, a fork or a retry with ``fresh=True`` removes effects from the journal.
         """
         return bool(self.history.earlier)
-
-    async def earlier_effects(self, bridge: Bridge) -> list[CallRecorded]:
-        """Return the latest record of each effect that was removed from the step's journal."""
-        if self._ctx.keys_of:  # A fork has copied only its origin's effects so far.
-            await bridge.on_host(self.history.ledger())
-        return [
-            await bridge.on_host(self.execution.read(effect.position))
-            for effect in self.history.earlier
-        ]
-
-    def note_shown(self, effects: Sequence[CallRecorded]) -> None:
-        """Record that the step's model is told about these results of `earlier_effects`."""
-        self.execution.host.loop.call_soon_threadsafe(self.history.note_shown, effects)
 
     def _start(self, kind: Callable[..., StepCall], scope: Scope, spec: CallSpec) -> Any:
         execution = self.execution

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable, Collection
 from typing import Any
 
 from agentraft_ray import Guard, StepContext
-from agentraft_ray._util.blocking import awaited
 from agentraft_ray.agents._agent_run import AgentRun, AgentToolCall, ToolFailed
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.hints import describe_effects
@@ -44,6 +43,5 @@ async def call_tool(
 async def show_earlier_effects(run: AgentRun) -> str:
     """Return the text that a model's first request would receive."""
     journal = run.journal
-    effects = await awaited(journal.execution.host.enter(journal.earlier_effects))
-    journal.note_shown(effects)
+    effects = await journal.host.run(journal.history.show_earlier())
     return describe_effects(effects) if effects else ""

@@ -151,13 +151,17 @@ class EffectHistory:
                 self.ids.reserve(effect.id, effect.path)
         return bool(inside)
 
-    def note_shown(self, effects: Sequence[CallRecorded]) -> None:
-        """Record that the step's model sees earlier effects."""
+    async def show_earlier(self) -> list[CallRecorded]:
+        """Return the latest records of the `earlier` effects, and log that a model sees them."""
+        if self._execution.host.ctx.keys_of:  # A fork has copied only its origin's effects so far.
+            await self.ledger()
+        effects = [await self._execution.read(effect.position) for effect in self.earlier]
         for record in effects:
             known = self.known.get(record.id)
             if known and not known.is_accounted_for and record.id not in self._excused:
                 self._excused.add(record.id)
                 self._mark(record.id, "shown", record.public_name)
+        return effects
 
     def note_end(self, event: CallEvent | CallRecorded) -> None:
         """Note the end of an execution of an effect."""

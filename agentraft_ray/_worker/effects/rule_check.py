@@ -130,7 +130,7 @@ class RuleCheck:
         if not self._guard.needs_trace(self._tool):
             trace = GuardTrace(call, (), ctx.task)
         else:
-            calls = await execution.host.enter(lambda bridge: bridge.on_host(execution.trace()))
+            calls = await execution.host.run(execution.trace())
             root = None if ledger.root_task is None else task_copy(ledger.root_task)
             trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx), root_task=root)
         with assigned(current_scope, self._gate.fresh_scope(self._call.scope)):

@@ -11,7 +11,7 @@ import concurrent.futures
 import inspect
 import queue
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._protocol.run import EFFECT_GRACE_S
 from agentraft_ray._util.blocking import awaited, is_async, run_blocking
+from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.lending import lenders, waits_for_run
 from agentraft_ray.checkpoint._log.sanitize import described
@@ -83,13 +84,15 @@ class HostLoop:
         Return an awaitable if the thread has a running event loop. Otherwise, block and return the
         result.
         """
-        try:
-            running = asyncio.get_running_loop()
-        except RuntimeError:
-            running = None
-        if running is None:
+        if not has_event_loop():
             return run_blocking(work(_ThreadBridge(self)))
+        running = asyncio.get_running_loop()
         return work(Bridge(self) if running is self.loop else _OtherLoopBridge(self, running))
+
+    async def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run `work` on the host's event loop. In a thread without an event loop, this blocks."""
+        result: T = await awaited(self.enter(lambda bridge: bridge.on_host(work)))
+        return result
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Schedule `work` on the host's event loop from another thread.
@@ -332,7 +335,7 @@ class _ThreadBridge(_RemoteBridge):
         if not inspect.isawaitable(output):
             return output
         # A wrapper that is cancelled before it starts would not close a coroutine inside it.
-        work = output if inspect.iscoroutine(output) else _awaited(output)
+        work = output if inspect.iscoroutine(output) else awaited(output)
         return _result(self._host.submit(work), until)
 
 
@@ -344,7 +347,3 @@ def _result(done: concurrent.futures.Future[T], until: float | None) -> T:
     except TimeoutError:
         done.cancel()
         raise
-
-
-async def _awaited(work: Awaitable[T]) -> T:
-    return await work

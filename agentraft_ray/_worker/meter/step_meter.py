@@ -197,11 +197,7 @@ class _Permit:
         execution = journal.execution
         if execution.is_closed:
             raise AttemptOver
-        waiting = execution.host.enter(
-            lambda bridge: bridge.on_host(execution.budget.report_releases())
-        )
-        if waiting is not None:
-            await waiting
+        await execution.host.run(execution.budget.report_releases())
 
     async def _reserve(self, journal: StepJournal, *, may_queue: bool) -> None:
         execution = journal.execution
@@ -214,11 +210,7 @@ class _Permit:
             execution.budget.check_now(least)
             return
         quote = self._quote = execution.budget.quote(least, self.most, may_queue=may_queue)
-        waiting = execution.host.enter(
-            lambda bridge: bridge.on_host(execution.budget.reserve(quote))
-        )
-        if waiting is not None:
-            await waiting
+        await execution.host.run(execution.budget.reserve(quote))
 
     def sending(self) -> AbstractContextManager[None]:
         return self._limited.active()

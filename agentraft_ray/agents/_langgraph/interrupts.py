@@ -86,7 +86,7 @@ async def with_interrupts(
         identity = b"interrupt", b"%d" % number
         if run.journal.execution.is_recorded(path := scope.next_path(*identity)):
             # The code before the interrupt must not run an extra time.
-            await awaited(run.journal.skip_to(path, scope))
+            await run.journal.skip_to(path, scope)
         else:
             counter = itertools.count()
             resumable = _with_answers(config, answers, counter)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from agentraft_ray._util.blocking import awaited, run_blocking
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
@@ -13,8 +13,6 @@ from agentraft_ray._worker.journal.failures import explicit_causes
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import MAX_NAME_CHARS, StepJournal
 from agentraft_ray.errors import CallFailed, NonRetryableError, PayloadTooLarge
-
-T = TypeVar("T")
 
 
 async def invoke(journal: StepJournal, scope: Scope, spec: CallSpec) -> Any:
@@ -45,15 +43,9 @@ def for_this_thread(function: Callable[..., Coroutine[Any, Any, Any]]) -> Callab
     return function if has_event_loop() else lambda **named: run_blocking(function(**named))
 
 
-async def on_host(journal: StepJournal, work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on the host's event loop. This suspends only on an event loop."""
-    result: T = await awaited(journal.execution.host.enter(lambda bridge: bridge.on_host(work)))
-    return result
-
-
 async def fail(journal: StepJournal, error: BaseException) -> NoReturn:
     """End the attempt with `error`, without raising it in the caller."""
-    await on_host(journal, journal.execution.abort_with(error))
+    await journal.host.run(journal.execution.abort_with(error))
 
 
 def reject(journal: StepJournal, message: str) -> NoReturn:

@@ -8,7 +8,6 @@ from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray._worker.step_journal import StepJournal
-from agentraft_ray.agents._recorded.calls import on_host
 from agentraft_ray.agents._recorded.matching import OPENING
 from agentraft_ray.agents._results import shown_part
 
@@ -21,7 +20,7 @@ async def read_records(journal: StepJournal, positions: Sequence[int]) -> list[C
     async def read() -> list[CallRecorded]:
         return [await journal.execution.read(position) for position in positions]
 
-    return await on_host(journal, read())
+    return await journal.host.run(read())
 
 
 async def rejected_openings(journal: StepJournal) -> list[CallRecorded]:

@@ -12,7 +12,6 @@ from agentraft_ray._providers.hooks import ModelRequest, Send, WireData
 from agentraft_ray._providers.hooks.exchange import current_meter
 from agentraft_ray._providers.responses import ModelResponse, ProviderTool, StreamReader, interpret
 from agentraft_ray._providers.responses.values import Json
-from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import blocked_submitter, has_event_loop
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.codec import decode_output, encode_output
@@ -22,7 +21,7 @@ from agentraft_ray._worker.journal.scopes import Scope, agent_step
 from agentraft_ray._worker.step_journal import StepJournal, journal_of
 from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._hosted_tools import hosted_tool_problem
-from agentraft_ray.agents._recorded.calls import invoke, label, on_host, reject
+from agentraft_ray.agents._recorded.calls import invoke, label, reject
 from agentraft_ray.agents._recorded.conversations import Conversations, Position
 from agentraft_ray.agents._recorded.hints import (
     describe_effects,
@@ -137,8 +136,8 @@ class StepRecorder:
     async def finish(self) -> None:
         """End the recording of a function that has returned."""
         # The function may have caught a refusal, whose abort is still scheduled on the host's loop.
-        await on_host(self._journal, self._journal.execution.sleep(0))
-        await on_host(self._journal, self._matcher.finish())
+        await self._journal.host.run(self._journal.execution.sleep(0))
+        await self._journal.host.run(self._matcher.finish())
         if self._is_cost_known():
             return
         self._mark_cost_unknown()
@@ -210,8 +209,8 @@ class StepRecorder:
     async def _converse(self, prompt: Prompt, position: Position, send: Send) -> WireData:
         request, execution = prompt.request, self._journal.execution
         identity = prompt.identity
-        scope = await on_host(
-            self._journal, self._matcher.scope_for(self._journal.scope, identity, position)
+        scope = await self._journal.host.run(
+            self._matcher.scope_for(self._journal.scope, identity, position)
         )
         position.path = scope.path
         live: ModelResponse | None = None
@@ -252,7 +251,7 @@ class StepRecorder:
         data = _unpacked(stored)
         response, is_live = live or _interpreted(request, data), live is not None
         if stored["may_replace"] and not is_live:
-            await on_host(self._journal, self._matcher.note_unmatched(position))
+            await self._journal.host.run(self._matcher.note_unmatched(position))
         if stored["hint"] and (after := prompt.hint_position):
             position.hints.append(Hint(after, *stored["hint"]))
         if not is_live and self._meter is not None:
@@ -268,8 +267,7 @@ class StepRecorder:
             return []
         attempt, texts = -1, []
         if agent and prompt.tools and position.previous is None and journal.has_earlier_effects:
-            effects = await awaited(journal.execution.host.enter(journal.earlier_effects))
-            journal.note_shown(effects)
+            effects = await journal.host.run(journal.history.show_earlier())
             texts += [describe_effects(effects)] if effects else []
         if journal.feedback and await self._needs_hint(prompt, position, *journal.feedback):
             attempt = journal.feedback[0]
