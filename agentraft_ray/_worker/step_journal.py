@@ -55,7 +55,6 @@ from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.journal.interception import ChangedArguments
 from agentraft_ray._worker.journal.questions import (
     AnswerForm,
-    approval_text,
     as_json,
     checked_question,
 )
@@ -121,7 +120,6 @@ class StepJournal:
         root: The scope of the step itself.
         replay: The history that the execution starts from.
         children: The pipelines that steps in this process have run.
-        restriction: Why the step may not have effects or ask questions, or "" if it may.
 
     Attributes:
         feedback: The attempt number and hint of the step's latest rejection, or None.
@@ -136,7 +134,6 @@ class StepJournal:
         root: Scope,
         replay: Replay,
         children: ChildDefinitions,
-        restriction: str = "",
     ) -> None:
         self.execution = execution
         self.host = execution.host
@@ -144,7 +141,6 @@ class StepJournal:
         self.feedback = replay.feedback
         self._root = root
         self._children = children
-        self._restriction = restriction
         self._ctx = execution.host.ctx
         self.history = EffectHistory(execution, replay.effects)
         self._gate = Gate(execution, replay)
@@ -465,10 +461,7 @@ class StepJournal:
     ) -> Any:
         """Ask a human a question and return the answer. This implements `StepContext.ask`."""
         form = None if schema is None else AnswerForm(schema)
-        question = checked_question(
-            text, options, form, default, timeout_s, self.execution.limits.max_payload_bytes
-        )
-        return self.question(self.scope, question, form, (key or "").encode())
+        return self.question(self.scope, text, options, form, default, timeout_s, key)
 
     # --- lower-level operations ---
 
@@ -487,9 +480,12 @@ class StepJournal:
     def question(
         self,
         parent: Scope,
-        question: Question,
-        form: AnswerForm | None,
-        key: bytes,
+        text: str,
+        options: Sequence[str] = (),
+        form: AnswerForm | None = None,
+        default: str | None = None,
+        timeout_s: float | None = None,
+        key: str | None = None,
         *,
         approves: TraceSpec | None = None,
     ) -> Any:
@@ -498,15 +494,18 @@ class StepJournal:
         `approves` describes the call that the question is about. The answer "no" is then recorded
         as the refusal of that call.
         """
+        max_chars = self.execution.limits.max_payload_bytes
+        question = checked_question(text, options, form, default, timeout_s, max_chars)
         self._check_unrestricted(self.scope, "ask a question")
         scope = parent.child(
-            b"question", question.text.encode(), key, *map(str.encode, question.options)
+            b"question",
+            question.text.encode(),
+            (key or "").encode(),
+            *map(str.encode, question.options),
         )
-        text = question.text
         if approves is not None:
-            text = approval_text(approves.name, approves.arguments())
             question = replace(question, cause="approval")
-        trace = TraceSpec("question", "ask", lambda: {"question": text})
+        trace = TraceSpec("question", "ask", lambda: {"question": question.text})
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
         kind = (
@@ -572,9 +571,9 @@ class StepJournal:
         return execution.host.enter(result)
 
     def _check_unrestricted(self, scope: Scope, action: str) -> None:
-        if self._restriction:
+        if not self.replay.may_act:
             message = (
-                f"step {self._ctx.step_name!r} {self._restriction}, so it cannot {action}. Do "
+                f"step {self._ctx.step_name!r} votes, so it cannot {action}. Do "
                 "that in another step."
             )
             self.execution.reject(InvalidPipeline(message))

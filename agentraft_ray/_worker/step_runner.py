@@ -379,8 +379,7 @@ class RunningStep:
             outage_timeout_s,
             self._interceptor,
         )
-        restriction = "" if replay.may_act else "votes"
-        return StepJournal(execution, root, replay, self._runner.children, restriction)
+        return StepJournal(execution, root, replay, self._runner.children)
 
     def rejection(self) -> Rejection | None:
         """Return the step's latest rejection. This implements `StepContext.rejection`."""

@@ -23,7 +23,7 @@ from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._worker.effects.arguments import spelled_like
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.failures import explicit_causes
-from agentraft_ray._worker.journal.questions import approval_text, checked_question
+from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray._worker.journal.recording import ToolReport, TraceSpec
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
@@ -218,11 +218,9 @@ class AgentRun:
         """Ask a human whether a tool call may run. The answer covers one execution."""
         with self.checking():
             self.options.check_replayable(name)
-        limit = self.journal.execution.limits.max_payload_bytes
-        text = approval_text(name, by_name(arguments))
-        question = checked_question(text, ("yes", "no"), None, None, None, limit)
+        text = f"May the agent call {name} with {as_json(by_name(arguments))}?"
         call = TraceSpec("effect", label(name), lambda: by_name(arguments))
-        answer = self.journal.question(self.journal.scope, question, None, b"", approves=call)
+        answer = self.journal.question(self.journal.scope, text, ("yes", "no"), approves=call)
         return bool(await awaited(answer) == "yes")
 
     async def run_tool(self, call: AgentToolCall, work: Work) -> Any:

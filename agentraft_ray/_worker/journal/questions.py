@@ -10,7 +10,7 @@ from typing import Any
 from agentraft_ray._protocol.records import Question
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 
-__all__ = ["AnswerForm", "approval_text", "as_json", "checked_question"]
+__all__ = ["AnswerForm", "as_json", "checked_question"]
 
 _MAX_OPTIONS = 100
 _MAX_SCHEMA_CHARS = 4_000
@@ -68,11 +68,6 @@ def as_json(value: Any) -> str:
         return json.dumps(value, ensure_ascii=False, default=repr)
     except TypeError:  # a key that JSON does not support
         return repr(value)
-
-
-def approval_text(tool: str, arguments: Any) -> str:
-    """Return the question that asks a human to approve a tool call."""
-    return f"May the agent call {tool} with {as_json(arguments)}?"
 
 
 def checked_question(

@@ -25,7 +25,7 @@ from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned, has_event_loop
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.call import CallSpec
-from agentraft_ray._worker.journal.questions import AnswerForm, as_json, checked_question
+from agentraft_ray._worker.journal.questions import AnswerForm, as_json
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph.run import GraphRun, call_key
 from agentraft_ray.agents._recorded.calls import invoke
@@ -126,10 +126,7 @@ async def ask(
     form: AnswerForm | None = None,
 ) -> Any:
     """Return a human's answer to a question."""
-    question = checked_question(
-        text, options, form, None, None, run.journal.execution.limits.max_payload_bytes
-    )
-    return await awaited(run.journal.question(scope, question, form, b""))
+    return await awaited(run.journal.question(scope, text, options, form))
 
 
 def _with_answers(
