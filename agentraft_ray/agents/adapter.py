@@ -5,11 +5,11 @@ from __future__ import annotations
 import inspect
 import traceback
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import Any, Literal, NoReturn, overload
 
 from agentraft_ray._providers.prices import load_catalogue
-from agentraft_ray._util.running_step import assigned, has_event_loop
+from agentraft_ray._util.running_step import has_event_loop
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.journal.scopes import agent_step
 from agentraft_ray._worker.step_journal import journal_of
@@ -24,7 +24,6 @@ __all__ = [
     "describe_rejection",
     "model_settings_of",
     "step_function",
-    "within",
 ]
 
 
@@ -64,11 +63,6 @@ def current_step(*, sync: bool = False) -> StepContext | SyncStepContext:
             "await its calls."
         )
     return step
-
-
-def within(ctx: StepContext) -> AbstractContextManager[None]:
-    """Make `ctx` the current step while the context manager is active."""
-    return assigned(agent_step, ctx)
 
 
 @contextmanager
@@ -121,7 +115,7 @@ def step_function(
     """Return a step function that runs an agent.
 
     Args:
-        run: The sync or async function that takes the step context and runs the agent.
+        run: The sync or async `recorded` function that runs the agent.
         description: A description of the agent for error messages.
         returns: The type of the step's output.
         undeclared_tools: The names of the known tools that are not effects. An evaluation lists
@@ -134,12 +128,10 @@ def step_function(
 
     async def agent(ctx: StepContext) -> Any:
         await load_catalogue()  # the first charge would otherwise block the event loop
-        with within(ctx):
-            return await here.run(ctx)
+        return await here.run(ctx)
 
     def plain_agent(ctx: StepContext) -> Any:
-        with within(ctx):
-            return here.run(ctx)
+        return here.run(ctx)
 
     found = agent if inspect.iscoroutinefunction(run) else plain_agent
     found.__annotations__["return"] = returns

@@ -9,7 +9,7 @@ import threading
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, agents, wrap
+from agentraft_ray import Pipeline, Step, StepContext, Task, agents, recorded, wrap
 from agentraft_ray.agents import current_step, prompt_of
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig
@@ -41,7 +41,7 @@ def test_current_step_works_only_inside_agent_step() -> None:
     async def run(ctx: StepContext) -> str:
         return f"{current_step().run_id} {prompt_of(current_step())}"
 
-    steps = [Step("first", lambda _: {"a": 1}), Step("agent", step_function(run, "an agent"))]
+    steps = [Step("first", lambda _: {"a": 1}), Step("agent", recorded(run))]
     result = wrap(Pipeline(steps)).run_sync(Task("Go", {"to": "Lyon"}, id="r"))
     assert result.output == 'r Go\nto: Lyon\nfirst: {"a": 1}'
     with pytest.raises(LookupError, match="must be called from an agent"):

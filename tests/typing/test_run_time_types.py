@@ -19,8 +19,9 @@ from agentraft_ray import (
     Task,
     wrap,
 )
+from agentraft_ray._util.running_step import assigned
+from agentraft_ray._worker.journal.scopes import agent_step
 from agentraft_ray.agents import current_step
-from agentraft_ray.agents.adapter import within
 from agentraft_ray.errors import OutputMismatch
 
 
@@ -124,7 +125,7 @@ def test_unknown_keyword_error_suggests_kwargs_option() -> None:
 
 async def test_current_step_with_sync_raises_on_the_event_loop() -> None:
     ctx = StepContext(Task("goal"))
-    with within(ctx):
+    with assigned(agent_step, ctx):
         assert await asyncio.to_thread(lambda: current_step(sync=True).call(len, "abc")) == 3
         with pytest.raises(RuntimeError, match="cannot block a running event loop"):
             current_step(sync=True)

@@ -161,5 +161,5 @@ current_scope: ContextVar[Scope | None] = ContextVar("agentraft_scope", default=
 agent_step: ContextVar[StepContext | None] = ContextVar("agentraft_agent_step", default=None)
 """The step whose agent is running.
 
-Adapters set it. A child run clears it, so that its steps do not act as their parent.
+`recorded` sets it. A child run clears it, so that its steps do not act as their parent.
 """

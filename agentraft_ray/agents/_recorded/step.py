@@ -13,9 +13,9 @@ from agentraft_ray._util.blocking import is_async, run_blocking
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._worker.journal.scopes import agent_step
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._recorded.recorder import StepRecorder
-from agentraft_ray.agents.adapter import within
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Step, StepContext
 
@@ -80,7 +80,7 @@ def _is_recording() -> bool:
 @contextmanager
 def _recording(ctx: StepContext, recorder: StepRecorder) -> Iterator[None]:
     try:
-        with within(ctx), assigned(current_recorder, recorder):
+        with assigned(agent_step, ctx), assigned(current_recorder, recorder):
             yield
     except Exception as error:
         recorder.fail(error)
