@@ -7,12 +7,10 @@ from genai-prices (extra ``prices``), or is unknown.
 from __future__ import annotations
 
 import contextlib
-import logging
-import threading
 from collections.abc import Mapping
 from contextvars import ContextVar
 from dataclasses import replace
-from functools import cache, lru_cache
+from functools import cache
 from types import MappingProxyType
 from typing import Any
 
@@ -21,6 +19,7 @@ from agentraft_ray._providers.models import model_keys
 from agentraft_ray._providers.responses import ModelUsage
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import missing_modules
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.limits import Price
 from agentraft_ray.taxonomy import FREE, Cost, VerifierFault
@@ -39,7 +38,6 @@ __all__ = [
     "warn_unpriced",
 ]
 
-_warning = threading.Lock()
 _STANDARD_TIERS = frozenset(
     {"", "auto", "default", "on_demand", "standard", "standard_only", "unspecified"}
 )
@@ -115,7 +113,7 @@ def usd_of(usage: ModelUsage, *tables: PriceTable) -> float | None:
 def warn_unpriced(model: str, *, has_tokens: bool) -> None:
     """Warn once for each model that the cost of its calls is unknown."""
     if has_tokens:
-        _warn_once(
+        warn_once(
             "The price of model %r is unknown for this endpoint and service tier, so the run's "
             "cost in dollars is unknown. Set it with wrap(prices={%r: Price(input=..., "
             "output=...)}), or install agentraft-ray[prices] for list prices.",
@@ -123,7 +121,7 @@ def warn_unpriced(model: str, *, has_tokens: bool) -> None:
             model,
         )
     else:
-        _warn_once(
+        warn_once(
             "Model %r reported no token usage, so the run's cost is unknown. Enable usage "
             "reporting in its client.",
             model,
@@ -132,21 +130,11 @@ def warn_unpriced(model: str, *, has_tokens: bool) -> None:
 
 def warn_estimated(model: str) -> None:
     """Warn once for each model that its usage is estimated."""
-    _warn_once(
+    warn_once(
         "Model %r reported no token usage, so its cost is estimated. For a stream of chat "
         "completions, pass stream_options={'include_usage': True}.",
         model,
     )
-
-
-def _warn_once(message: str, *arguments: str) -> None:
-    with _warning:
-        _log_once(message, *arguments)
-
-
-@lru_cache(maxsize=1024)
-def _log_once(message: str, *arguments: str) -> None:
-    logging.getLogger("agentraft_ray").warning(message, *arguments)
 
 
 def _part_of(whole: ModelUsage, part: ModelUsage) -> ModelUsage:

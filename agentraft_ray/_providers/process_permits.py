@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import difflib
-import functools
 import logging
 import os
 import threading
@@ -15,6 +14,7 @@ from agentraft_ray._providers.limited_calls import current_limits
 from agentraft_ray._providers.permits import Permits, Ticket
 from agentraft_ray._providers.rate_limiter import RateLimiter, Reservation
 from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.limits import RateLimit
 
@@ -118,21 +118,16 @@ def check_limit_name(name: object) -> None:
         )
     scope = current_limits.get()
     if scope is None or not scope.limits:
-        _warn_undefined(name)
+        warn_once(
+            "Calls with rate_limit=%r are not limited, because the pipeline was wrapped without "
+            "rate_limits=.",
+            name,
+        )
     elif name not in scope.limits:
         raise NonRetryableError(
             f"rate_limit must be one of {sorted(scope.limits)}, got {name!r}. Add it to "
             "wrap(rate_limits=)."
         )
-
-
-@functools.lru_cache(maxsize=256)
-def _warn_undefined(name: str) -> None:
-    _log.warning(
-        "Calls with rate_limit=%r are not limited, because the pipeline was wrapped without "
-        "rate_limits=.",
-        name,
-    )
 
 
 def warn_unused(pipeline: str, names: Iterable[str]) -> None:

@@ -5,7 +5,6 @@ Add a new provider to `PROVIDERS`.
 
 from __future__ import annotations
 
-import logging
 import re
 import warnings
 from collections.abc import Mapping
@@ -15,6 +14,7 @@ from urllib.parse import urlsplit
 from agentraft_ray._providers.base import OFFICIAL_HOSTS, ProviderConfig
 from agentraft_ray._providers.models import DEFAULT_MODELS
 from agentraft_ray._util.extras import install_command, missing_modules
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 
 __all__ = [
@@ -123,7 +123,6 @@ LOCAL = "local"
 _RULES_ONLY = ("none", "rules")
 _OFF = ("", "0", "false", "no", "off")
 _warned: set[str] = set()
-_log = logging.getLogger("agentraft_ray")
 
 # The variables that redirect each provider's SDK.
 _URL_VARIABLES = {
@@ -225,11 +224,11 @@ def find(environ: Mapping[str, str]) -> FoundModel | None:
     if name is None:
         return None
     if not PROVIDERS[name].is_installed():
-        _warn_once(name)
+        _warn_not_installed(name)
         return None
     found = _found(name, environ)
     if not found.model and (problem := default_model_problem(name, environ)):
-        _log_once(f"Outputs are verified by rules only. The {name} verifier {problem}.")
+        warn_once(f"Outputs are verified by rules only. The {name} verifier {problem}.")
         return None
     _warn_about_destination(found, environ)
     return found
@@ -298,18 +297,12 @@ def _warn_about_destination(found: FoundModel, environ: Mapping[str, str]) -> No
     """Warn once per destination that outputs go to an automatically selected provider."""
     model = found.model or DEFAULT_MODELS[found.provider]
     destination = f"{found.provider} (model {model}, {_location(found, model, environ)})"
-    _log_once(
+    warn_once(
         f"No verifier was specified, and credentials for {found.provider} are in the environment. "
         f"Task inputs, step outputs and tool calls will be sent to {destination} for verification. "
         f"To keep them local, set {PROVIDER_VARIABLE}=none or pass verifier= to wrap(). To accept "
         f"this and hide the warning, set {PROVIDER_VARIABLE}={found.provider}."
     )
-
-
-def _log_once(warning: str) -> None:
-    if warning not in _warned:
-        _warned.add(warning)
-        _log.warning("%s", warning)
 
 
 def _location(found: FoundModel, model: str, environ: Mapping[str, str]) -> str:
@@ -337,7 +330,7 @@ def _configured_aws_region() -> str:
         return "unknown"
 
 
-def _warn_once(name: str) -> None:
+def _warn_not_installed(name: str) -> None:
     if name in _warned:
         return
     _warned.add(name)

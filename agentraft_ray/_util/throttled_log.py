@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import math
+import threading
 import time
 
-__all__ = ["ThrottledWarning"]
+__all__ = ["ThrottledWarning", "warn_once"]
 
 _log = logging.getLogger("agentraft_ray")
 _INTERVAL_S = 60.0
+_warning = threading.RLock()
 
 
 class ThrottledWarning:
@@ -24,3 +27,14 @@ class ThrottledWarning:
         if now >= self._next_at:
             self._next_at = now + _INTERVAL_S
             _log.warning(message, *arguments)
+
+
+def warn_once(message: str, *arguments: str) -> None:
+    """Log `message % arguments`, unless this process has already logged that warning."""
+    with _warning:
+        _log_once(message, *arguments)
+
+
+@functools.lru_cache(maxsize=1024)
+def _log_once(message: str, *arguments: str) -> None:
+    _log.warning(message, *arguments)

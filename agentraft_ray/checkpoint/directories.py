@@ -5,21 +5,19 @@ It is in the project or in `AGENTRAFT_HOME`, but never in a directory that Ray d
 
 from __future__ import annotations
 
-import logging
 import os
 from pathlib import Path
 
 from agentraft_ray._util.settings_files import project_directory, read_settings
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["data_directory", "default_directory"]
 
-_log = logging.getLogger("agentraft_ray")
 
 _NAME = ".agentraft"
 # Ray keeps a temporary copy of each job's code under this path.
 _RAY_CACHE = ("runtime_resources", "working_dir_files")
-_warned: set[Path] = set()
 
 
 def default_directory() -> Path:
@@ -63,11 +61,9 @@ def _outside_ray_cache(path: Path) -> Path:
         return path
     inside = parts[at + 3 :]  # The path relative to the copy.
     found = Path.home().joinpath(_NAME, *(inside[1:] if inside[:1] == (_NAME,) else inside))
-    if full not in _warned:
-        _warned.add(full)
-        _log.warning(
-            "Runs are stored in %s, because the job's working directory is a temporary copy that "
-            "Ray deletes. Set AGENTRAFT_HOME to choose another directory.",
-            found,
-        )
+    warn_once(
+        "Runs are stored in %s, because the job's working directory is a temporary copy that "
+        "Ray deletes. Set AGENTRAFT_HOME to choose another directory.",
+        str(found),
+    )
     return found

@@ -8,7 +8,8 @@ from typing import Any, Literal
 import pytest
 
 from agentraft_ray import LLMVerifier, Pipeline, RunResult, Step, StepContext, Task, Vote, llm, wrap
-from agentraft_ray._providers import DEFAULT_MODELS, registry
+from agentraft_ray._providers import DEFAULT_MODELS
+from agentraft_ray._util import throttled_log
 from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.testing.model_server import PASS, ModelServer, Reply
 from tests.providers.helpers import request
@@ -16,7 +17,7 @@ from tests.providers.helpers import request
 
 @pytest.fixture(autouse=True)
 def local_server(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(registry, "_warned", set())
+    throttled_log._log_once.cache_clear()
     for name in ("AWS_ACCESS_KEY_ID", "AGENTRAFT_VERIFIER_PROVIDER", "AGENTRAFT_VERIFIER_MODEL"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("OPENAI_BASE_URL", server.base_url("openai"))

@@ -6,7 +6,6 @@ A committed output is decoded on each access, and loaded from the store if it is
 from __future__ import annotations
 
 import enum
-import logging
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, KeysView, Mapping, Sequence
 from typing import Any, Protocol, cast
@@ -21,6 +20,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.retries import retry
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.codec import Codec, decode_output
 from agentraft_ray._values.instances import (
     is_data_class,
@@ -56,9 +56,6 @@ _STORE_PAUSE_S = 0.5
 _ENTRY_BYTES = 250
 
 
-_log = logging.getLogger("agentraft_ray")
-
-
 class _TaskInputs:
     """The encoder for task inputs.
 
@@ -66,7 +63,6 @@ class _TaskInputs:
     """
 
     def __init__(self) -> None:
-        self._warned: set[type] = set()
         self._codec = Codec(self)
 
     def encode(self, inputs: Any) -> bytes:
@@ -74,10 +70,9 @@ class _TaskInputs:
         return self._codec.encode(inputs)
 
     def name_of(self, kind: type) -> None:
-        if is_data_class(kind) and kind not in self._warned:
-            self._warned.add(kind)
+        if is_data_class(kind):
             part = "its value" if issubclass(kind, enum.Enum) else "its data"
-            _log.warning(
+            warn_once(
                 "the task's inputs contain a %s.%s. Steps receive only %s, without the class.",
                 kind.__module__,
                 kind.__qualname__,

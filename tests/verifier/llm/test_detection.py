@@ -6,6 +6,7 @@ import pytest
 
 from agentraft_ray import Pipeline, Step, wrap
 from agentraft_ray._providers import registry
+from agentraft_ray._util import throttled_log
 from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.verifier import DEFAULT_MODELS, detect
@@ -22,6 +23,7 @@ def installed(monkeypatch):
         "importlib.util.find_spec", lambda name: object() if name in found else None
     )
     monkeypatch.setattr(registry, "_warned", set())
+    throttled_log._log_once.cache_clear()
     return found
 
 
@@ -151,7 +153,7 @@ def test_explicit_provider_logs_no_warning(installed, caplog):
 @pytest.mark.parametrize("host", ["process", "cluster or command line"])
 def test_provider_warning_names_aws_profile_region(host, monkeypatch, tmp_path, caplog):
     (tmp_path / "config").write_text("[profile dev]\nregion = ap-south-1\n")
-    monkeypatch.setattr(registry, "_warned", set())
+    throttled_log._log_once.cache_clear()
     for name in ("AGENTRAFT_VERIFIER_PROVIDER", "AWS_REGION", "AWS_DEFAULT_REGION"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv("AWS_CONFIG_FILE", str(tmp_path / "config"))
