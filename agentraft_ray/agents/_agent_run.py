@@ -251,8 +251,7 @@ class AgentRun:
         guard, is_repeatable = self._guard, call.name in self.options.repeatable
         if guard.lists(call.name):
             with self.checking():
-                parameters = describe_schema(call.name, call.schema).parameters
-                guard.check_parameters({call.name: parameters})
+                guard.check_parameters(describe_schema(call.name, call.schema))
         else:
             guard = Guard()
         function = for_this_thread(effect)

@@ -488,17 +488,11 @@ class Guard:
         names = sorted({min(self._tools), name})
         return tuple(digest_of_parts(b"guard", ascii(key).encode()) for key in names), False
 
-    def check_parameters(self, tools: Mapping[str, Iterable[str] | None]) -> None:
-        """Raise InvalidConfig if a rule or an `entity` names a parameter that its tool lacks.
-
-        `tools` maps each tool's name to its parameter names, or to None if they are unknown.
-        """
-        for name, parameters in tools.items():
-            if parameters is not None:
-                info = ToolInfo(name, frozenset(parameters))
-                checked_entity(self._entities.get(name, ()), info)
-                for rule in self._preconditions.get(name, ()):
-                    _check_parameters(rule, info)
+    def check_parameters(self, tool: ToolInfo) -> None:
+        """Raise InvalidConfig if a rule or an `entity` names a parameter that a tool lacks."""
+        checked_entity(self._entities.get(tool.name, ()), tool)
+        for rule in self._preconditions.get(tool.name, ()):
+            _check_parameters(rule, tool)
 
     async def check(
         self,

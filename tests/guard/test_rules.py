@@ -17,6 +17,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard import Read, RuleVerdict, SyncGuardTrace
+from agentraft_ray.guard._tools import ToolInfo
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier
@@ -117,7 +118,7 @@ async def test_missing_tool_argument_blocks_the_call() -> None:
     guard.before("refund", lambda amount: True)
     assert [verdict.outcome for verdict in await guard.check(proposal())] == ["error"]
     with pytest.raises(InvalidConfig, match="amount"):
-        guard.check_parameters({"refund": ["order"]})
+        guard.check_parameters(ToolInfo("refund", frozenset({"order"})))
 
 
 @pytest.mark.parametrize(

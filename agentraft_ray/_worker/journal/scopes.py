@@ -23,7 +23,6 @@ class Scope:
 
     Attributes:
         path: The identity of this node.
-        parent: The enclosing node, or None for the step.
         ancestors: The enclosing nodes, innermost first.
         effect_id: The id of the effect that this call has started, or b"".
         is_effect: Whether this is an effect in flight.
@@ -53,13 +52,11 @@ class Scope:
         "is_in_guard",
         "is_pinned",
         "is_sequential",
-        "parent",
         "path",
     )
 
     def __init__(self, path: bytes = b"", parent: Scope | None = None) -> None:
         self.path = path
-        self.parent = parent
         self.ancestors: tuple[Scope, ...] = () if parent is None else (parent, *parent.ancestors)
         self.effect_id = b""
         self.is_effect = False
