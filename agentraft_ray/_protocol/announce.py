@@ -72,7 +72,6 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                 position,
                 0,
                 verdict_in(record),
-                record.hint,
                 record.reasoning,
                 record.at,
             )
@@ -115,7 +114,6 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                     position,
                     0,
                     verdict_in(record),
-                    record.hint,
                     detail,
                     record.at,
                 )
@@ -240,7 +238,6 @@ def _after_failure(
             attempt + 1,
             position,
             2,
-            hint=hint,
             detail="with hint" if hint else "",
             at=at,
         )

@@ -732,7 +732,6 @@ class Announce(_Event, frozen=True):
     position: int = -1
     n: int = 0
     certificate: Certificate | None = None
-    hint: str = ""
     detail: str = ""
     at: float = 0.0
     summary: CallSummary | None = None
