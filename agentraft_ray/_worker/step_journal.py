@@ -77,7 +77,7 @@ from agentraft_ray.errors import (
     OutputNotEncodable,
 )
 from agentraft_ray.guard._rules import DeclaredEffect
-from agentraft_ray.guard._tools import bind_arguments, bind_to, snapshot
+from agentraft_ray.guard._tools import ToolInfo, bind_arguments, bind_to, snapshot
 from agentraft_ray.pipeline import CallOptions, Pipeline, StepContext, Task
 from agentraft_ray.pipeline._operations import ChildPipeline
 from agentraft_ray.trace import TraceKind
@@ -336,7 +336,7 @@ class StepJournal:
             return arguments
         rest = {name: value for name, value in arguments.items() if name not in injected}
         try:
-            declared.guard.check_parameters({declared.name: rest})
+            declared.guard.check_parameters(ToolInfo(declared.name, frozenset(rest)))
         except InvalidConfig as error:
             advice = "Pass an injected argument to an inner function, and declare that function"
             self._reject(declared.name, f"{error} {advice}")

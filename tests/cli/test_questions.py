@@ -39,6 +39,7 @@ async def all_stages(ctx):
         await asyncio.gather(ctx.once("pay", flaky), return_exceptions=True)
         await ctx.once("pay", flaky)
         raise ValueError("try another way")
+    await ctx.once("call", len, "ann")
     return "done"
 
 QUESTION = "word " * 2_000 + "\\x1b[2K\\rhidden\\nagentraft review forged"

@@ -97,6 +97,14 @@ def returns_the_first_run(_: Any) -> Any:
     return first
 
 
+def lists_unknown_as(wrong: str) -> Any:
+    return lambda action: (
+        lambda record, run_id, step, status: action(
+            record, run_id, step, wrong if status == "unknown" else status
+        )
+    )
+
+
 def omits_failures(actions: Any) -> Any:
     async def filtered(*args: Any) -> Any:
         return [action for action in await actions(*args) if action.status != "failed"]
@@ -202,12 +210,12 @@ BUGS = {
     ),
     "unknown_listed_as_performed": Mutant(
         "ledger",
-        planted((traces, "_outcome", always("succeeded"))),
+        planted((traces, "_action", lists_unknown_as("succeeded"))),
         start(paying(20), "timeout before"),
     ),
     "unknown_listed_as_failed": Mutant(
         "ledger",
-        planted((traces, "_outcome", always("failed"))),
+        planted((traces, "_action", lists_unknown_as("failed"))),
         start(paying(20), "timeout after"),
     ),
     "refusal_listed_as_unknown": Mutant(

@@ -20,6 +20,7 @@ from agentraft_ray._protocol.messages import (
     AskQuestion,
     CallAcknowledged,
     CallEvent,
+    ChildTotal,
     EffectStatus,
     FindEffect,
     JournalRequest,
@@ -29,6 +30,7 @@ from agentraft_ray._protocol.messages import (
     StartEffect,
     StepAsked,
     StepCalled,
+    UsageReport,
 )
 from agentraft_ray._protocol.records import (
     CallRecorded,
@@ -36,6 +38,7 @@ from agentraft_ray._protocol.records import (
     ErrorInfo,
     Question,
     RunAdmitted,
+    RunCost,
     Wait,
     decode_record,
 )
@@ -151,6 +154,7 @@ class Agent:
         self.command = command
         self.new = new
         self.sequence = 0
+        self.child_totals: tuple[ChildTotal, ...] = ()  # for the next message
         entries = (command.replay or Replay()).entries
         replayed = {entry.path for entry in entries}
         acts = world.agents.acts(run, command)
@@ -411,6 +415,7 @@ class Agent:
             world.after(_POLL_S, self._await_child, act)
         elif log.finished is not None:
             world.seen[f"child {log.finished.outcome}"] += 1
+            self.child_totals += (ChildTotal(child, RunCost(Cost(1), Cost(1)), "ended"),)
             error = (
                 None
                 if log.finished.outcome == "succeeded"
@@ -460,12 +465,15 @@ class Agent:
         # Any message may carry the cost of a concurrent call, until the step has reported its end.
         tokens = min(1, self.new.unreported) if self.is_wanted else 0
         self.new.unreported -= tokens
+        children, self.child_totals = self.child_totals, ()
+        in_flight = Cost(min(1, self.new.unreported))
         return StepCalled(
             self.command.call,
             self.world.agents.messages_sent,
             tuple(events),
             Cost(tokens),
             sequence=self.sequence,
+            usage=UsageReport(in_flight=in_flight, children=children),
         )
 
     def _request(

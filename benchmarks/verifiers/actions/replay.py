@@ -84,6 +84,9 @@ class _ShadowGuard(Guard):
     def rule_names(self, tool: object) -> tuple[str, ...]:
         return self._guard.rule_names(tool)
 
+    def needs_trace(self, name: str) -> bool:
+        return self._guard.needs_trace(name)
+
     async def check(self, trace: GuardTrace, **options: Any) -> list[RuleVerdict]:
         started = time.perf_counter()
         self.verdicts = await self._guard.check(trace, **options)
