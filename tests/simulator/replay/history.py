@@ -41,6 +41,7 @@ class Trace:
     received: dict[Key, int] = field(default_factory=dict)
     effects: set[str] = field(default_factory=set)
     running: set[Key] = field(default_factory=set)
+    beside: dict[Key, str] = field(default_factory=dict)  # The effect that happened during a call.
     # Outcomes that must no longer be received, each with the later outcome that overtook it.
     overtaken: dict[Key, Key] = field(default_factory=dict)
     replayed_up_to: int = -1
@@ -160,6 +161,8 @@ class History:
         """Record that an effect has happened."""
         self._performed.add(name)
         self._raised.discard(name)
+        trace = self.trace
+        trace.beside.update(dict.fromkeys(trace.running - self._produced.keys(), name))
 
     def received(self, request: Request, outcome: str) -> None:
         """Check an outcome that step code receives."""
@@ -325,7 +328,7 @@ class History:
         )
 
     def _protected(self) -> Callable[[_Entry], bool]:
-        """Return a predicate that selects the entries up to the last effect."""
+        """Return a predicate that selects the entries up to the last effect, or beside one."""
         done = [
             key
             for key, item in self._entries.items()
@@ -334,7 +337,11 @@ class History:
         ends = [self._entries[end] for key in done for end in (key, self._outermost(key))]
         first = max((entry.tick for entry in ends if not entry.has_failed), default=-1)
         latest = max((entry.latest for entry in ends if not entry.has_failed), default=-1)
-        return lambda item: item.tick <= first and item.latest <= latest
+        names = {self._effects[key] for key in done}
+        return lambda item: (
+            (item.tick <= first and item.latest <= latest)
+            or item.request.trace.beside.get(item.request.key) in names
+        )
 
     def _follows_all_effects(self, entry: _Entry) -> bool:
         trace = entry.request.trace

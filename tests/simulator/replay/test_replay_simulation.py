@@ -29,7 +29,7 @@ CAUGHT_BY = {
     "guards_run_in_parallel": 105,
     "refusal_forgotten_in_a_retry": 420,
     "verdict_outlives_a_wait": 295,
-    "rewind_discards_parallel_calls": 43,
+    "rewind_discards_parallel_calls": 157,
     "approved_call_is_no_effect": 64,
     "overtaken_outcome_keeps_its_position": 948,
     "skipped_effect_unnoticed": 87,
