@@ -22,21 +22,21 @@ async def open_client(config: ProviderConfig) -> AnthropicClient:
 class AnthropicClient(SdkClient):
     """A wrapper around one `AsyncAnthropic` client."""
 
+    path = "/v1/messages"
     wire = "anthropic"
 
     async def send(
         self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send one Messages request. The SDK's errors propagate."""
-        return await self._create(
-            self._sdk.messages.with_raw_response.create,
-            config,
-            timeout_s,
-            messages=[{"role": "user", "content": user}],
+        body = {
+            "model": config.model,
+            "max_tokens": config.output_token_limit(traits),
             **({"system": system} if system else {}),
-            max_tokens=config.output_token_limit(traits),
-            extra_body=_options(config, traits),
-        )
+            "messages": [{"role": "user", "content": user}],
+            **_options(config, traits),
+        }
+        return await self._post(body, config, timeout_s)
 
 
 def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:

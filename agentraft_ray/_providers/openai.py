@@ -28,6 +28,7 @@ async def open_client(config: ProviderConfig) -> OpenAIClient:
 class OpenAIClient(SdkClient):
     """A wrapper around one `AsyncOpenAI` client."""
 
+    path = "/chat/completions"
     wire = "openai_chat"
 
     async def send(
@@ -54,6 +55,5 @@ class OpenAIClient(SdkClient):
             options["temperature"] = config.temperature
         messages = [{"role": "system", "content": system}] if system else []
         messages.append({"role": "user", "content": user})
-        create = self._sdk.chat.completions.with_raw_response.create
-        # The SDK walks through its named parameters, but sends `extra_body` as it is.
-        return await self._create(create, config, timeout_s, messages=messages, extra_body=options)
+        body = {"model": config.model, "messages": messages, **options}
+        return await self._post(body, config, timeout_s)

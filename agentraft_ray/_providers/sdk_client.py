@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Awaitable, Callable
 from types import ModuleType
 from typing import Any
 from urllib.request import getproxies
@@ -19,6 +18,7 @@ from agentraft_ray.taxonomy import VerifierFault
 class SdkClient:
     """The base class of the OpenAI and Anthropic clients."""
 
+    path: str
     wire: Wire
 
     def __init__(self, package: ModuleType, client_class: Any, config: ProviderConfig) -> None:
@@ -31,18 +31,13 @@ class SdkClient:
         )
         self._timeout_class = package.Timeout
 
-    async def _create(
-        self,
-        create: Callable[..., Awaitable[Any]],
-        config: ProviderConfig,
-        timeout_s: float,
-        **arguments: object,
+    async def _post(
+        self, body: dict[str, Any], config: ProviderConfig, timeout_s: float
     ) -> Completion | VerifierFault:
-        """Call a method of `with_raw_response`, which spares the SDK from building its models."""
+        """Send a finished body. The SDK's typed methods would convert it and its response."""
         connect_s = min(timeout_s, config.limits.connect_timeout_s)
-        timeout = self._timeout_class(timeout_s, connect=connect_s)
-        response = await create(model=config.model, timeout=timeout, **arguments)
-        content = response.http_response.content
+        options = {"timeout": self._timeout_class(timeout_s, connect=connect_s)}
+        content = await self._sdk.post(self.path, body=body, cast_to=bytes, options=options)
         return read(lambda it: completion_of(self.wire, json.loads(it)), content, config.endpoint)
 
     async def close(self) -> None:

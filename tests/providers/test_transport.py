@@ -105,10 +105,12 @@ async def test_gateway_receives_its_path_and_custom_headers(
         heads.append(await reader.readuntil(b"\r\n\r\n"))
 
     monkeypatch.setenv(f"{provider.upper()}_CUSTOM_HEADERS", "api-key: secret")
+    monkeypatch.setenv("OPENAI_ADMIN_KEY", "admin")
     async with listening(note) as address:
         await outage_at(provider, f"http://{address}/openai/v1/")
     assert heads[0].startswith(b"POST /openai/v1/")
     assert b"api-key: secret" in heads[0]
+    assert b"admin" not in heads[0]
 
 
 async def test_request_may_be_billed_if_the_server_hangs_up(provider: str) -> None:
