@@ -200,9 +200,9 @@ async def test_metrics_count_each_descendant_once() -> None:
 
 
 @pytest.mark.parametrize("is_child", [False, True])
-@pytest.mark.parametrize("budget", [Budget(), Budget(tokens=100_000)])
+@pytest.mark.parametrize(("budget", "lost"), [(Budget(), 1_024), (Budget(tokens=100_000), 9_000)])
 async def test_crash_keeps_direct_calls_and_estimates_the_call_in_flight(
-    budget: Budget, is_child: bool, monkeypatch: pytest.MonkeyPatch
+    budget: Budget, lost: int, is_child: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(step_runner, "_REPORT_INTERVAL_S", 0.01)
     is_answered, has_crashed = True, False
@@ -231,7 +231,7 @@ async def test_crash_keeps_direct_calls_and_estimates_the_call_in_flight(
         if not has_crashed:
             is_answered = False
             tasks.append(asyncio.ensure_future(crash_when_logged()))
-            await sdk.chat.completions.create(model="m", messages=messages, max_tokens=500)
+            await sdk.chat.completions.create(model="m", messages=messages, max_tokens=9_000)
         return "Done."
 
     def make(store: InMemoryCheckpointStore) -> Coordinator:
@@ -248,4 +248,4 @@ async def test_crash_keeps_direct_calls_and_estimates_the_call_in_flight(
     ):
         result = await host.run(TASK, None)
     assert result.success
-    assert 600 + 500 < result.cost.tokens < 600 + 550
+    assert 600 + lost < result.cost.tokens < 650 + lost

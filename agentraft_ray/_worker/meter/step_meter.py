@@ -129,8 +129,8 @@ class StepMeter:
             return self._unreported.claim(report)
 
     def in_flight(self) -> Cost:
-        """Return the highest expected cost of the calls that have not been charged yet."""
-        return sum((permit.most for permit in list(self.open)), FREE)
+        """Return the cost to charge for the calls in flight if a crash loses them."""
+        return sum((permit.if_lost for permit in list(self.open)), FREE)
 
     def close(self) -> Exception | None:
         """Charge the calls in flight, and return the error that rejects the output, if any."""
@@ -292,6 +292,11 @@ class _Permit:
     def most(self) -> Cost:
         """The cost of the prompt and of the longest response."""
         return self._cost(self._estimate(output_tokens_of(self._body)))
+
+    @cached_property
+    def if_lost(self) -> Cost:
+        """The quote that a budget holds for the call, or else the estimate of a lost response."""
+        return self.most if self._quote else self._cost(self._estimate(self._output_tokens(None)))
 
     def _output_tokens(self, response: ModelResponse | None) -> int:
         seen = 0 if response is None else tokens_in((response.text, response.tool_calls))

@@ -25,6 +25,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from agentraft_ray._providers.estimates import lost_output_tokens, tokens_in
 from tests.conformance.agents._specs import (
     EFFECTS,
     NEEDS_APPROVAL,
@@ -175,7 +176,7 @@ class World:
             self._execution, self._pid = self._execution + 1, message["pid"]
             return {"execution": self._execution}
         if message["type"] == "lost":
-            self.estimated_tokens |= {total + message["tokens"] for total in self.estimated_tokens}
+            self._note_estimate(message["tokens"])
             return {}
         if message["type"] == "question":
             return {"value": self.answer(message["text"])}
@@ -303,12 +304,18 @@ class World:
             self.trace.effects.update([point[0]] * is_effect)
         elif point in self._in_flight:
             self._repeat(point, tokens, is_effect=is_effect)
+            if tokens:  # At a crash, the log may have had the estimate but not the response.
+                body = message["body"]
+                self._note_estimate(tokens_in(body) + lost_output_tokens(body))
         self._unconfirmed[marker] = _Served(point, message["execution"], tokens)
         return (
             self._reply(message["body"], marker, tokens)
             if message["type"] == "model"
             else f"{message['tool']} {marker}"
         )
+
+    def _note_estimate(self, tokens: int) -> None:
+        self.estimated_tokens |= {total + tokens for total in self.estimated_tokens}
 
     def _repeat(self, point: Point, tokens: int, *, is_effect: bool) -> None:
         cause = self._in_flight.pop(point)
