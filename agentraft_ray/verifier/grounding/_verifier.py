@@ -58,6 +58,7 @@ from agentraft_ray.verifier.grounding._names import (
     unsupported_quotations,
 )
 from agentraft_ray.verifier.grounding._sources import Sources
+from agentraft_ray.verifier.grounding._spellings import is_spelled
 from agentraft_ray.verifier.grounding._support import Support, is_rule_of_thumb
 from agentraft_ray.verifier.grounding._vocabulary import CURRENCIES, vocabulary
 
@@ -425,6 +426,13 @@ _ITEM = re.compile(r"^[ \t]*(?:[-*•]|\d{1,3}[.)])[ \t]", re.MULTILINE)
 
 def _claims(path: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> list[Claim]:
     """Return the values of one leaf of an output, with their support in the sources."""
+    claims = _parsed_claims(path, leaf, sources, scales)
+    if any(it.support is not Support.FULL for it in claims) and is_spelled(leaf, sources.indexes):
+        return [Claim(claim.mention, Support.FULL) for claim in claims]
+    return claims
+
+
+def _parsed_claims(path: str, leaf: Any, sources: Sources, scales: Set[Decimal]) -> list[Claim]:
     if isinstance(leaf, str):
         return list(_claims_in_text(leaf, path, sources, scales))
     if isinstance(leaf, dt.date):
@@ -542,6 +550,8 @@ def _repeats(leaf: Any, slot: Sources) -> bool:
         return True
     if isinstance(leaf, (str, int)) and is_partial_code(leaf, slot):
         return False
+    if not isinstance(leaf, dt.datetime) and is_spelled(leaf, slot.indexes):
+        return True
     if isinstance(leaf, (int, float, Decimal)):
         return slot.has_whole(exact(leaf))
     text = composed(str(leaf))
