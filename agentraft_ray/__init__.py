@@ -14,6 +14,7 @@ from agentraft_ray._util.exports import exports
 
 if TYPE_CHECKING:
     from agentraft_ray._providers.callers import allow_incomplete
+    from agentraft_ray._values.file import File
     from agentraft_ray.agents._llm.step import llm
     from agentraft_ray.agents._recorded.step import recorded
     from agentraft_ray.breaker import BreakerState, CircuitBreaker
@@ -61,6 +62,7 @@ else:
         {
             "coordinator._wrap": "wrap",
             "_providers.callers": "allow_incomplete",
+            "_values.file": "File",
             "agents._llm.step": "llm",
             "agents._recorded.step": "recorded",
             "breaker": "BreakerState CircuitBreaker",
@@ -105,6 +107,7 @@ __all__ = [
     "ErrorType",
     "Event",
     "EventType",
+    "File",
     "FreshCalibration",
     "Guard",
     "GuardTrace",

@@ -26,9 +26,11 @@ __all__ = [
     "EffectNotPerformed",
     "EffectRepeated",
     "ErrorType",
+    "FileUnavailable",
     "FingerprintMismatch",
     "ForeignKey",
     "InvalidConfig",
+    "InvalidFile",
     "InvalidPipeline",
     "KeyMismatch",
     "LogCorrupted",
@@ -206,6 +208,14 @@ class NonRetryableError(AgentRaftError):
 
     Raise it in a step when another attempt cannot succeed.
     """
+
+
+class FileUnavailable(NonRetryableError):
+    """The location of a `File` cannot be read, or no longer holds its content."""
+
+
+class InvalidFile(NonRetryableError):
+    """A `File` is empty, corrupt, encrypted, unsupported or too large for a model."""
 
 
 class OutputRejected(AgentRaftError):

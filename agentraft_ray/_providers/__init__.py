@@ -16,6 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from agentraft_ray._providers.attachments import Content, joined, text_in
 from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason, fault_of
 from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.connections import (
@@ -82,7 +83,7 @@ T = TypeVar("T")
 
 
 async def complete(
-    config: ProviderConfig, system: str, user: str, left_s: float, max_tokens: int = 0
+    config: ProviderConfig, system: str, user: Content, left_s: float, max_tokens: int = 0
 ) -> Completion | VerifierFault:
     """Send one request to a model, and return its reply or a fault within `left_s` seconds.
 
@@ -95,7 +96,7 @@ async def complete(
     return await call(config, send, left_s, max_tokens)
 
 
-async def generate(config: ProviderConfig, system: str, user: str) -> Completion:
+async def generate(config: ProviderConfig, system: str, user: Content) -> Completion:
     """Send a step's request to a model, and return the reply.
 
     Unlike a verifier's request, this is an ordinary SDK call of the step: it is metered like one,
@@ -122,7 +123,7 @@ async def generate(config: ProviderConfig, system: str, user: str) -> Completion
     raise AgentRaftError(f"{config.endpoint}: {reply.message}")
 
 
-async def _probe(send: Probe, system: str, user: str) -> Completion | VerifierFault:
+async def _probe(send: Probe, system: str, user: Content) -> Completion | VerifierFault:
     try:
         return await send(system, user)
     except Exception as error:
@@ -192,7 +193,7 @@ async def _send(
     connections: ProviderConnections,
     config: ProviderConfig,
     system: str,
-    user: str,
+    user: Content,
     timeout_s: float,
 ) -> Completion | VerifierFault:
     """Send a request, and repeat it with weaker options while the server rejects it.
@@ -202,7 +203,9 @@ async def _send(
     answer: Completion | VerifierFault
     traits, rejected = _traits(connections, config), set[ModelTraits]()
     while True:
-        prompts = (system, user) if traits.system or not system else ("", f"{system}\n\n{user}")
+        prompts = (
+            (system, user) if traits.system or not system else ("", joined(system, "\n\n", user))
+        )
         try:
             with allow_incomplete():
                 answer = await client.send(config, traits, *prompts, timeout_s)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import base64
 from typing import Any
 
+from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.sdk_client import SdkClient
+from agentraft_ray._values.media_types import PDF
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
@@ -26,14 +30,20 @@ class AnthropicClient(SdkClient):
     wire = "anthropic"
 
     async def send(
-        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
+        self,
+        config: ProviderConfig,
+        traits: ModelTraits,
+        system: str,
+        user: Content,
+        timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one Messages request. The SDK's errors propagate."""
+        content = user if isinstance(user, str) else list(map(_block, user))
         body = {
             "model": config.model,
             "max_tokens": config.output_token_limit(traits),
             **({"system": system} if system else {}),
-            "messages": [{"role": "user", "content": user}],
+            "messages": [{"role": "user", "content": content}],
             **_options(config, traits),
         }
         return await self._post(body, config, timeout_s)
@@ -68,3 +78,13 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     if traits.temperature and config.temperature is not None:
         options["temperature"] = config.temperature
     return options
+
+
+def _block(part: str | Attachment) -> dict[str, Any]:
+    if isinstance(part, str):
+        return {"type": "text", "text": part}
+    data = base64.b64encode(part.data).decode()
+    return {
+        "type": "document" if part.media_type == PDF else "image",
+        "source": {"type": "base64", "media_type": part.media_type, "data": data},
+    }

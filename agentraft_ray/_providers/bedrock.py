@@ -10,6 +10,7 @@ import os
 from functools import cache, partial
 from typing import Any
 
+from agentraft_ray._providers.attachments import Content, text_in
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
@@ -17,8 +18,10 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.registry import BEDROCK_REGION, is_default_server
 from agentraft_ray._util.thread_pool import ThreadPool
+from agentraft_ray._values.media_types import EXTENSIONS, PDF
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["BedrockClient", "open_client"]
@@ -95,7 +98,12 @@ class BedrockClient:
         self._threads = threads
 
     async def send(
-        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
+        self,
+        config: ProviderConfig,
+        traits: ModelTraits,
+        system: str,
+        user: Content,
+        timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one Converse request. The endpoint enforces `timeout_s`."""
         response = await self.invoke(
@@ -129,7 +137,9 @@ class BedrockClient:
         self._sdk.close()
 
 
-def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str) -> dict[str, Any]:
+def _request(
+    config: ProviderConfig, traits: ModelTraits, system: str, user: Content
+) -> dict[str, Any]:
     # Bedrock reserves maxTokens from the quota when a call starts. If it is omitted, Bedrock
     # reserves the model's maximum.
     inference: dict[str, Any] = {"maxTokens": config.output_token_limit(traits)}
@@ -138,7 +148,7 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
     request: dict[str, Any] = {"modelId": config.model, "inferenceConfig": inference}
     if system:
         request["system"] = [{"text": system}]
-    request["messages"] = [{"role": "user", "content": [{"text": user}]}]
+    request["messages"] = [{"role": "user", "content": _blocks(user, config.model)}]
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
         structure = {"jsonSchema": {"schema": json.dumps(reply.schema(traits)), "name": reply.name}}
@@ -159,6 +169,25 @@ def _request(config: ProviderConfig, traits: ModelTraits, system: str, user: str
     elif traits.thinking is Thinking.LEAST:
         request.setdefault("outputConfig", {})["effort"] = "low"
     return request
+
+
+def _blocks(user: Content, model: str) -> list[dict[str, Any]]:
+    if isinstance(user, str):
+        return [{"text": user}]
+    # Bedrock requires text beside a document.
+    parts = user if text_in(user) else ["File:", *user]
+    return [_block(part, number, model) for number, part in enumerate(parts)]
+
+
+def _block(part: str | Attachment, number: int, model: str) -> dict[str, Any]:
+    if isinstance(part, str):
+        return {"text": part}
+    block = {"format": EXTENSIONS[part.media_type], "source": {"bytes": part.data}}
+    if part.media_type != PDF:
+        return {"image": block}
+    # Without citations, Claude receives only the extracted text, in which a scan is blank.
+    citations = {"citations": {"enabled": True}} if "claude" in model else {}
+    return {"document": {**block, "name": f"file {number}", **citations}}
 
 
 def _tool_choice(model: str, tool: str) -> dict[str, Any]:

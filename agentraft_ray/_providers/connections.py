@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import time
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, Protocol, TypeVar
 
+from agentraft_ray._providers.attachments import FileLoader
 from agentraft_ray._providers.endpoint import Endpoint, EndpointGuard, LocalGuard
 from agentraft_ray._providers.models import ModelTraits
 from agentraft_ray._util.outages import CREDENTIAL_FAULTS, model_fault
@@ -53,6 +55,7 @@ class ProviderConnections:
         self.engines = engines
         self.endpoints: dict[str, Endpoint] = {}
         # The request options by endpoint, without those that its server has rejected.
+        self.files = defaultdict[str, FileLoader](FileLoader)  # by `traits_key`
         self.traits: dict[str, ModelTraits] = {}
         self._guard = guard
         self._own = LocalGuard()

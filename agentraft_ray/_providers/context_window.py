@@ -12,12 +12,13 @@ import re
 from collections.abc import Awaitable, Callable
 from urllib.parse import urlsplit
 
+from agentraft_ray._providers.attachments import Content, joined, text_in
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["filled_context", "truncation_of"]
 
-Probe = Callable[[str, str], Awaitable[Completion | VerifierFault]]
+Probe = Callable[[str, Content], Awaitable[Completion | VerifierFault]]
 """A function that sends a system prompt and a user prompt with a minimal output limit."""
 
 _MIN_CONTEXT_TOKENS = 512  # A verifier's instructions alone take about this many tokens.
@@ -49,13 +50,13 @@ def filled_context(config: ProviderConfig, reply: Completion, output_limit: int)
 
 
 async def truncation_of(
-    config: ProviderConfig, system: str, user: str, reply: Completion, probe: Probe
+    config: ProviderConfig, system: str, user: Content, reply: Completion, probe: Probe
 ) -> VerifierFault | None:
     """Return a TOO_LONG fault if the server silently truncated the prompt, or else None.
 
     If a probe request fails, its fault is returned instead.
     """
-    if not _is_suspicious(config, system + user, reply):
+    if not _is_suspicious(config, system, user, reply):
         return None
     try:
         if not await _is_capped(system, user, reply, probe):
@@ -71,7 +72,7 @@ async def truncation_of(
     return VerifierFault(FaultKind.TOO_LONG, message, config.endpoint)
 
 
-def _is_suspicious(config: ProviderConfig, prompt: str, reply: Completion) -> bool:
+def _is_suspicious(config: ProviderConfig, system: str, user: Content, reply: Completion) -> bool:
     """Return whether the reply's prompt token count should be checked with a probe.
 
     Probes cost tokens, so few replies qualify unless the server is clearly Ollama.
@@ -86,10 +87,12 @@ def _is_suspicious(config: ProviderConfig, prompt: str, reply: Completion) -> bo
         return True
     if count < _MIN_CONTEXT_TOKENS:
         return False
+    prompt = system + text_in(user)
     if len(prompt) > _MAX_CHARS_PER_TOKEN * count:
         return True
     is_round = any((count + 1) % step <= _MAX_KEPT_TOKENS for step in _CONTEXT_STEPS)
-    return is_round and count <= _generous_token_count(prompt)
+    # The tokens of an image depend on the model, so they have no upper bound.
+    return is_round and (not isinstance(user, str) or count <= _generous_token_count(prompt))
 
 
 def _generous_token_count(prompt: str) -> int:
@@ -98,21 +101,22 @@ def _generous_token_count(prompt: str) -> int:
     return len(_SHORT_TOKEN.findall(prompt)) + extra_bytes + _TEMPLATE_TOKENS
 
 
-async def _is_capped(system: str, user: str, reply: Completion, probe: Probe) -> bool:
+async def _is_capped(system: str, user: Content, reply: Completion, probe: Probe) -> bool:
     """Return whether the token count stops growing when the prompt is extended.
 
     The prompt is extended by the length of the reply, because Ollama also discards part of the
     prompt when the context fills up during generation.
     """
     words = max(1, reply.tokens_out)
-    longer = await _count(probe, system, user + _FILLER * words)
+    longer = await _count(probe, system, joined(user, _FILLER * words))
     if words <= longer - reply.tokens_in <= _MAX_FILLER_TOKENS * words:
         return False
     # Unexpected growth proves nothing, because a server may omit cached tokens from its count. Only
     # equal counts prove truncation.
     if (
         longer != reply.tokens_in
-        and await _count(probe, system, user + _FILLER * (3 * words + _TEMPLATE_TOKENS)) != longer
+        and await _count(probe, system, joined(user, _FILLER * (3 * words + _TEMPLATE_TOKENS)))
+        != longer
     ):
         return False
     # Some proxies report the same count for every prompt.
@@ -124,7 +128,7 @@ class _ProbeFailedError(Exception):
         self.fault = fault
 
 
-async def _count(probe: Probe, system: str, user: str) -> int:
+async def _count(probe: Probe, system: str, user: Content) -> int:
     reply = await probe(system, user)
     if isinstance(reply, VerifierFault):
         raise _ProbeFailedError(reply)

@@ -6,6 +6,7 @@ import os
 from functools import partial
 from typing import Any
 
+from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
@@ -13,6 +14,7 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.registry import api_key_for
 from agentraft_ray.taxonomy import VerifierFault
 
@@ -47,11 +49,17 @@ class GeminiClient:
         self._configs: dict[tuple[Any, ...], Any] = {}
 
     async def send(
-        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
+        self,
+        config: ProviderConfig,
+        traits: ModelTraits,
+        system: str,
+        user: Content,
+        timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one request. The caller enforces `timeout_s`."""
+        contents = user if isinstance(user, str) else list(map(self._part, user))
         response = await self._sdk.aio.models.generate_content(
-            model=config.model, contents=user, config=self._settings(config, traits, system)
+            model=config.model, contents=contents, config=self._settings(config, traits, system)
         )
         body = response.model_dump(by_alias=True, warnings=False)
         return read(partial(completion_of, "gemini"), body, config.endpoint)
@@ -60,6 +68,11 @@ class GeminiClient:
         """Close the SDK's connections."""
         await self._sdk.aio.aclose()
         self._sdk.close()
+
+    def _part(self, part: str | Attachment) -> Any:
+        if isinstance(part, str):
+            return self._types.Part.from_text(text=part)
+        return self._types.Part.from_bytes(data=part.data, mime_type=part.media_type)
 
     def _settings(self, config: ProviderConfig, traits: ModelTraits, system: str) -> Any:
         """Return cached SDK settings, because validating them is slower than a request."""

@@ -6,11 +6,15 @@ it, with the same strict schema.
 
 from __future__ import annotations
 
+import base64
 from typing import Any
 
+from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
+from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.sdk_client import SdkClient
+from agentraft_ray._values.media_types import PDF
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["OpenAIClient", "open_client"]
@@ -32,7 +36,12 @@ class OpenAIClient(SdkClient):
     wire = "openai_chat"
 
     async def send(
-        self, config: ProviderConfig, traits: ModelTraits, system: str, user: str, timeout_s: float
+        self,
+        config: ProviderConfig,
+        traits: ModelTraits,
+        system: str,
+        user: Content,
+        timeout_s: float,
     ) -> Completion | VerifierFault:
         """Send one Chat Completions request. The SDK's errors propagate."""
         options: dict[str, Any] = {
@@ -53,7 +62,17 @@ class OpenAIClient(SdkClient):
             options["chat_template_kwargs"] = {"enable_thinking": False}
         if traits.temperature and config.temperature is not None:
             options["temperature"] = config.temperature
-        messages = [{"role": "system", "content": system}] if system else []
-        messages.append({"role": "user", "content": user})
+        messages: list[dict[str, Any]] = [{"role": "system", "content": system}] if system else []
+        content = user if isinstance(user, str) else list(map(_part, user))
+        messages.append({"role": "user", "content": content})
         body = {"model": config.model, "messages": messages, **options}
         return await self._post(body, config, timeout_s)
+
+
+def _part(part: str | Attachment) -> dict[str, Any]:
+    if isinstance(part, str):
+        return {"type": "text", "text": part}
+    url = f"data:{part.media_type};base64,{base64.b64encode(part.data).decode()}"
+    if part.media_type == PDF:
+        return {"type": "file", "file": {"filename": "file.pdf", "file_data": url}}
+    return {"type": "image_url", "image_url": {"url": url}}

@@ -23,6 +23,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "cluster": ("ray", "uvloop"),
     "batch": ("boto3", "pandas", "pyarrow"),
     "archive": ("boto3", "pyarrow"),
+    "files": ("PIL", "pypdfium2"),
     "grounding": _GROUNDING,
     "serve": ("fastapi", "uvicorn"),
     "ray-serve": ("fastapi", "ray", "uvicorn", "uvloop", "watchfiles"),

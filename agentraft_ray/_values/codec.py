@@ -21,6 +21,7 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.msgpack import Ext
 
+from agentraft_ray._values.file import File, restored_file, stored_form
 from agentraft_ray._values.instances import (
     OF_TEXT,
     TypeMismatch,
@@ -76,7 +77,8 @@ _INT_MIN, _INT_MAX = -(2**63), 2**64 - 1
     _MEMBER,
     _EXTENDED,
     _COLLECTION,
-) = range(1, 12)
+    _FILE,
+) = range(1, 13)
 _CLASS_CODES = frozenset({_INSTANCE, _MEMBER, _EXTENDED})
 
 _KINDS = dict(
@@ -93,6 +95,7 @@ _KINDS = dict(
             "member",
             "extended",
             "collection",
+            "file",
         ),
         1,
     )
@@ -149,6 +152,7 @@ class Codec:
     Without `classes`, instances are decoded as the plain data of their fields. With `sort_keys`,
     equal dicts have equal encodings and are decoded with sorted keys. `on_secret` returns the value
     to encode in place of a secret, such as pydantic's `SecretStr`, which is otherwise rejected.
+    With `omits_locations`, equal files have equal encodings, which serve only for digests.
     """
 
     def __init__(
@@ -158,7 +162,9 @@ class Codec:
         sort_keys: bool = False,
         is_exact: bool = False,
         on_secret: Callable[[Any], Any] | None = None,
+        omits_locations: bool = False,
     ) -> None:
+        self._omits_locations = omits_locations
         self._on_secret = on_secret
         self._is_exact = is_exact  # see `check_stored_fields`
         self._classes = classes
@@ -231,6 +237,9 @@ class Codec:
         return self._special(value, kind, depth)
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
+        if kind is File:
+            parts = [value.digest] if self._omits_locations else stored_form(value)
+            return Ext(_FILE, _write(list(map(_scalar, parts))))
         if self._on_secret is not None and hasattr(kind, "get_secret_value"):
             return self._tree(self._on_secret(value), depth + 1)
         name = None if self._classes is None else self._classes.name_of(kind)
@@ -674,6 +683,7 @@ _SIMPLE: dict[int, Callable[[Any], Any]] = {
     _MOMENT: _read_moment,
     _DURATION: lambda parts: dt.timedelta(*parts),
     _COLLECTION: _read_collection,
+    _FILE: restored_file,
 }
 
 
@@ -682,7 +692,7 @@ def is_kept(kind: type) -> bool:
 
     Data classes are not considered.
     """
-    standard = (*_SCALARS, *_TEXTS, *_COLLECTIONS, dt.date, dt.time, dt.timedelta)
+    standard = (*_SCALARS, *_TEXTS, *_COLLECTIONS, dt.date, dt.time, dt.timedelta, File)
     return (
         builtin_of(stored_type_of(kind)) is not None
         or is_url(kind)

@@ -16,6 +16,7 @@ import msgspec
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.file import File
 from agentraft_ray.errors import OutputNotEncodable
 
 UNKNOWN = b""
@@ -76,4 +77,4 @@ def _text(value: Any) -> str:
         return text.rstrip("0").rstrip(".") if "." in text else text
     if isinstance(value, dt.datetime):
         return (value if value.utcoffset() is None else value.astimezone(dt.UTC)).isoformat()
-    return str(value)
+    return value.digest if isinstance(value, File) else str(value)

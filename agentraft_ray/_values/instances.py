@@ -36,6 +36,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from agentraft_ray._values.file import File
+
 __all__ = [
     "IS_MISSING",
     "MISSING",
@@ -862,14 +864,16 @@ _TEXTS = (pathlib.PurePath, ipaddress._IPAddressBase, Fraction)
 def json_like(value: Any) -> Any:
     """Convert a standard library value to its JSON form, without converting its items.
 
-    A date becomes an RFC 3339 string, a decimal a string of digits, an enum member its value, and a
-    set a sorted list.
+    A date becomes an RFC 3339 string, a decimal a string of digits, an enum member its value, a
+    file its location, and a set a sorted list.
 
     Raises:
         TypeError: The value has no JSON form.
     """
     if isinstance(value, (Set, collections.deque)):
         return list(value) if isinstance(value, collections.deque) else sorted(value, key=repr)
+    if isinstance(value, File):
+        return value.location or json_value(value.read())
     is_text = isinstance(value, _TEXTS) or is_url(type(value))
     return str(value) if is_text else msgspec.to_builtins(value)
 

@@ -29,6 +29,7 @@ from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.step_journal import EffectToolCall, journal_of
 from agentraft_ray.agents._arguments import Schema, by_name, normalized
 from agentraft_ray.agents._options import AgentOptions
+from agentraft_ray.agents._prompts import with_loaded_files
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import describe_effects, read_records, rejected_openings
 from agentraft_ray.agents._recorded.prompts import Prompt, digest_of
@@ -186,7 +187,11 @@ class AgentRun:
         """Note that the model calls in a scope are not the agent's own, so they get no hints."""
         self._auxiliary.add(scope)
 
-    async def hinted(self, prompt: Any) -> Any:
+    async def prepared(self, prompt: Any) -> Any:
+        """Return a prompt with the content of its files, and with any hint."""
+        return await self._hinted(await with_loaded_files(prompt))
+
+    async def _hinted(self, prompt: Any) -> Any:
         """Add the hint and the step's effects to a prompt, if the model's requests bypass HTTP.
 
         Such a model cannot be replayed, so its conversation starts again.

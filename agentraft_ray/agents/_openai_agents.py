@@ -40,6 +40,8 @@ from pydantic_core import to_jsonable_python
 
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
+from agentraft_ray._values.file import File
+from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.scopes import current_scope
 from agentraft_ray.agents._agent_run import (
@@ -51,7 +53,7 @@ from agentraft_ray.agents._agent_run import (
 )
 from agentraft_ray.agents._arguments import by_name
 from agentraft_ray.agents._options import AgentOptions, OnOutage
-from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents._recorded.recorder import agent_of_step
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import new_name
@@ -189,7 +191,7 @@ def openai_agents(
             else previous_response_id,
         )
         with _final_errors(run):
-            items = _input(await run.hinted(await awaited(prompt(ctx))))
+            items = _input(await run.prepared(await awaited(prompt(ctx))))
             result = await run_once(items, context=make_context(ctx))
             while calls := result.interruptions:
                 state = result.to_state()
@@ -464,15 +466,15 @@ def _input(prompt: Any) -> Any:
 def _content(part: str | File) -> dict[str, Any]:
     if isinstance(part, str):
         return {"type": "input_text", "text": part}
-    data = base64.b64encode(part.data).decode()
+    data, extension = base64.b64encode(part.read()).decode(), EXTENSIONS[part.media_type]
     url = f"data:{part.media_type};base64,{data}"
     if part.media_type.startswith("image/"):
         return {"type": "input_image", "image_url": url, "detail": "auto"}
     if part.media_type.startswith("application/"):
-        return {"type": "input_file", "file_data": url, "filename": f"{part.name}.{part.extension}"}
-    if part.extension in ("mp3", "wav"):
-        return {"type": "input_audio", "input_audio": {"data": data, "format": part.extension}}
+        return {"type": "input_file", "file_data": url, "filename": f"file.{extension}"}
+    if extension in ("mp3", "wav"):
+        return {"type": "input_audio", "input_audio": {"data": data, "format": extension}}
     raise NonRetryableError(
-        f"{part.name!r} must be an image, a document, or MP3 or WAV audio, got {part.media_type}. "
+        f"{part!r} must be an image, a document, or MP3 or WAV audio, got {part.media_type}. "
         "Pass prompt= to omit it."
     )

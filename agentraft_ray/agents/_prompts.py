@@ -1,74 +1,29 @@
 """The default agent prompt, built from the task's goal and inputs and the earlier outputs.
 
-Binary values are attached as files.
+Files and bytes are attached, here and in the templates of `llm`.
 """
 
 from __future__ import annotations
 
 import enum
-import io
 import json
-import re
-import zipfile
 from collections import deque
 from collections.abc import Callable, Set
-from dataclasses import dataclass, field
 from typing import Any
 
+from agentraft_ray._providers.attachments import FileLimits, load
+from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.file import FILE_TYPES, File, as_file, is_text, read_text
 from agentraft_ray._values.instances import json_like, json_value
-from agentraft_ray.errors import NonRetryableError
+from agentraft_ray._values.media_types import EXTENSIONS, UNKNOWN, has_pages
+from agentraft_ray.errors import InvalidFile, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["File", "Prompt", "prompt_of", "prompt_parts"]
+__all__ = ["Prompt", "labelled", "prompt_of", "prompt_parts", "with_loaded_files", "written"]
 
 Prompt = Callable[[StepContext], Any]
 """A function that builds an agent's input from the context of its step."""
-
-_OFFICE = "application/vnd.openxmlformats-officedocument"
-_SIGNATURES = {  # media type: (extension, pattern of the first bytes)
-    "application/pdf": ("pdf", rb"%PDF-"),
-    "image/png": ("png", rb"\x89PNG\r\n\x1a\n"),
-    "image/jpeg": ("jpeg", rb"\xff\xd8\xff"),
-    "image/gif": ("gif", rb"GIF8[79]a"),
-    "image/webp": ("webp", rb"RIFF....WEBP"),
-    "audio/wav": ("wav", rb"RIFF....WAVE"),
-    "audio/mpeg": ("mp3", rb"ID3[\x02-\x04]|\xff[\xfb\xf3\xf2]"),
-    "audio/flac": ("flac", rb"fLaC"),
-    "audio/ogg": ("ogg", rb"OggS\x00"),
-    "video/mp4": ("mp4", rb"....ftyp(?:iso[m2-6]|mp4[12]|avc1)"),
-}
-_ARCHIVES = {  # media type: (extension, a member of the ZIP archive)
-    f"{_OFFICE}.wordprocessingml.document": ("docx", "word/document.xml"),
-    f"{_OFFICE}.spreadsheetml.sheet": ("xlsx", "xl/workbook.xml"),
-    f"{_OFFICE}.presentationml.presentation": ("pptx", "ppt/presentation.xml"),
-}
-_EXTENSIONS = {
-    media_type: known[0]
-    for table in (_SIGNATURES, _ARCHIVES)
-    for media_type, known in table.items()
-}
-
-
-@dataclass(frozen=True, slots=True)
-class File:
-    """A file in a prompt.
-
-    Attributes:
-        name: The name by which the prompt's text refers to the file, such as
-            ``invoice`` or ``ticket.scans[0]``.
-        data: The content.
-        media_type: The IANA media type, such as ``application/pdf``.
-    """
-
-    name: str
-    data: bytes = field(repr=False)
-    media_type: str
-
-    @property
-    def extension(self) -> str:
-        """The usual file extension without a dot, for APIs that require one."""
-        return _EXTENSIONS.get(self.media_type) or self.media_type.rpartition("/")[2]
 
 
 def prompt_parts(ctx: StepContext) -> list[str | File]:
@@ -78,24 +33,44 @@ def prompt_parts(ctx: StepContext) -> list[str | File]:
         ctx: The context of the agent's step.
 
     Returns:
-        The text, followed by a label and a `File` for each bytes value within the task's inputs and
-        the earlier outputs.
+        The text, followed by a label and a `File` for each file or bytes value within the task's
+        inputs and the earlier outputs.
 
     Raises:
         NonRetryableError: The type of a file is not recognized.
     """
     text, files = _render(ctx)
-    parts: list[str | File] = [text]
-    for name, data in files.items():
-        media_type = _media_type(data)
-        if media_type is None:
-            raise NonRetryableError(
-                f"{name!r} must be a file of a known type ({', '.join(_EXTENSIONS.values())}), "
-                f"got {len(data):,} bytes of another type. Decode it to str if it is text, or "
-                "pass prompt= to the adapter to build the prompt yourself."
+    for name, file in files.items():
+        if file.media_type == UNKNOWN or not file.size_bytes:
+            raise InvalidFile(
+                f"{name!r} must be a file of a known type (UTF-8 text, "
+                f"{', '.join(EXTENSIONS.values())}), got {file.size_bytes:,} bytes of another "
+                "type. Convert it, or pass prompt= to the adapter to build the prompt yourself."
             )
-        parts += [f"File {name}:", File(name, data, media_type)]
-    return parts
+    return [text, *labelled(files)]
+
+
+def labelled(files: dict[str, File]) -> list[str | File]:
+    """Return each file after a label with the name by which a prompt refers to it."""
+    return [part for name, file in files.items() for part in (f"File {name}:", file)]
+
+
+async def with_loaded_files(prompt: Any) -> Any:
+    """Replace the files in an agent's prompt with text, or with binary files in memory."""
+    if not isinstance(prompt, list | tuple) or not any(isinstance(it, File) for it in prompt):
+        return prompt
+    return await runtime_threads.run(lambda: [it for part in prompt for it in _loaded(part)])
+
+
+def _loaded(part: Any) -> list[Any]:
+    if not isinstance(part, File):
+        return [part]
+    if part.media_type in EXTENSIONS and not (part.location and has_pages(part.media_type)):
+        return [File(part.read())]
+    content = load([part], FileLimits())
+    if isinstance(content, str):
+        return [content]
+    return [it if isinstance(it, str) else File(it.data) for it in content]
 
 
 def prompt_of(ctx: StepContext) -> str:
@@ -108,37 +83,42 @@ def prompt_of(ctx: StepContext) -> str:
         ctx: The context of the agent's step.
 
     Raises:
-        NonRetryableError: An input or an earlier output contains bytes.
+        NonRetryableError: An input or an earlier output contains a binary file.
     """
     text, files = _render(ctx)
-    for name, data in files.items():
-        raise NonRetryableError(
-            f"{name!r} must be text or data to appear in a text prompt, got {len(data):,} bytes. "
-            "Decode it to str, or pass prompt= to the adapter to build a prompt without it."
-        )
-    return text
+    for name, file in files.items():
+        if not is_text(file):
+            raise InvalidFile(
+                f"{name!r} must be text or data to appear in a text prompt, got {file!r}. Convert "
+                "it, or pass prompt= to the adapter to build a prompt without it."
+            )
+    return "\n".join(
+        [text, *(it if isinstance(it, str) else read_text(it) for it in labelled(files))]
+    )
 
 
-def _render(ctx: StepContext) -> tuple[str, dict[str, bytes]]:
-    files: dict[str, bytes] = {}
+def _render(ctx: StepContext) -> tuple[str, dict[str, File]]:
+    files: dict[str, File] = {}
     lines = [ctx.task.goal]
     for name, value in (*ctx.task.inputs.items(), *ctx.outputs.items()):
-        data = _extract_files(value, str(name), files)
-        lines.append(
-            f"{name}: "
-            f"{data if isinstance(data, str) else json.dumps(json_value(data), ensure_ascii=False)}"
-        )
+        lines.append(f"{name}: {written(value, str(name), files)}")
     return "\n".join(lines), files
 
 
-def _extract_files(value: Any, path: str, files: dict[str, bytes]) -> Any:
-    """Return `value` as plain containers, moving bytes to `files` and leaving references."""
+def written(value: Any, name: str, files: dict[str, File]) -> str:
+    """Return a value as text or JSON that refers to its files, which are added to `files`."""
+    data = json_value(_extract_files(value, name, files))
+    return data if isinstance(data, str) else json.dumps(data, ensure_ascii=False)
+
+
+def _extract_files(value: Any, path: str, files: dict[str, File]) -> Any:
+    """Return `value` as plain containers, moving files to `files` and leaving references."""
     if isinstance(value, enum.Enum):
         return _extract_files(value.value, path, files)
-    if isinstance(value, (bytes, bytearray, memoryview)):
+    if isinstance(value, FILE_TYPES):
         while path in files:  # an input and a step can have the same name
             path += "_"
-        files[path] = bytes(value)
+        files[path] = as_file(value)
         return f"<file {path}>"
     fields = fields_of(value)
     if fields is not None:
@@ -152,23 +132,3 @@ def _extract_files(value: Any, path: str, files: dict[str, bytes]) -> Any:
         items = json_like(value) if isinstance(value, Set) else value
         return [_extract_files(item, f"{path}[{index}]", files) for index, item in enumerate(items)]
     return value
-
-
-def _media_type(data: bytes) -> str | None:
-    if data.startswith(b"PK\x03\x04"):
-        try:
-            with zipfile.ZipFile(io.BytesIO(data)) as archive:
-                members = archive.namelist()
-        except (zipfile.BadZipFile, NotImplementedError, ValueError):
-            return None
-        return next(
-            (media_type for media_type, (_, member) in _ARCHIVES.items() if member in members), None
-        )
-    return next(
-        (
-            media_type
-            for media_type, (_, pattern) in _SIGNATURES.items()
-            if re.match(pattern, data, re.DOTALL)
-        ),
-        None,
-    )

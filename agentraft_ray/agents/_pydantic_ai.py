@@ -44,6 +44,7 @@ from pydantic_core import to_jsonable_python
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
+from agentraft_ray._values.file import File
 from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import (
     AgentRun,
@@ -53,7 +54,7 @@ from agentraft_ray.agents._agent_run import (
     running_agent,
 )
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents._results import plain_or
 from agentraft_ray.agents._voters import can_call, split_voter
 from agentraft_ray.agents.adapter import model_settings_of, step_function
@@ -178,7 +179,7 @@ def pydantic_ai(
                 hooks = [other.root_capability, _Hooks(run, asks_human=asks)]
                 overrides.enter_context(other.override(capabilities=hooks))
             result = await agent.run(
-                _user_prompt(await run.hinted(await awaited(prompt(ctx)))),
+                _user_prompt(await run.prepared(await awaited(prompt(ctx)))),
                 deps=make_deps(ctx),
                 message_history=history,
                 conversation_id=None if history else ctx.attempt_key,
@@ -365,7 +366,7 @@ def _user_prompt(prompt: Any) -> Any:
     if not isinstance(prompt, list | tuple):
         return prompt
     parts = [
-        BinaryContent(part.data, media_type=part.media_type) if isinstance(part, File) else part
+        BinaryContent(part.read(), media_type=part.media_type) if isinstance(part, File) else part
         for part in prompt
     ]
     return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts

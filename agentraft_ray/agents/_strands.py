@@ -37,6 +37,8 @@ from strands.vended_interventions.hitl import HumanInTheLoop
 from agentraft_ray._providers.responses.converse import text_of
 from agentraft_ray._util.blocking import awaited, user_threads
 from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._values.file import File
+from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.interception import InjectedError
 from agentraft_ray._worker.journal.questions import as_json
@@ -48,7 +50,7 @@ from agentraft_ray.agents._agent_run import (
     running_agent,
 )
 from agentraft_ray.agents._options import AgentOptions, OnOutage, with_context
-from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents._voters import new_name
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import EffectNotPerformed, InvalidConfig, NonRetryableError
@@ -136,7 +138,7 @@ def strands(
             with run.checking():
                 hooks.attach(agent)
             agent.model = _voter_model(agent.model, ctx.voter)
-            content = _content(await run.hinted(await awaited(prompt(ctx))))
+            content = _content(await run.prepared(await awaited(prompt(ctx))))
             state = dict(make_state(ctx) or {})
             while True:
                 result = await _invoke(agent, content, state, structured_output_model, limits)
@@ -435,13 +437,14 @@ def _content(prompt: Any) -> Any:
 
 def _file_block(file: File, number: int) -> dict[str, Any]:
     kind = file.media_type.partition("/")[0]
-    block = {"format": file.extension, "source": {"bytes": file.data}}
+    extension = EXTENSIONS[file.media_type]
+    block = {"format": extension, "source": {"bytes": file.read()}}
     if kind in ("image", "video", "audio"):
         return {kind: block}
-    if file.extension not in _DOCUMENT_FORMATS:
+    if extension not in _DOCUMENT_FORMATS:
         raise NonRetryableError(
-            f"{file.name!r} must be an image, video, audio, PDF, Word or Excel file for Strands, "
-            f"got {file.extension}. Convert it, or pass prompt= to build the prompt yourself."
+            f"{file!r} must be an image, video, audio, PDF, Word or Excel file for Strands, "
+            f"got {extension}. Convert it, or pass prompt= to build the prompt yourself."
         )
     # Bedrock requires unique names and allows few characters in them.
     return {"document": {**block, "name": f"file {number}"}}

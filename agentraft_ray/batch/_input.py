@@ -23,9 +23,10 @@ from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
+from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._outcomes import error_text
-from agentraft_ray.batch._sources import Unreadable, open_source
+from agentraft_ray.batch._sources import Document, Unreadable, open_source
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.run_log import task_record
@@ -41,7 +42,7 @@ _MAX_CHUNK_S = 0.05
 _MAX_ID_CHARS = 1_000
 _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _NANOSECONDS = "A time must be a whole number of microseconds. Round it, or convert it to text."
-_SORTED = Codec(sort_keys=True)
+_SORTED = Codec(sort_keys=True, omits_locations=True)
 
 
 class _Table(Protocol):
@@ -52,7 +53,7 @@ class _Table(Protocol):
 
 
 BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
-"""A path or URL, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
+"""A path, URL or glob, an iterable of rows, a pandas or Arrow table, or a Ray Dataset."""
 
 
 class InputRow(msgspec.Struct, frozen=True, array_like=True):
@@ -251,7 +252,7 @@ class RowReader:
         goal = self._settings.goal
         if goal is None:
             goal = inputs.get("goal" if isinstance(record, Mapping) else "item")
-        return Task(cast("str", goal), inputs, "")
+        return Task(cast("str", goal), inputs, record.id if isinstance(record, Document) else "")
 
     def _count(self, key: str) -> int:
         """Return how often a key has been read before."""
@@ -299,7 +300,12 @@ def _stable_text(record: Any) -> str:
     )
     return repr(
         [
-            (name, value if isinstance(value, (str, int, float, bytes)) else type(value).__name__)
+            (
+                name,
+                value
+                if isinstance(value, (str, int, float, bytes, File))
+                else type(value).__name__,
+            )
             for name, value in cells.items()
         ]
     )
@@ -316,6 +322,8 @@ def _cell(value: Any, depth: int = 0) -> Any:
         return {name: _cell(item, depth + 1) for name, item in value.items()}
     if kind is list or kind is tuple:
         return kind(_cell(item, depth + 1) for item in value)
+    if kind is File and value.location:  # The file may have been corrected since the last run.
+        return File(value.location)
     library = kind.__module__.partition(".")[0]
     if library == "numpy":
         return _numpy_cell(value, depth)

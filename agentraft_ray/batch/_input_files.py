@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import contextlib
+import fnmatch
+import math
 import os
 import re
-import urllib.parse
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, NamedTuple
 
-from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.locations import open_location
+from agentraft_ray._util.object_stores import file_system, remote_url
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["InputFile", "list_files", "remote_url"]
+__all__ = ["InputFile", "list_files"]
 
-_SCHEMES = ("s3", "gs", "gcs", "abfs", "abfss")
 # The folder that marks each table format, the pattern of a file in it, and the format's reader.
 _TABLE_FORMATS = {
     "_delta_log": (r".+", "ray.data.read_delta"),
@@ -29,7 +29,7 @@ _HIDDEN = re.compile(r"(^|/)(\.|_(?![^/]*=[^/]*/))")  # "_day=1/" is a partition
 
 
 class InputFile(NamedTuple):
-    """A file's name relative to the input, its path, and a function that opens it."""
+    """A file's name relative to the input, its path or URL, and a function that opens it."""
 
     name: str
     path: str
@@ -45,76 +45,94 @@ class _LocalFiles:
     def open(self, path: str) -> IO[bytes]:
         return Path(path).open("rb")
 
-    def below(self, folder: str, visited: frozenset[str] = frozenset()) -> Iterator[str]:
-        if Path(folder).is_dir() and (real := os.path.realpath(folder)) not in visited:
+    def below(
+        self, folder: str, depth: float = math.inf, visited: frozenset[str] = frozenset()
+    ) -> Iterator[str]:
+        if depth and Path(folder).is_dir() and (real := os.path.realpath(folder)) not in visited:
             for path in Path(folder).iterdir():
-                yield from self.below(str(path), visited | {real}) if path.is_dir() else [str(path)]
+                yield from (
+                    self.below(str(path), depth - 1, visited | {real})
+                    if path.is_dir()
+                    else [str(path)]
+                )
 
 
 class _RemoteFiles:
     def __init__(self, url: str) -> None:
-        with importing_extra("Reading a batch from object storage", "batch"):
-            from pyarrow import fs  # noqa: PLC0415
-        # Keys are taken literally, as in the command-line tools of these services.
-        self._system, root = fs.FileSystem.from_uri(_with_quoted_path(url))
-        self._select = partial(fs.FileSelector, allow_not_found=True, recursive=True)
-        self.root: str = root.rstrip("/")
+        self._system, self.root = file_system(url)
+        from pyarrow import fs  # noqa: PLC0415
+
+        self._select = partial(fs.FileSelector, allow_not_found=True)
         self.is_file: bool = self._system.get_file_info(self.root).is_file
         self.parents = list(map(str, PurePosixPath(self.root).parents))[:-1]
         self.open: Callable[[str], IO[bytes]] = self._system.open_input_file
 
-    def below(self, folder: str) -> Iterator[str]:
-        found = self._system.get_file_info(self._select(folder))
+    def below(self, folder: str, depth: float = math.inf) -> Iterator[str]:
+        found = self._system.get_file_info(self._select(folder, recursive=depth > 1))
         return (entry.path for entry in found if entry.is_file)
 
 
-def _with_quoted_path(url: str) -> str:
-    parts = urllib.parse.urlsplit(url, allow_fragments=False)
-    return parts._replace(path=urllib.parse.quote(parts.path)).geturl()
-
-
-def remote_url(url: str) -> str:
-    """Return a URL of object storage without its query, which may hold a token, or "" for a path.
-
-    Raises:
-        InvalidConfig: The URL has an unknown scheme or a password.
-    """
-    scheme, separator, rest = url.partition("://")
-    if not separator or scheme == "file":
-        return ""
-    if scheme not in _SCHEMES:
-        raise InvalidConfig(f"A URL must use one of {', '.join(_SCHEMES)}, got {scheme!r}.")
-    if re.match(r"[^/@]*:(?!\d+/)[^@]*@", rest):
-        raise InvalidConfig("A URL must not contain a password. Set it in the environment.")
-    return url.partition("?")[0].rstrip("/")
-
-
 def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
-    """Return the files at a path or URL in the order of their names, and the skipped names.
+    """Return the files at a path, URL or glob, sorted by name, and the skipped names.
 
     Raises:
         InvalidConfig: There are no files, or they belong to a table format.
     """
-    system = _RemoteFiles(url) if remote_url(url) else _LocalFiles(url)
-    root = system.root
-    names = [] if system.is_file else sorted(path[len(root) + 1 :] for path in system.below(root))
+    folder, pattern = _split_glob(url)
+    system = _RemoteFiles(folder) if remote_url(url) else _LocalFiles(folder)
+    root, depth = system.root, math.inf if "**" in pattern else len(pattern)
+    location = remote_url(folder) or root
+    names = (
+        []
+        if system.is_file
+        else sorted(path[len(root) + 1 :] for path in system.below(root, depth))
+    )
     _reject_tables(f"{root}/{name}" for name in names)
     if any(name.lower().endswith((".parquet", ".pq")) for name in (root, *names)):
-        for parent in system.parents:
+        for parent in system.parents if depth == math.inf else [root, *system.parents]:
             for marker in _TABLE_FORMATS:
                 with contextlib.suppress(OSError):  # Access may be limited to the input.
                     _reject_tables(system.below(f"{parent}/{marker}"))
     if system.is_file:
-        return [InputFile(Path(root).name, root, partial(system.open, root))], ()
+        return [InputFile(Path(root).name, location, partial(system.open, root))], ()
+    names = [name for name in names if _matches(name.split("/"), pattern)]
     visible = [name for name in names if not _HIDDEN.search(name)]
     if not visible:
         raise InvalidConfig(
             "The input of a batch must be a file or a non-empty directory, but no files were "
             f"found at {remote_url(url) or url!r}."
         )
-    paths = {name: f"{root}/{name}" for name in visible}
-    files = [InputFile(name, path, partial(system.open, path)) for name, path in paths.items()]
+    files = [
+        InputFile(name, f"{location}/{name}", partial(system.open, f"{root}/{name}"))
+        for name in visible
+    ]
     return files, tuple(filter(_HIDDEN.search, names))
+
+
+def _split_glob(url: str) -> tuple[str, list[str]]:
+    """Return the folder before the first wildcard, and the parts of the pattern below it."""
+    is_remote = bool(remote_url(url))
+    path, mark, query = url.partition("?") if is_remote else (open_location(url).url, "", "")
+    parts = path.rstrip("/").split("/")
+    for at, part in enumerate(parts):
+        if is_remote:
+            is_pattern = "*" in part
+        else:  # An existing name such as "scans [old]" is not a pattern.
+            is_pattern = bool({*"*?["} & {*part}) and not Path("/".join(parts[: at + 1])).exists()
+        if is_pattern:
+            return "/".join(parts[:at]) + mark + query, parts[at:]
+    return url, ["**"]
+
+
+def _matches(parts: list[str], pattern: list[str]) -> bool:
+    if not parts or not pattern:
+        return not parts and not pattern
+    if pattern[0] == "**":
+        return any(_matches(parts[at:], pattern[1:]) for at in range(len(parts) + 1))
+    # Scanners and cameras write ".PDF" and ".JPG", which "*.pdf" must not omit silently.
+    return fnmatch.fnmatch(parts[0].lower(), pattern[0].lower()) and _matches(
+        parts[1:], pattern[1:]
+    )
 
 
 def _reject_tables(paths: Iterable[str]) -> None:

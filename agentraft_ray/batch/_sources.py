@@ -24,11 +24,14 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
-from agentraft_ray.batch._input_files import InputFile, list_files, remote_url
+from agentraft_ray._util.object_stores import remote_url
+from agentraft_ray._values.file import File
+from agentraft_ray._values.media_types import has_pages, type_by_name
+from agentraft_ray.batch._input_files import InputFile, list_files
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["Source", "Unreadable", "open_source"]
+__all__ = ["Document", "Source", "Unreadable", "open_source"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -38,6 +41,7 @@ _SPARK_LEGACY_KEYS = (b"org.apache.spark.legacyDateTime", b"org.apache.spark.leg
 _FIRST_PORTABLE_YEAR = 1900
 _MAX_CSV_FIELD_CHARS = 64 * 1024 * 1024
 _MAX_COUNTED_BYTES = 16 * 1024 * 1024  # Counting the rows of more text would delay the first row.
+_SKIPPING = "Skipping input files whose name or folder starts with . or _: %.500s"
 _FORMATS = {
     ".parquet": "parquet",
     ".pq": "parquet",
@@ -53,6 +57,14 @@ class Unreadable(NamedTuple):
 
     reason: str
     text: str
+
+
+class Document(dict[str, File]):
+    """The record of a file in a folder. Its id is the file's relative path."""
+
+    def __init__(self, file: InputFile) -> None:
+        super().__init__(file=File(file.path))
+        self.id = file.name
 
 
 class Source(NamedTuple):
@@ -138,9 +150,16 @@ def _format(name: str) -> str | None:
 def _open_files(url: str) -> Source:
     files, skipped = list_files(url)
     if unknown := [file.name for file in files if _format(file.name) is None]:
-        raise InvalidConfig(f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r}.")
+        # A single file such as "rows.xlsx" is meant as a table.
+        is_table = url.endswith(unknown[0]) and len(files) == 1 and not has_pages(type_by_name(url))
+        if len(unknown) == len(files) and not is_table:
+            return _open_documents(url, files, skipped)
+        raise InvalidConfig(
+            f"Input files must end in {', '.join(_FORMATS)}, got {unknown[0]!r}. For one row per "
+            "document, pass a folder without tables, or a glob such as 'receipts/*.pdf'."
+        )
     if hidden := list(filter(_format, skipped)):
-        _log.warning("Skipping input files whose name or folder starts with . or _: %.500s", hidden)
+        _log.warning(_SKIPPING, hidden)
     # Examine every TSV file before the first row runs.
     quoting = {file: _uses_quoting(file) for file in files}
 
@@ -155,6 +174,21 @@ def _open_files(url: str) -> Source:
         with contextlib.suppress(InvalidConfig):  # The rows before the damage still run.
             total = sum(1 for _ in records())
     return Source(total, records(), skipped)
+
+
+def _open_documents(url: str, files: list[InputFile], skipped: tuple[str, ...]) -> Source:
+    File(url)  # Rejects a query, which the locations of the files would lack.
+    suffixes = {Path(file.name).suffix for file in files} - {""}
+    if hidden := [name for name in skipped if type_by_name(name) or Path(name).suffix in suffixes]:
+        _log.warning(_SKIPPING, hidden)
+    return Source(len(files), map(_document, files), skipped)
+
+
+def _document(file: InputFile) -> Document | Unreadable:
+    try:
+        return Document(file)
+    except InvalidConfig:
+        return Unreadable(f"The key {file.name!r} must not contain '?'. Rename it.", file.name)
 
 
 @contextlib.contextmanager

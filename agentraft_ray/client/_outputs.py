@@ -127,6 +127,8 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
                 ")",
                 line,
             )
+        case "file":
+            yield from _items("File(", content, ")", line)
         case "duration":
             yield from _items("timedelta(", content, ")", line)
         case "instance":

@@ -24,6 +24,8 @@ from langgraph.pregel import Pregel
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
+from agentraft_ray._values.file import File
+from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._agent_run import running_agent
 from agentraft_ray.agents._langgraph.graphs import graphs_within, tools_of, unsupported_feature
@@ -31,7 +33,7 @@ from agentraft_ray.agents._langgraph.hooks import install_hooks
 from agentraft_ray.agents._langgraph.run import GraphRun
 from agentraft_ray.agents._langgraph.values import with_stable_ids
 from agentraft_ray.agents._options import AgentOptions, OnOutage
-from agentraft_ray.agents._prompts import File, Prompt, prompt_parts
+from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
@@ -125,7 +127,7 @@ def langgraph(
         config: RunnableConfig = {"configurable": {"thread_id": ctx.run_id}}
         if max_steps is not None:
             config["recursion_limit"] = max_steps
-        request = _initial_state(await run.hinted(await awaited(prompt(ctx))), messages)
+        request = _initial_state(await run.prepared(await awaited(prompt(ctx))), messages)
         initial = with_stable_ids(request, graph.channels, run.seed, lambda _: True)
         # A graph around this run must not become the parent of this graph.
         with assigned(var_child_runnable_config, None):
@@ -174,23 +176,25 @@ def _initial_state(request: Any, messages: str) -> Any:
         return {messages: parts}
     is_text = len(parts) == 1 and isinstance(parts[0], str)
     return {
-        messages: [HumanMessage(parts[0] if is_text else [_content_block(part) for part in parts])]
+        messages: [
+            HumanMessage(parts[0] if is_text else [_content_block(*it) for it in enumerate(parts)])
+        ]
     }
 
 
-def _content_block(part: str | File) -> dict[str, str]:
+def _content_block(number: int, part: str | File) -> dict[str, str]:
     if isinstance(part, str):
         return {"type": "text", "text": part}
     kind = part.media_type.partition("/")[0]
     block = {
         "type": kind,
-        "base64": base64.b64encode(part.data).decode(),
+        "base64": base64.b64encode(part.read()).decode(),
         "mime_type": part.media_type,
     }
     return (
         block
         if kind in ("image", "audio", "video")
-        else {**block, "type": "file", "filename": f"{part.name}.{part.extension}"}
+        else {**block, "type": "file", "filename": f"file-{number}.{EXTENSIONS[part.media_type]}"}
     )
 
 

@@ -19,7 +19,10 @@ from agentraft_ray._providers import (
     base_url_in,
     generate,
 )
+from agentraft_ray._providers.attachments import Content
+from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._values.file import File
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
@@ -29,7 +32,8 @@ from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
-Prompt = str | Callable[[StepContext], str | Awaitable[str]]
+_Parts = Sequence[str | File]
+Prompt = str | Callable[[StepContext], str | _Parts | Awaitable[str | _Parts]]
 
 _MAX_CONNECTIONS = 1_000  # The batch's concurrency and the rate limits are the real limits.
 _MAX_PREPARED = 256
@@ -62,7 +66,8 @@ def llm(
     Args:
         prompt: A template, or a sync or async function of the step's context. In a template,
             ``{name}`` is an input of the task, the output of an earlier step, or the task's
-            ``goal``, and ``{name.field}`` is a field. Values other than text are written as JSON.
+            ``goal``, and ``{name.field}`` is a field. A `File` or bytes value is attached, and
+            other values are written as JSON. A function returns text, or a list of text and files.
         model: ``provider:name``, where the provider is bedrock, openai, anthropic or gemini.
             With `Vote(voters=)`, each sample calls its voter instead.
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
@@ -121,7 +126,12 @@ def llm(
 
     async def step(ctx: StepContext) -> Any:
         ask = _sender(prepare, name := ctx.voter or model, ctx.voters)
-        text = _paragraphs(await _text_of(prompt, ctx), correction(ctx))
+        parts = await _parts_of(prompt, ctx)
+        if hint := correction(ctx):
+            parts = [*parts, f"\n\n{hint}"]
+        text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
+        if any(isinstance(part, File) for part in parts):
+            ask = _with_files(ask, parts)
         reply = await ctx.call(ask, instructions, text, name=name, kind="model")
         return form.parse(reply, system + text)
 
@@ -149,7 +159,7 @@ def llm(
 @lru_cache(maxsize=_MAX_PREPARED)
 def _sender(
     prepare: Callable[..., ProviderConfig], name: str | None, stages: Hashable
-) -> Callable[[str, str], Awaitable[str]]:
+) -> Callable[..., Awaitable[str]]:
     """Return the function that sends a step's prompts to one model.
 
     The cache is outside the step, because a cluster receives the step in pickled form.
@@ -158,9 +168,23 @@ def _sender(
     at_url = cache(lambda url: replace(config, base_url=url))
 
     @lasting
+    async def ask(system: str, prompt: str | _Parts) -> str:
+        target = at_url(config.base_url or base_url_in(config.provider, os.environ))
+        if isinstance(prompt, str):
+            return await _reply(target, system, prompt)
+        async with loop_connections().files[target.traits_key].loaded(target, prompt) as content:
+            return await _reply(target, system, content)
+
+    return ask
+
+
+def _with_files(
+    send: Callable[..., Awaitable[str]], parts: _Parts
+) -> Callable[..., Awaitable[str]]:
+    """Return a function that sends `parts`, so that its recorded prompt needs only their digests."""
+
     async def ask(system: str, prompt: str) -> str:
-        url = config.base_url or base_url_in(config.provider, os.environ)
-        return await _reply(at_url(url), system, prompt)
+        return await send(system, parts)
 
     return ask
 
@@ -169,14 +193,19 @@ def _paragraphs(*texts: str | None) -> str:
     return "\n\n".join(filter(None, texts))
 
 
-async def _text_of(prompt: Prompt, ctx: StepContext) -> str:
-    text = render(prompt, ctx) if isinstance(prompt, str) else await in_thread(prompt, ctx)
-    if not isinstance(text, str) or not text.strip():
-        raise NonRetryableError(f"the prompt must be text that is not empty, got {text!r:.100}.")
-    return text
+async def _parts_of(prompt: Prompt, ctx: StepContext) -> _Parts:
+    given = render(prompt, ctx) if isinstance(prompt, str) else await in_thread(prompt, ctx)
+    parts = given if isinstance(given, list | tuple) else [given]
+    is_valid = all(isinstance(part, str | File) for part in parts)
+    if not is_valid or not any(isinstance(part, File) or part.strip() for part in parts):
+        raise NonRetryableError(
+            "the prompt must be text that is not empty, or a list of text and files, got "
+            f"{given!r:.100}."
+        )
+    return parts
 
 
-async def _reply(config: ProviderConfig, system: str, prompt: str) -> str:
+async def _reply(config: ProviderConfig, system: str, prompt: Content) -> str:
     """Return the text of a complete reply, or raise OutputRejected."""
     has_key = config.api_key is not None or config.base_url is not None
     if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):

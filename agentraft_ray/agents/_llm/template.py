@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import re
 from collections.abc import Mapping
 from typing import Any
 
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import fields_of
-from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.file import FILE_TYPES, File, as_file
+from agentraft_ray.agents._prompts import labelled, written
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
@@ -31,16 +31,21 @@ def names_in(template: str) -> set[str]:
     return {found[3] for found in _PLACEHOLDER.finditer(template) if not found[1]}
 
 
-def render(template: str, ctx: StepContext) -> str:
-    """Fill in a template, or raise NonRetryableError for an unknown or ambiguous name."""
+def render(template: str, ctx: StepContext) -> list[str | File]:
+    """Fill in a template, or raise NonRetryableError for an unknown or ambiguous name.
 
-    def fill(found: re.Match[str]) -> str:
-        if found[1]:
-            return found[0][1:]
-        value = json_value(decode_output(encode_output(_value_of(found[3], ctx))))
-        return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
-
-    return _PLACEHOLDER.sub(fill, template)
+    A file takes the place of its placeholder. Files within other values follow the text.
+    """
+    parts: list[str | File] = []
+    nested: dict[str, File] = {}
+    end = 0
+    for found in _PLACEHOLDER.finditer(template):
+        parts.append(template[end : found.start()])
+        end = found.end()
+        value = found[0][1:] if found[1] else decode_output(encode_output(_value_of(found[3], ctx)))
+        is_file = isinstance(value, FILE_TYPES)
+        parts.append(as_file(value) if is_file else written(value, found[3], nested))
+    return [*parts, template[end:], *(it for part in labelled(nested) for it in ("\n", part))]
 
 
 def _value_of(placeholder: str, ctx: StepContext) -> Any:

@@ -1,0 +1,83 @@
+"""Detects the media type of a file from its content."""
+
+from __future__ import annotations
+
+import codecs
+import re
+import zipfile
+from pathlib import PurePath
+from typing import IO
+
+PDF, TEXT, UNKNOWN = "application/pdf", "text/plain", "application/octet-stream"
+
+_HEAD_BYTES = 8_192
+_CONTROL = re.compile(r"[\x00-\x08\x0e-\x19]")
+_OFFICE = "application/vnd.openxmlformats-officedocument"
+_SIGNATURES = {  # media type: (extension, pattern of the first bytes)
+    PDF: ("pdf", rb"(?:\xef\xbb\xbf)?\s*%PDF-"),
+    "image/png": ("png", rb"\x89PNG\r\n\x1a\n"),
+    "image/jpeg": ("jpeg", rb"\xff\xd8\xff"),
+    "image/gif": ("gif", rb"GIF8[79]a"),
+    "image/webp": ("webp", rb"RIFF....WEBP"),
+    "image/tiff": ("tiff", rb"II\*\x00|MM\x00\*"),
+    "image/bmp": ("bmp", rb"BM....\x00{4}"),
+    "audio/wav": ("wav", rb"RIFF....WAVE"),
+    "audio/mpeg": ("mp3", rb"ID3[\x02-\x04]|\xff[\xfb\xf3\xf2]"),
+    "audio/flac": ("flac", rb"fLaC"),
+    "audio/ogg": ("ogg", rb"OggS\x00"),
+    "video/mp4": ("mp4", rb"....ftyp(?:iso[m2-6]|mp4[12]|avc1)"),
+}
+_ARCHIVES = {  # media type: (extension, a member of the ZIP archive)
+    f"{_OFFICE}.wordprocessingml.document": ("docx", "word/document.xml"),
+    f"{_OFFICE}.spreadsheetml.sheet": ("xlsx", "xl/workbook.xml"),
+    f"{_OFFICE}.presentationml.presentation": ("pptx", "ppt/presentation.xml"),
+}
+EXTENSIONS = {kind: known[0] for table in (_SIGNATURES, _ARCHIVES) for kind, known in table.items()}
+"""The usual extension of each binary media type, without a dot."""
+
+_BY_SUFFIX = {f".{extension}": kind for kind, extension in EXTENSIONS.items()}
+_BY_SUFFIX |= {".jpg": "image/jpeg", ".tif": "image/tiff"}
+
+
+def has_pages(media_type: str) -> bool:
+    """Return whether a media type is PDF or an image."""
+    return media_type == PDF or media_type.startswith("image/")
+
+
+def type_by_name(name: str) -> str:
+    """Return the binary media type that a file's name suggests, or ""."""
+    return _BY_SUFFIX.get(PurePath(name).suffix.lower(), "")
+
+
+def encoding_of(data: bytes) -> str:
+    """Return the encoding of a text file."""
+    return "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+
+
+def media_type_of(stream: IO[bytes], name: str) -> str:
+    """Return the media type of a seekable stream."""
+    stream.seek(0)
+    head = stream.read(_HEAD_BYTES)
+    if head.startswith(b"PK\x03\x04"):
+        return _archive_type(stream)
+    for kind, (_, pattern) in _SIGNATURES.items():
+        if re.match(pattern, head, re.DOTALL):
+            return kind
+    # An error page that was saved as "receipt.pdf" is a corrupt PDF, and must not pass as text.
+    if named := type_by_name(name):
+        return named if has_pages(named) else UNKNOWN
+    try:
+        decoder = codecs.getincrementaldecoder(encoding_of(head))()
+        text = decoder.decode(head, final=len(head) < _HEAD_BYTES)
+    except UnicodeError:
+        return UNKNOWN
+    return UNKNOWN if _CONTROL.search(text) else TEXT
+
+
+def _archive_type(stream: IO[bytes]) -> str:
+    try:
+        with zipfile.ZipFile(stream) as archive:
+            members = archive.namelist()
+    except (zipfile.BadZipFile, NotImplementedError, ValueError):
+        return UNKNOWN
+    return next((kind for kind, (_, member) in _ARCHIVES.items() if member in members), UNKNOWN)
