@@ -16,7 +16,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from agentraft_ray._providers.attachments import Content, joined, text_in
+from agentraft_ray._providers.attachments import Content, joined
 from agentraft_ray._providers.base import VERDICT, Completion, ProviderConfig, StopReason, fault_of
 from agentraft_ray._providers.callers import allow_incomplete
 from agentraft_ray._providers.connections import (
