@@ -197,7 +197,8 @@ def run(
     """Run a batch, or continue it. Rows that have ended run again if their input has changed.
 
     PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a
-    Parquet, JSONL, CSV or TSV file, or a directory of them, on disk, S3, GCS or Azure. Without
+    Parquet, JSONL, CSV or TSV file, or a directory of them, on disk, S3, GCS or Azure. It may
+    also be a folder or a quoted glob of documents, whose rows have the column `file`. Without
     INPUT, only the rows that have started continue. With --prompt, omit PIPELINE.
 
     \b
@@ -208,6 +209,8 @@ def run(
           --id-column ticket_id --budget usd=20 --canary 20 --cluster
       agentraft batch run --prompt address.txt --schema address.json \\
           --model openai:MODEL in.csv -o out.parquet
+      agentraft batch run --prompt receipt.txt --schema receipt.json \\
+          --model openai:MODEL --model gemini:MODEL receipts/ -o out.csv
     """  # noqa: D301
     prompt: PromptJob | None = options["prompt"]
     if prompt is not None and rows is None:

@@ -13,7 +13,7 @@ import click
 from agentraft_ray._cli.options import Command
 from agentraft_ray._util.identity import digest
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.pipeline import Pipeline, Step, Vote
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 # The goal is a source for verifiers, so it must not be the prompt with its examples.
@@ -39,17 +39,23 @@ def prompt_options(command: Command) -> Command:
     @click.option(
         "--prompt",
         type=_FILE,
-        help="A prompt to run instead of a pipeline. {name} stands for a column of the row.",
+        help="A prompt to run instead of a pipeline. {name} is a column, and {file} a document.",
     )
     @click.option("--schema", type=_FILE, help="The JSON Schema of the reply (default: text).")
-    @click.option("--model", metavar="PROVIDER:NAME", help="The model for --prompt.")
+    @click.option(
+        "--model",
+        "models",
+        multiple=True,
+        metavar="PROVIDER:NAME",
+        help="The model for --prompt. Repeat it to let several models vote.",
+    )
     @click.option("--base-url", help="The URL of a compatible server for --model.")
     @click.option("--max-tokens", type=click.IntRange(1), help="The limit on a reply's tokens.")
     @functools.wraps(command)
     def with_prompt(*args: Any, prompt: Path | None, schema: Path | None, **kwargs: Any) -> Any:
-        given = {name: kwargs.pop(name) for name in ("model", "base_url", "max_tokens")}
-        options = {name: value for name, value in given.items() if value is not None}
-        if (prompt or schema or options) and not (prompt and "model" in options):
+        given = {name: kwargs.pop(name) for name in ("models", "base_url", "max_tokens")}
+        options = {name: value for name, value in given.items() if value not in (None, ())}
+        if (prompt or schema or options) and not (prompt and "models" in options):
             raise click.UsageError("A prompt needs both --prompt and --model.")
         return command(*args, prompt=prompt and _job(prompt, schema, options), **kwargs)
 
@@ -68,9 +74,16 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
         raise InvalidConfig(
             f"--prompt must be UTF-8 text, and --schema must be a JSON object: {error}"
         ) from None
+    models = list(options.pop("models"))
     # A cluster's workers may lack the variable, and would send the rows to the provider instead.
-    options.setdefault("base_url", base_url_in(options["model"].partition(":")[0], os.environ))
-    step = Step("answer", llm(template, output=output, **options))
+    urls = {
+        model: url for model in models if (url := base_url_in(model.partition(":")[0], os.environ))
+    }
+    if len(models) == 1:
+        options, vote = {"model": models[0], "base_url": urls.get(models[0]), **options}, None
+    else:
+        options, vote = {"base_url": urls, **options}, Vote(voters=models)
+    step = Step("answer", llm(template, output=output, **options), vote=vote)
     pipeline = Pipeline([step], name="prompt")
     goal = None if "goal" in names_in(template) else _GOAL
-    return PromptJob(pipeline, goal, ascii((template, output, options["model"])))
+    return PromptJob(pipeline, goal, ascii((template, output, *models)))

@@ -40,7 +40,13 @@ from agentraft_ray.checkpoint._holds import join_lineage
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.lineage import add_fork, add_successor, inherited
-from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, changed_between, is_partial
+from agentraft_ray.checkpoint._log.run_log import (
+    RunLogs,
+    blobs_of,
+    changed_between,
+    is_partial,
+    is_same,
+)
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._run_store import (
     ERASED,
@@ -534,7 +540,7 @@ def _shared(
     plan = plan_of(admitted.plan)
     problem: LogCorrupted | None = None
     candidates: Iterable[list[Record]] = [[]]
-    if admitted.task == origin.task:
+    if is_same(admitted.task, origin.task):
         candidates = Sharing(origin, records, plan, at, edited).candidates()
     for shared in candidates:
         if admitted.keys_of:

@@ -175,6 +175,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
     """A task's goal, encoded inputs and id, and the id of its parent run ("" for none).
 
     If `is_graded` is set, the first reply of the last step is stored even if it is rejected.
+    If the inputs refer to files, `identity` is a digest of the inputs without their `locations`.
     """
 
     goal: str
@@ -182,6 +183,8 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
     id: str
     parent: str = ""
     is_graded: bool = False
+    locations: tuple[str, ...] = ()
+    identity: bytes = b""
 
 
 class ErrorInfo(_Value, frozen=True):

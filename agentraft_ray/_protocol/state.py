@@ -130,7 +130,7 @@ def digest_of_task(task: TaskRecord) -> bytes:
 
     Verdicts are bound to this digest, and stores use it to detect repeated submissions.
     """
-    return digest_of_parts(task.goal.encode(), task.inputs)
+    return digest_of_parts(task.goal.encode(), task.identity or task.inputs)
 
 
 class Effect(NamedTuple):

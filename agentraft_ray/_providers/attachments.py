@@ -44,6 +44,15 @@ _LIMITS = {
 _COMPATIBLE_LIMITS = FileLimits(pages=100, accepts_pdf=False)
 
 
+def _limits_of(config: ProviderConfig) -> FileLimits:
+    if config.is_third_party:
+        return _COMPATIBLE_LIMITS
+    limits = _LIMITS.get(config.provider, FileLimits())
+    if config.provider == "bedrock" and not any(it in config.model for it in ("claude", "nova")):
+        return limits._replace(accepts_pdf=False)  # They would get only the text, without scans.
+    return limits
+
+
 def joined(*contents: Content) -> Content:
     """Concatenate contents. The result is a string unless it has attachments."""
     parts = [part for it in contents for part in ([it] if isinstance(it, str) else it)]
@@ -144,13 +153,11 @@ class FileLoader:
         self, config: ProviderConfig, parts: Sequence[str | File]
     ) -> AsyncIterator[Content]:
         """Wait until earlier requests leave room, and yield the result of `load`."""
-        hosted = _LIMITS.get(config.provider, FileLimits())
-        limits = _COMPATIBLE_LIMITS if config.is_third_party else hosted
         async with self._loading:
             while self._loaded_bytes >= _MAX_LOADED_BYTES:
                 self._released.clear()
                 await self._released.wait()
-            content = await runtime_threads.run(load, parts, limits)
+            content = await runtime_threads.run(load, parts, _limits_of(config))
         self._loaded_bytes += (size := _size_of(content))
         try:
             yield content

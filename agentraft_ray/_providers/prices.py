@@ -250,12 +250,14 @@ class Billing:
         self._prices = checked_prices(prices)
         self._base_url = base_url
 
-    async def max_cost(self, prompt: str, max_tokens: int | None = None) -> Cost:
+    async def max_cost(
+        self, prompt: str, max_tokens: int | None = None, file_tokens: int = 0
+    ) -> Cost:
         """Return the highest expected cost of a call with this prompt and output limit."""
         tokens_out = self._max_tokens if max_tokens is None else max_tokens
         if self._provider != OWN_CALL:
             await load_catalogue()
-        tokens_in = len(prompt.encode("utf-8", "replace")) // _MIN_BYTES_PER_TOKEN + 1
+        tokens_in = len(prompt.encode("utf-8", "replace")) // _MIN_BYTES_PER_TOKEN + 1 + file_tokens
         return Cost(tokens_in + tokens_out, self._usd(Completion("", tokens_in, tokens_out)))
 
     def cost(self, answer: object, prompt: str) -> Cost | None:

@@ -14,12 +14,14 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._values.file import FILE_TYPES, File, as_file, is_text, read_text
 from agentraft_ray._values.instances import json_like
 
 __all__ = [
     "composed",
     "data_of",
     "fields_of",
+    "files_in",
     "leaves",
     "normalised",
     "pieces",
@@ -48,6 +50,7 @@ _QUOTES = str.maketrans(
 _HYPHENS = str.maketrans("‐‑", "--")
 _ATOMS = (type(None), str, bytes, bool, int, float)
 _WITHOUT_TEXT = frozenset(_ATOMS) - {str}
+_WITHOUT_FILES = frozenset(_ATOMS) - {bytes}
 
 _FieldReader = Callable[[Any], Mapping[Any, Any]]
 
@@ -93,6 +96,23 @@ def texts_in(value: Any) -> set[str]:
                 seen[id(item)] = item
                 waiting.append(_item_reader(kind)(item))
     return texts
+
+
+def files_in(value: Any, kinds: tuple[type[Any], ...] = FILE_TYPES) -> list[File]:
+    """Return the `leaves` of `value` that are files or bytes, or have one of `kinds`."""
+    files: list[File] = []
+    seen: dict[int, Any] = {}
+    waiting: list[Iterable[Any]] = [(value,)]
+    while waiting:
+        for item in waiting.pop():
+            kind: Any = type(item)
+            if kind not in _WITHOUT_FILES and id(item) not in seen:
+                seen[id(item)] = item
+                if isinstance(item, kinds):
+                    files.append(as_file(item))
+                else:
+                    waiting.append(_item_reader(kind)(item))
+    return files
 
 
 @functools.lru_cache(maxsize=4096)
@@ -197,13 +217,11 @@ def _plain_node(item: Any) -> Any:
 
 
 def render(value: Any) -> str:
-    """Return `value` as complete, readable text: strings unchanged, data as indented JSON."""
-    if isinstance(value, str):
-        text = value
-    elif isinstance(value, (bytes, bytearray)):
-        text = bytes(value).decode("utf-8", "backslashreplace")
-    else:
-        text = _render_data(value)
+    """Return `value` as complete, readable text: strings unchanged, data as indented JSON.
+
+    A text file is read, which may block. A binary file appears only as its type.
+    """
+    text = _text_of(value) if isinstance(value, (str, *FILE_TYPES)) else _render_data(value)
     # A lone surrogate cannot be encoded as UTF-8.
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
 
@@ -223,7 +241,9 @@ def _render_node(item: Any) -> Any:
 
 
 def _text_of(leaf: Any) -> str:
-    if isinstance(leaf, str) or leaf is None or isinstance(leaf, (bool, int, float, bytes)):
+    if isinstance(leaf, FILE_TYPES):
+        return read_text(file) if is_text(file := as_file(leaf)) else f"<{file.media_type} file>"
+    if isinstance(leaf, str) or leaf is None or isinstance(leaf, (bool, int, float)):
         return leaf if isinstance(leaf, str) else repr(leaf)
     try:
         return str(json_like(leaf))

@@ -86,7 +86,9 @@ from agentraft_ray.verifier.base import Verifier
 __all__ = ["MAX_NAME_CHARS", "StepJournal", "digest_of_arguments", "journal_of"]
 
 MAX_NAME_CHARS = 200
-_ARGUMENTS = Codec(sort_keys=True, on_secret=lambda secret: secret.get_secret_value())
+_ARGUMENTS = Codec(
+    sort_keys=True, omits_locations=True, on_secret=lambda secret: secret.get_secret_value()
+)
 
 
 @dataclasses.dataclass(slots=True)

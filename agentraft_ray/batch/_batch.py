@@ -838,7 +838,9 @@ class AsyncBatch:
         if with_inputs and run_id is not None:
             with contextlib.suppress(RunNotFound, RunExpired):
                 source = table.run_id(entry, (result or entry).generation)
-                inputs = decode_output((await self._client.logs.first_record(source)).task.inputs)
+                inputs = decode_output(
+                    entry.located((await self._client.logs.first_record(source)).task).inputs
+                )
         return BatchRow(
             id=entry.id,
             position=entry.position,

@@ -18,8 +18,8 @@ from typing import IO, Any
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
-from agentraft_ray._values.instances import json_value
 from agentraft_ray._util.object_stores import remote_url
+from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._schema import (
     Record,
     arrow_schema,

@@ -28,7 +28,7 @@ from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Red
 from agentraft_ray.checkpoint._log.commands import budget_spec, reopen
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import require_task
-from agentraft_ray.checkpoint._log.run_log import is_partial
+from agentraft_ray.checkpoint._log.run_log import is_partial, is_same
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunNotFound, RunWaiting
 from agentraft_ray.limits import Budget
 
@@ -84,7 +84,7 @@ class Generations:
             return await self._restart(entry, redo, task)
         if await self.table.entries([entry.position]) != [entry]:
             return entry  # Another driver may be running the row. `advance` discards the result.
-        root, latest = self.table.run_id(entry, 0), (entry.correction or state).task
+        root, latest = self.table.run_id(entry, 0), _latest_task(entry, state)
         await require_task(client.logs, root, latest, if_restricted=not entry.input_changed)
         if latest is None:
             return entry
@@ -98,7 +98,7 @@ class Generations:
         if task is not None and last.has_effects and not redo.is_named:
             return entry  # The plan did not know about this effect yet.
         generation = await retry(
-            partial(self._fork, entry, redo, state, task),
+            partial(self._fork, entry, redo, state, task or entry.moved),
             retry_on=RunIdConflict,  # another process is copying the same fork
             delays_s=[_POLL_S],
             max_attempts=_FORK_TRIES,
@@ -129,6 +129,7 @@ class Generations:
         following = self.table.run_id(entry, entry.generation + 1)
         return bool(
             entry.correction
+            or entry.moved
             or redo.step
             or (redo.discards and state.committed < state.plan.size)
             or state.plan.fingerprint != self._plan.fingerprint
@@ -194,7 +195,7 @@ class Generations:
         client, plan = self.coordinator.client, self._plan
         changed = await self._changed_steps(entry, origin) | {redo.step}
         kept = set(map(origin.plan.name, filter(origin.is_committed, range(origin.plan.size))))
-        kept = kept - changed if task is None else set()
+        kept = kept - changed if task is None or is_same(task, origin.task) else set()
         names = map(plan.name, range(plan.size))
         step = next((name for name in names if name not in kept), plan.name(plan.size - 1))
         wanted, generation = (step, task or origin.task, plan.fingerprint), entry.generation + 1
@@ -245,8 +246,13 @@ class Generations:
         )
 
 
+def _latest_task(entry: Entry, state: RunState) -> TaskRecord | None:
+    return entry.correction.task if entry.correction else entry.moved or state.task
+
+
 def _next_generation(last: Entry, generation: int, version: str) -> Entry:
     source = last.correction or last
+    task = last.correction.task if last.correction else last.moved
     return replace(
         last,
         status="running",
@@ -257,6 +263,8 @@ def _next_generation(last: Entry, generation: int, version: str) -> Entry:
         content=source.content,
         answer=source.answer,
         correction=None,
+        locations=(task or last).locations,
+        moved=None,
         kept=last.result,
         output=None,
         needs_decision=False,

@@ -176,6 +176,8 @@ def applied(
         limits = (head.settings.budget_tokens, head.settings.budget_usd)
         if exhausted in zip(BATCH_RESOURCES, limits, strict=True):  # It may have been raised since.
             pause(head, "budget", f"A row has stopped at {new.reason}.")
+    if has_ended and new.has_missed_move:
+        new = replace(new, status="pending", redo=Redo(origin="move"))
     if has_ended or (entry.status == "running" and new.status == "waiting"):
         note_end(
             head,

@@ -320,7 +320,9 @@ async def corrections(
             new
             for old in await table.update_many(claims)
             if (not job or old.claim == (job, by_key[old.key].content))
-            and _is_corrected(old, new := compared(old, by_key[old.key]))
+            and (
+                _is_corrected(old, new := compared(old, by_key[old.key])) or new.moved != old.moved
+            )
         ]
         changes = [(new.position, partial(correct, by_key[new.key])) for new in changed]
         await _update(logs, table, changes, changed)

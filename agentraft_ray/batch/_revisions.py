@@ -26,6 +26,7 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
             answer=row.answer,
             claim=None if old is None else old.claim,
             duplicates=() if old is None else old.duplicates,
+            locations=() if row.task is None else row.task.locations,
         )
     if old.correction is not None and old.correction.task is not None:
         return old
@@ -40,6 +41,10 @@ def compared(entry: Entry, row: InputRow) -> Entry:
         # A driver that holds the earlier input can then no longer start the row.
         entry = replace(entry, content=row.content)
     if not entry.has_run or entry.content == row.content:
+        if entry.has_run and row.task is not None:
+            entry = replace(
+                entry, moved=row.task if row.task.locations != entry.locations else None
+            )
         grades = entry.grades if row.answer == entry.answer else None
         entry = replace(entry, correction=None, answer=row.answer, grades=grades)
         return _unqueued(entry) if redo and redo.origin == "input" else entry
@@ -71,6 +76,8 @@ def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
         return replace(entry, status="pending", cause="", reason="") if is_revived else entry
     if entry.redo is not None:
         return entry
+    if request is None and entry.has_missed_move:
+        request = Redo(origin="move")
     is_current = entry.status == "succeeded" and entry.version == version
     if entry.correction is None and (request is None or (is_current and not request.step)):
         return entry

@@ -39,6 +39,7 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._files import binary_files, unless_unread
 from agentraft_ray.verifier._prompt import compact
 from agentraft_ray.verifier.base import (
     Spending,
@@ -190,24 +191,25 @@ class BedrockGuardrailsVerifier(Verifier):
             )
         started, spending = time.monotonic(), request.spending.part()
         deadline = started + _TIME_SHARE * time_limit_s(request)
-        checks = await in_thread(self._checks, request)
+        values = await in_thread(self._source_values, request)
+        checks = await in_thread(self._checks, request, values)
         try:
             verdict = _oversized(checks) or await self._verify_all(checks, deadline, spending)
         except BudgetExhausted as short:
             verdict = VerificationResult.fault(str(short), short_of=short.fields["resource"])
         return replace(
-            verdict,
+            unless_unread(verdict, binary_files(values)),
             verifier=self.name,
             cost=spending.so_far() + Cost(0, 0.0, time.monotonic() - started),
         )
 
-    def _checks(self, request: VerifyInput) -> list[GroundingRequest]:
-        """Split the output into overlapping parts, and return a Bedrock request for each.
-
-        This may read earlier outputs from the store.
-        """
+    def _source_values(self, request: VerifyInput) -> list[Any]:
+        """Return the sources. This may read earlier outputs from the store."""
         found = given_to(request) if self._sources is None else self._sources(listed(request))
-        values = found if isinstance(found, (list, tuple, Iterator)) else [found]
+        return list(found) if isinstance(found, (list, tuple, Iterator)) else [found]
+
+    def _checks(self, request: VerifyInput, values: list[Any]) -> list[GroundingRequest]:
+        """Split the output into overlapping parts, and return a Bedrock request for each."""
         source = "\n\n".join(
             dict.fromkeys(compact(value) for value in values if not is_empty(value))
         )

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from agentraft_ray._values.content import leaves, render, structured, windows
+from agentraft_ray._values.file import FILE_TYPES
 from agentraft_ray.verifier._function_words import FUNCTION_WORDS
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.grounding import given_to
@@ -259,7 +260,7 @@ def _label(path: str) -> str:
 def _text(leaf: Any) -> str:
     if leaf is None or isinstance(leaf, bool):
         return {None: "unknown", True: "yes", False: "no"}[leaf]
-    return render(leaf) if isinstance(leaf, (str, bytes)) else render(leaf).strip('"')
+    return render(leaf) if isinstance(leaf, (str, *FILE_TYPES)) else render(leaf).strip('"')
 
 
 def _lines(label: str, text: str) -> list[str]:

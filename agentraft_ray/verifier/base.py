@@ -22,6 +22,7 @@ from agentraft_ray._util.blocking import awaited, in_thread, user_threads
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.tracebacks import described, text_of
 from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.file import File
 from agentraft_ray.errors import BudgetExhausted
 from agentraft_ray.limits import FreshCalibration, Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
@@ -502,6 +503,8 @@ def is_long(output: Any) -> bool:
     size, waiting = 0, [output]
     while waiting:
         item = waiting.pop()
+        if isinstance(item, File):  # Reading it blocks.
+            return True
         if isinstance(item, (str, bytes)):
             size += len(item)
         elif item is not None and not isinstance(item, (int, float)):

@@ -130,9 +130,7 @@ def llm(
         if hint := correction(ctx):
             parts = [*parts, f"\n\n{hint}"]
         text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
-        if any(isinstance(part, File) for part in parts):
-            ask = _with_files(ask, parts)
-        reply = await ctx.call(ask, instructions, text, name=name, kind="model")
+        reply = await ctx.call(_with_files(ask, parts), instructions, text, name=name, kind="model")
         return form.parse(reply, system + text)
 
     if model is not None:
@@ -181,9 +179,11 @@ def _sender(
 def _with_files(
     send: Callable[..., Awaitable[str]], parts: _Parts
 ) -> Callable[..., Awaitable[str]]:
-    """Return a function that sends `parts`, so that its recorded prompt needs only their digests."""
+    """Return a function that sends `parts`, whose files are recorded only as digests."""
+    if not any(isinstance(part, File) for part in parts):
+        return send
 
-    async def ask(system: str, prompt: str) -> str:
+    async def ask(system: str, prompt: str) -> str:  # noqa: ARG001 - identifies the call
         return await send(system, parts)
 
     return ask

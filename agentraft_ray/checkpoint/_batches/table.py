@@ -72,7 +72,7 @@ from agentraft_ray.checkpoint._tables import (
     TableChange,
 )
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.errors import BatchNotFound, InvalidConfig
+from agentraft_ray.errors import BatchNotFound, FileUnavailable, InvalidConfig
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import Action, CallStatus, TraceKind
@@ -194,7 +194,8 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
         status: The status of the row before the request.
         step: The step to fork at, or "" to choose it.
         discards: Whether to discard an output or question that waits for a human.
-        origin: The source of the request: the user, a changed input, or a stop by the budget.
+        origin: The source of the request: the user, a changed input, a stop by the budget, or a
+            moved file.
         is_named: Whether the user selected the row explicitly, so that it is not held.
         may_skip_effects: Whether its steps may start new effects in place of the completed ones.
     """
@@ -204,7 +205,7 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
     discards: bool = False
     fresh: bool = False
     by: str = ""
-    origin: Literal["user", "input", "budget"] = "user"
+    origin: Literal["user", "input", "budget", "move"] = "user"
     is_named: bool = False
     may_skip_effects: bool = False
 
@@ -292,6 +293,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         claim: The latest job that has repeated the row, and the content that the job gave it.
         duplicates: The contents that have failed as duplicates of this row in a job.
         is_erased: Whether only the row's key and cost remain. Such a row never changes again.
+        locations: The locations of the files in the task of its run.
+        moved: The latest task, if only the locations differ. The row's next run receives it.
     """
 
     position: int
@@ -332,11 +335,19 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     duplicates: tuple[bytes, ...] = ()
     edited_by: str = ""
     is_erased: bool = False
+    locations: tuple[str, ...] = ()
+    moved: TaskRecord | None = None
 
     @property
     def input_changed(self) -> bool:
         """True if the latest input differs from the input of the row's run."""
         return self.correction is not None
+
+    @property
+    def has_missed_move(self) -> bool:
+        """True if the row's run failed to read a file that has a new location."""
+        is_unread = self.status == "failed" and FileUnavailable.__name__ in self.reason
+        return is_unread and self.moved is not None and not self.input_changed
 
     @property
     def has_effects(self) -> bool:
@@ -361,6 +372,10 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         if self.status in ("running", "waiting"):
             return self.version
         return None if (result := self.result) is None else result.version
+
+    def located(self, task: TaskRecord) -> TaskRecord:
+        """Return the task of one of the row's runs, with the latest locations of its files."""
+        return self.moved if self.moved and self.moved.identity == task.identity else task
 
     def is_stale(self, version: str) -> bool:
         """Return True if the row's unfinished run or result has another version."""

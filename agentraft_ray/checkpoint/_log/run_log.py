@@ -25,8 +25,10 @@ from agentraft_ray._protocol.records import (
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, digest_of_task
-from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain
-from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken, chain, digest
+from agentraft_ray._values.codec import Codec, decode_output, encode_output
+from agentraft_ray._values.content import files_in
+from agentraft_ray._values.file import File
 from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
 from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
@@ -76,11 +78,12 @@ __all__ = [
 
 # The number of unfinished runs whose acknowledged log length a manager remembers.
 MAX_REMEMBERED_RUNS = 10_000
+_WITHOUT_LOCATIONS = Codec(omits_locations=True)
 
 
 def is_same(task: TaskRecord, other: TaskRecord) -> bool:
     """Return True if two tasks have the same goal and inputs, regardless of their ids."""
-    return (task.goal, task.inputs) == (other.goal, other.inputs)
+    return digest_of_task(task) == digest_of_task(other)
 
 
 def run_id_of(task: Task, run_id: str | None) -> str:
@@ -123,7 +126,9 @@ def task_record(task: Task | TaskRecord, limits: Limits) -> TaskRecord:
             size_bytes=len(inputs),
             limit_bytes=limits.max_payload_bytes,
         )
-    return TaskRecord(goal, inputs, task_id, task.parent)
+    locations = tuple(file.location for file in files_in(task.inputs, (File,)) if file.location)
+    identity = digest(_WITHOUT_LOCATIONS.encode(task.inputs)) if locations else b""
+    return TaskRecord(goal, inputs, task_id, task.parent, locations=locations, identity=identity)
 
 
 def _text_of(task: Task, field: str) -> str:

@@ -36,7 +36,7 @@ _DONE_TTL_S = 24 * 3600  # How long a completed erasure can be repeated if its t
 _MAX_LISTED = 10
 _ALWAYS_REMAINING = (
     "The ids of the runs and the names of the batches, which stay reserved.",
-    "Exports, reports, case files, and evaluations in other stores.",
+    "Exports, reports, case files, files that steps used, and evaluations in other stores.",
     "Backups, earlier versions of S3 objects, and the memory of running processes.",
     "Data sent to models, tools, logs, telemetry or your own checkpoint store.",
 )
@@ -99,12 +99,13 @@ async def erase(
         f"run `agentraft erase --evaluation {name}`."
         for name in ([] if target.evaluation else graph.unlinked_evaluations(scope))
     ]
+    referenced = [f"The input file {location}" for location in sorted(scope.files)]
     return EraseReport(
         run_ids=tuple(sorted(scope.runs)),
         rows=sum(map(len, scope.rows().values())),
         batches=tuple(sorted(scope.batches)),
         evaluations=tuple(sorted(set(map(evaluation_of, scope.jobs)))),
-        remaining=(*files, *unlinked, *sorted(scope.remaining), *_ALWAYS_REMAINING),
+        remaining=(*referenced, *files, *unlinked, *sorted(scope.remaining), *_ALWAYS_REMAINING),
         dry_run=dry_run,
     )
 

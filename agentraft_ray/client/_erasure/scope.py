@@ -16,7 +16,13 @@ from agentraft_ray._protocol.records import RunAdmitted, decode_record
 from agentraft_ray._util.identity import CHILD_RUN_ID
 from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, job_prefix
 from agentraft_ray._worker.child_runs import outermost_run
-from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, batch_names, key_of
+from agentraft_ray.checkpoint._batches.table import (
+    CHUNK_ROWS,
+    BatchTable,
+    Entry,
+    batch_names,
+    key_of,
+)
 from agentraft_ray.checkpoint._log.lineage import forks_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of
@@ -42,6 +48,13 @@ class ErasureScope(msgspec.Struct):
     batches: set[str] = set()
     jobs: set[str] = set()
     remaining: set[str] = set()
+    files: set[str] = set()
+
+    def add_row(self, table: BatchTable, entry: Entry) -> None:
+        """Add the runs of a row, and note the files that it refers to."""
+        self.runs |= table.run_ids(entry)
+        for source in (entry, entry.moved, entry.correction.task if entry.correction else None):
+            self.files.update(source.locations if source else ())
 
     def rows(self) -> dict[str, set[str]]:
         """Return the keys of the rows in each batch that is not erased completely."""
@@ -80,6 +93,7 @@ class RunGraph:
         self.parents: dict[str, str] = {}
         self.unreadable: set[str] = set()
         self._logs = logs
+        self._locations: dict[str, tuple[str, ...]] = {}
         self._links = defaultdict[str, set[str]](set)
         self._jobs = defaultdict[str, set[str]](set)  # The `job_prefix` values in each batch.
 
@@ -110,6 +124,7 @@ class RunGraph:
 
     def _add(self, run_id: str, first: RunAdmitted) -> None:
         self.task_ids[run_id] = first.task.id
+        self._locations[run_id] = first.task.locations
         self._join(run_id, first.keys_of)
         if first.forked_from is not None:
             self._join(run_id, origin := first.forked_from[0])
@@ -181,7 +196,7 @@ class RunGraph:
             with contextlib.suppress(BatchNotFound):
                 async for entries in (table := BatchTable(self._logs, name)).scan():
                     for entry in entries:
-                        scope.runs |= table.run_ids(entry)
+                        scope.add_row(table, entry)
         size = -1
         while size != (size := len(scope.runs) + len(scope.jobs)):
             whole = scope.batches | scope.jobs
@@ -190,6 +205,7 @@ class RunGraph:
                 if run_id not in self.task_ids:
                     await self._add_forks(run_id, 0.0)
                 scope.runs |= self._links[run_id]
+                scope.files.update(self._locations.get(run_id, ()))
             for name, keys in scope.rows().items():
                 await self._add_rows(BatchTable(self._logs, name), keys, scope)
             prefixes = set(map(job_prefix, scope.runs))
@@ -207,7 +223,7 @@ class RunGraph:
     async def _add_rows(self, table: BatchTable, keys: set[str], scope: ErasureScope) -> None:
         with contextlib.suppress(BatchNotFound):
             for entry in await table.entries([*(await table.positions_of([*keys])).values()]):
-                scope.runs |= table.run_ids(entry)
+                scope.add_row(table, entry)
                 if entry.id is not None:
                     scope.runs |= await self._runs_of_row(table.name, entry.id)
 

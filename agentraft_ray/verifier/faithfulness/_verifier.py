@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._values.content import leaves, structured
 from agentraft_ray._values.quoting import evidence_line, quoted
@@ -23,6 +24,7 @@ from agentraft_ray.taxonomy import (
     VerifierFault,
 )
 from agentraft_ray.verifier._evidence import Evidence, sentences
+from agentraft_ray.verifier._files import binary_files, unless_unread
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier._trace_sources import SUSPECT_SENTENCE
 from agentraft_ray.verifier.base import (
@@ -48,6 +50,7 @@ from agentraft_ray.verifier.faithfulness._lexical import (
 )
 from agentraft_ray.verifier.faithfulness._pair_classifier import LocalPairClassifier, PairClassifier
 from agentraft_ray.verifier.grounding import GroundingVerifier
+from agentraft_ray.verifier.grounding._verifier import given_to
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier._engine_settings import EngineSettings
@@ -170,9 +173,15 @@ class FaithfulnessVerifier(ThresholdVerifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Score each sentence against the sources, and apply the threshold."""
+        verdict = await self._verify_text(request)
+        if verdict.kind is not VerdictKind.REJECT or request.is_unexpectedly_empty:
+            return verdict
+        return unless_unread(verdict, await in_thread(lambda: binary_files(given_to(request))))
+
+    async def _verify_text(self, request: VerifyInput) -> VerificationResult:
         started = time.monotonic()
         grounding = await self._grounding.verify(request)
-        if not grounding.passed and not grounding.evidence:  # the output is empty or too long
+        if not grounding.passed and not grounding.evidence:  # empty, too long, or an unread file
             return grounding.by(self.name)
         reading: _Reading | VerificationResult = await read_in_time(
             self, rest_of(request, started), lambda: self._read(request, grounding)

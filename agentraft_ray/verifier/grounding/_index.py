@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.content import leaves, normalised, pieces, structured
+from agentraft_ray._values.file import FILE_TYPES, as_file, is_text, read_text
 from agentraft_ray.verifier.grounding._mentions import (
     ANY_UNIT,
     MIN_PHONE_DIGITS,
@@ -549,6 +550,6 @@ def indexes_of(source: Any) -> Iterator[Index]:
 
 
 def _text_of(leaf: Any) -> str:
-    if isinstance(leaf, (bytes, bytearray)):
-        return bytes(leaf).decode("utf-8", "replace")
+    if isinstance(leaf, FILE_TYPES):
+        return read_text(file) if is_text(file := as_file(leaf)) else ""
     return "" if leaf is None or isinstance(leaf, (bool, float)) else str(leaf)

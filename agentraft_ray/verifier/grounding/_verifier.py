@@ -16,11 +16,13 @@ from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.content import composed, leaves, pieces, structured
+from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.quoting import escaped, evidence_line, listing, quoted
 from agentraft_ray.errors import CORRECTION_HINTS
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_EVIDENCE, ErrorType, VerificationResult
+from agentraft_ray.verifier._files import abstention, binary_files
 from agentraft_ray.verifier._trace_sources import (
     DOUBTFUL,
     MISCALCULATED,
@@ -72,7 +74,7 @@ _UNIT_KEY = re.compile(r"(?:units?|uom|einheit)\Z", re.IGNORECASE)
 _CALCULATION = "calculation"
 _MISPLACED = "value in the wrong place"
 
-Given = Callable[[VerifyInput], Any] | Iterable[Any]
+Given = Callable[[VerifyInput], Any] | Iterable[Any] | File
 
 
 def given_to(request: VerifyInput) -> list[Any]:
@@ -243,8 +245,16 @@ class GroundingVerifier(Verifier):
         if any(finding.kind == "name" for finding in found):
             choices = OutputType(request.step.fn).choices
             found = [item for item in found if item.kind != "name" or item.text not in choices]
+        # An unread file may hold a missing value, but cannot repair a calculation.
+        if unread := binary_files(given) if found else []:
+            found = [finding for finding in found if finding.kind == _CALCULATION]
         for path, slot_source in self._slots.items():
             found.extend(await self._wrong_slot(path, slot_source, output, request))
+        return self._verdict(found, unread)
+
+    def _verdict(self, found: list[_Finding], unread: list[File]) -> VerificationResult:
+        if unread and all(finding.support is Support.DOUBTFUL for finding in found):
+            return abstention(unread, self.name)
         if not found:
             return VerificationResult.ok(
                 reasoning="all claims in the output appear in the sources", verifier=self.name
@@ -351,7 +361,8 @@ class GroundingVerifier(Verifier):
             if is_long(given)
             else _not_repeated(stated, given)
         )
-        return [_Finding(_MISPLACED, path, str(leaf)) for leaf in wrong]
+        support = Support.DOUBTFUL if wrong and binary_files(given) else Support.NONE
+        return [_Finding(_MISPLACED, path, str(leaf), support=support) for leaf in wrong]
 
     def _abstain(self, found: list[_Finding]) -> VerificationResult:
         named = listing(finding.value for finding in found[:MAX_EVIDENCE])
@@ -514,7 +525,7 @@ def _kept(given: Given) -> Given:
     # source.
     if callable(given):
         return given
-    return (given,) if isinstance(given, (str, bytes, Mapping)) else tuple(given)
+    return (given,) if isinstance(given, (str, bytes, File, Mapping)) else tuple(given)
 
 
 async def _resolved(given: Given, request: VerifyInput) -> list[Any]:
@@ -534,7 +545,11 @@ def _digest(given: Iterable[Any]) -> str:
     # Sort the values, because the order of a set differs between processes.
     return digest(
         "\n".join(
-            sorted(repr(leaf) for item in given for _, leaf in leaves(item, keys=True))
+            sorted(
+                leaf.digest if isinstance(leaf, File) else repr(leaf)
+                for item in given
+                for _, leaf in leaves(item, keys=True)
+            )
         ).encode()
     ).hex()
 

@@ -32,7 +32,9 @@ from agentraft_ray._providers import (
     output_limit,
     without_secrets,
 )
+from agentraft_ray._providers.attachments import Content, attached_tokens, joined, text_in
 from agentraft_ray._providers.base import fault_of
+from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
@@ -43,9 +45,17 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
-from agentraft_ray._values.content import render, windows
+from agentraft_ray._values.content import files_in, render, windows
+from agentraft_ray._values.file import File
 from agentraft_ray._values.quoting import evidence_line, quoted
-from agentraft_ray.errors import AgentRaftError, BudgetExhausted, InvalidConfig
+from agentraft_ray.errors import (
+    AgentRaftError,
+    BudgetExhausted,
+    FileUnavailable,
+    InvalidConfig,
+    InvalidFile,
+    MissingExtra,
+)
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import (
     FREE,
@@ -58,10 +68,12 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import (
     MAX_CONTEXT_CHARS,
     PROMPT_VERSION,
     PromptContext,
+    attached_files,
     question,
     system_prompt,
     user_prompt,
@@ -101,6 +113,8 @@ class LLMVerifier(ThresholdVerifier):
     filter blocks the request, the prompt is too long, or there is no time for all windows. It also
     abstains if the server at `base_url` truncates the prompt silently, as Ollama does. Detecting
     that can take extra requests, which count toward the verdict's cost.
+
+    The model receives PDFs and images as in `llm`. The verifier abstains if a file cannot be sent.
 
     The provider's SDK and credentials are not needed until the first verdict.
 
@@ -311,8 +325,28 @@ class LLMVerifier(ThresholdVerifier):
                 verifier=self.name,
                 is_fact=True,
             )
-        started, spending = time.perf_counter(), request.spending.part()
-        context, parts = await self._prepared(request)
+        started = time.perf_counter()
+        try:
+            context, parts = await self._prepared(request)
+            if not context.files:
+                return await self._verify_windows(request, context, parts, "", started)
+            if self._complete_fn is not None:
+                return abstention([file for _, file in context.files], self.name)
+            loader = loop_connections().files[self._config.traits_key]
+            async with loader.loaded(self._config, attached_files(context)) as attached:
+                return await self._verify_windows(request, context, parts, attached, started)
+        except (InvalidFile, FileUnavailable, MissingExtra) as error:
+            return VerificationResult.abstain(str(error)[:MAX_HINT_CHARS], verifier=self.name)
+
+    async def _verify_windows(
+        self,
+        request: VerifyInput,
+        context: PromptContext,
+        parts: list[str],
+        attached: Content,
+        started: float,
+    ) -> VerificationResult:
+        spending = request.spending.part()
         notes = (
             f"not shown to the model: {context.left_out} (context_chars={self._context_chars})",
         ) * bool(context.left_out)
@@ -331,7 +365,7 @@ class LLMVerifier(ThresholdVerifier):
         for number, part in enumerate(parts, 1):
             left_s = self._time_left(request, started)
             judgement = await self._judge(
-                user_prompt(context, part, number, len(parts)), left_s, spending
+                joined(user_prompt(context, part, number, len(parts)), attached), left_s, spending
             )
             if (
                 isinstance(judgement, VerifierFault)
@@ -357,7 +391,8 @@ class LLMVerifier(ThresholdVerifier):
 
     async def _prepared(self, request: VerifyInput) -> tuple[PromptContext, list[str]]:
         """Return the prompt context and the output's windows, using a thread if it is slow."""
-        text = render(request.output)
+        has_files = files_in(request.output, (File,))
+        text = await in_thread(render, request.output) if has_files else render(request.output)
         size, overlap = self._window
         # A longer output has too many windows whatever it contains, so skip sanitizing it.
         is_judged = len(text) <= size * self._max_windows
@@ -371,18 +406,19 @@ class LLMVerifier(ThresholdVerifier):
             isinstance(request.history, (list, tuple))
             and len(text) < _LONG_CHARS
             and not request.calls
+            and not files_in([request.task.inputs, request.history, request.arguments], (File,))
         ):
             return prepare()
         prepared: tuple[PromptContext, list[str]] = await in_thread(prepare)
         return prepared
 
     async def _judge(
-        self, user: str, timeout_s: float, spending: Spending
+        self, user: Content, timeout_s: float, spending: Spending
     ) -> Judgement | ParseFailure | VerifierFault | BudgetExhausted:
         """Return the model's judgement of one window, or the reason why there is none."""
         config, deadline = self._config, time.monotonic() + timeout_s
 
-        async def probe(system: str, user: str) -> Completion | VerifierFault:
+        async def probe(system: str, user: Content) -> Completion | VerifierFault:
             reply = await self._request(
                 replace(config, is_probe=True), system, user, deadline, spending
             )
@@ -412,7 +448,12 @@ class LLMVerifier(ThresholdVerifier):
         return self._read(reply) if isinstance(reply, Completion) else parse_reply(reply)
 
     async def _request(
-        self, config: ProviderConfig, system: str, user: str, deadline: float, spending: Spending
+        self,
+        config: ProviderConfig,
+        system: str,
+        user: Content,
+        deadline: float,
+        spending: Spending,
     ) -> object:
         """Send one request and charge it to `spending`.
 
@@ -421,8 +462,8 @@ class LLMVerifier(ThresholdVerifier):
         """
         if lack := self._model_problem():
             return VerifierFault(FaultKind.UNAVAILABLE, f"the verifier {lack}", self._source)
-        billing = self._billing
-        max_cost = await billing.max_cost(system + user, self._output_limit(config))
+        billing, prompt = self._billing, system + text_in(user)
+        max_cost = await billing.max_cost(prompt, self._output_limit(config), attached_tokens(user))
         await spending.permit(max_cost)
         with spending.call(max_cost) as call:
             try:
@@ -448,7 +489,7 @@ class LLMVerifier(ThresholdVerifier):
                 return VerifierFault(
                     FaultKind.OTHER, described(problem, _MAX_REASON_CHARS), self._source
                 )
-            call.cost = billing.cost(reply, system + user)
+            call.cost = billing.cost(reply, prompt)
         return reply
 
     def _output_limit(self, config: ProviderConfig) -> int:

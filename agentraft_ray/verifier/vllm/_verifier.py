@@ -15,6 +15,7 @@ from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavail
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import Cost, ErrorType, VerificationResult, VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings, Scores
+from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import (
     PASS,
     RENDERING_VERSION,
@@ -165,6 +166,8 @@ class VLLMVerifier(ThresholdVerifier):
             "verifier": self.name,
             "prompt": self._prompt_version,
         }
+        if files := (await in_thread(question, request)).files:
+            return abstention([file for _, file in files], self.name)
         texts, notes = await in_thread(self._question, request)
         if len(texts) > self._max_windows:
             reasoning = (
