@@ -74,7 +74,8 @@ def _pdf(file: File, data: bytes, max_pages: int, *, accepts_pdf: bool) -> list[
         document.init_forms()  # Otherwise, filled fields are blank.
         _check_pages(file, len(document), max_pages)
         # Providers reject encryption, even if it only restricts editing and needs no password.
-        is_native = accepts_pdf and pypdfium2.raw.FPDF_GetSecurityHandlerRevision(document) < 0
+        is_plain = pypdfium2.raw.FPDF_GetSecurityHandlerRevision(document) < 0
+        is_native = accepts_pdf and is_plain and data.startswith(b"%PDF-")
         images = []
         for page in document:  # Loading a page checks it.
             with contextlib.closing(page):

@@ -55,7 +55,7 @@ from agentraft_ray._worker.child_runs import ChildDefinitions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.journal.bridges import AttemptOver, HostLoop
 from agentraft_ray._worker.journal.execution import Execution, Recorder
-from agentraft_ray._worker.journal.failures import is_final
+from agentraft_ray._worker.journal.failures import explicit_causes, is_final
 from agentraft_ray._worker.journal.interception import Interceptor, current_interceptor
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.loop_watchdog import WatchedLoop
@@ -76,7 +76,14 @@ from agentraft_ray.checkpoint._log.sanitize import (
     summary_if_quoting,
     traceback_of,
 )
-from agentraft_ray.errors import AgentRaftError, ErrorType, NonRetryableError, OutputNotEncodable
+from agentraft_ray.errors import (
+    AgentRaftError,
+    ErrorType,
+    FileUnavailable,
+    InvalidFile,
+    NonRetryableError,
+    OutputNotEncodable,
+)
 from agentraft_ray.pipeline import Rejection, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
@@ -511,6 +518,10 @@ class RunningStep:
 
     def raised(self, error: BaseException) -> StepRaised:
         """Return the event for an attempt that raised `error`."""
+        for cause in explicit_causes(error):
+            if isinstance(cause, FileUnavailable | InvalidFile):  # The input is at fault, not code.
+                message = plain_text(f"{type(cause).__name__}: {cause}")
+                return self._raised(FailureCause.NON_RETRYABLE, message, final=True)
         final = is_final(error)
         return self._raised(
             FailureCause.NON_RETRYABLE if final else FailureCause.RAISED,

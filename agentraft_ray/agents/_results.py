@@ -64,8 +64,8 @@ def _all_classes() -> Iterator[type]:
 class ResultCodec(Codec):
     """The output codec, extended with all loaded data classes and with NumPy arrays."""
 
-    def __init__(self, *, sort_keys: bool = False) -> None:
-        super().__init__(_LoadedClasses(), sort_keys=sort_keys)
+    def __init__(self, *, sort_keys: bool = False, omits_locations: bool = False) -> None:
+        super().__init__(_LoadedClasses(), sort_keys=sort_keys, omits_locations=omits_locations)
 
     def pack(self, result: Any, view: Callable[[Any], Any]) -> Any:
         """Return a tool's result as plain data.

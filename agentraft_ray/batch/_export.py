@@ -20,6 +20,7 @@ from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.batch._input_files import matches_glob
 from agentraft_ray.batch._schema import (
     Record,
     arrow_schema,
@@ -147,6 +148,8 @@ def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
     written, read = PurePosixPath(_resolved(destination)), PurePosixPath(source)
     if written.is_relative_to(read):
         return not any(part.startswith((".", "_")) for part in written.relative_to(read).parts)
+    if {*"*?["} & {*source} and matches_glob([*written.parts], [*read.parts]):
+        return True
     return read.parent == written and _PART.fullmatch(read.name) is not None
 
 

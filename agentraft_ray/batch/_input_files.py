@@ -16,7 +16,7 @@ from agentraft_ray._util.locations import open_location
 from agentraft_ray._util.object_stores import file_system, remote_url
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["InputFile", "list_files"]
+__all__ = ["InputFile", "list_files", "matches_glob"]
 
 # The folder that marks each table format, the pattern of a file in it, and the format's reader.
 _TABLE_FORMATS = {
@@ -95,7 +95,7 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
                     _reject_tables(system.below(f"{parent}/{marker}"))
     if system.is_file:
         return [InputFile(Path(root).name, location, partial(system.open, root))], ()
-    names = [name for name in names if _matches(name.split("/"), pattern)]
+    names = [name for name in names if matches_glob(name.split("/"), pattern)]
     visible = [name for name in names if not _HIDDEN.search(name)]
     if not visible:
         raise InvalidConfig(
@@ -124,13 +124,14 @@ def _split_glob(url: str) -> tuple[str, list[str]]:
     return url, ["**"]
 
 
-def _matches(parts: list[str], pattern: list[str]) -> bool:
+def matches_glob(parts: list[str], pattern: list[str]) -> bool:
+    """Return whether the parts of a path match the parts of a glob."""
     if not parts or not pattern:
         return not parts and not pattern
     if pattern[0] == "**":
-        return any(_matches(parts[at:], pattern[1:]) for at in range(len(parts) + 1))
+        return any(matches_glob(parts[at:], pattern[1:]) for at in range(len(parts) + 1))
     # Scanners and cameras write ".PDF" and ".JPG", which "*.pdf" must not omit silently.
-    return fnmatch.fnmatch(parts[0].lower(), pattern[0].lower()) and _matches(
+    return fnmatch.fnmatch(parts[0].lower(), pattern[0].lower()) and matches_glob(
         parts[1:], pattern[1:]
     )
 

@@ -502,7 +502,7 @@ def _parse_gemini(
         "gemini",
         found[1],
         system,
-        body["contents"][0]["parts"][0]["text"],
+        body["contents"][0]["parts"][0].get("text", ""),
         mechanism,
         body,
         headers,

@@ -192,6 +192,7 @@ SDK = {
     "wrap",
 }
 OURS = {
+    "File",
     "allow_incomplete",
     "recorded",
     "llm",
@@ -384,6 +385,7 @@ def test_third_party_imports_are_declared_in_pyproject() -> None:
         "pydantic_core",
         "strands",  # strands-agents
         "yaml",  # pyyaml
+        "PIL",  # pillow
     }
     assert {imported.module.split(".")[0] for imported in third_party()} - declared == set()
 

@@ -12,6 +12,7 @@ import pytest
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.cli.conftest import CommandResult
+from tests.documents import form
 
 pytestmark = pytest.mark.server
 
@@ -65,3 +66,13 @@ def test_schema_may_allow_an_empty_reply(
     (project / "schema.json").write_text('{"type": "array", "items": {"type": "string"}}')
     (project / "prompt.txt").write_text("List the cities in {net}")
     agentraft("batch", "run", *PROMPT, "in.csv", code=0)
+
+
+def test_models_vote_on_a_folder(agentraft: Agentraft, project: Path, model: ModelServer) -> None:
+    model.script = lambda _: Reply(verdict={"total": 12})
+    (project / "prompt.txt").write_text("Read {file}")
+    (project / "scans").mkdir()
+    (project / "scans/a.pdf").write_bytes(form("12"))
+    agentraft("batch", "run", *PROMPT, "--model", "openai:big", "scans/", "-o", "out.csv", code=0)
+    assert sorted(request.model for request in model.requests) == ["big", "small"]
+    assert "a.pdf" in (project / "out.csv").read_text()

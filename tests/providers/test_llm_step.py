@@ -374,7 +374,7 @@ CONTEXT = StepContext(
 def test_template() -> None:
     template = r'{goal} {to.city} {{ note }} {Price ($)} \{note} {"a": {"b": {to}}}'
     expected = f'Ship Bremen {{goal}} 1.5 {{note}} {{"a": {{"b": {json.dumps(BREMEN)}}}}}'
-    assert render(template, CONTEXT) == expected
+    assert "".join(map(str, render(template, CONTEXT))) == expected
 
 
 @pytest.mark.parametrize(

@@ -5,13 +5,14 @@ from __future__ import annotations
 import datetime as dt
 from dataclasses import dataclass, field
 from decimal import Decimal
+from pathlib import Path
 from typing import Any
 from zoneinfo import ZoneInfo
 
 import msgspec
 import pytest
 
-from agentraft_ray import Pipeline, RulesVerifier, Step, StepContext, Task, wrap
+from agentraft_ray import File, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.verifier import CallableVerifier
 
@@ -56,3 +57,12 @@ def test_local_classes_round_trip_and_mismatches_are_rejected(
         assert result.output[2].tzinfo == DUE.tzinfo
         assert result.steps[0].output.total == 7
         assert result.steps[0].attempts == 2
+
+
+def test_file_that_a_worker_cannot_read_names_the_remedy(cluster: Cluster, tmp_path: Path) -> None:
+    (path := tmp_path / "note.txt").write_text("Paid")
+    read = Step("read", lambda ctx: ctx.task.inputs["file"].read().decode())
+    coordinator, inputs = wrap(Pipeline([read]), cluster=cluster), {"file": File(path)}
+    assert coordinator.run_sync(Task("Read", inputs)).output == "Paid"
+    path.unlink()
+    assert "shared folder" in str(coordinator.run_sync(Task("Read", inputs)).error)

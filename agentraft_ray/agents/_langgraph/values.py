@@ -81,7 +81,7 @@ def fingerprint(value: Any) -> bytes:
     Fields that cannot be encoded are ignored.
     """
     try:
-        return digest(_FingerprintCodec(sort_keys=True).encode(value))
+        return digest(_FingerprintCodec(sort_keys=True, omits_locations=True).encode(value))
     except OutputNotEncodable:
         return digest_of_parts(*sorted(fingerprint(field) for field in _fields(value).items()))
 
