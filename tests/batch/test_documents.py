@@ -122,8 +122,7 @@ async def test_waiting_rows_follow_a_move(
         await batch_of(coordinator, old).run()
         batch = batch_of(coordinator, old.rename(tmp_path / "new"))
         assert (await batch.run()).waiting == 30
-        for row in await batch.rows():
-            await coordinator.client.approve(row.run_id)
+        await batch.approve()
         assert (await batch.run()).succeeded == len(calls) == 30
 
 

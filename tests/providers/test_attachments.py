@@ -109,7 +109,7 @@ async def test_pages_beyond_the_context_are_detected(context: int) -> None:
     def reply(request: Any) -> Reply:
         sent = json.dumps(request.body)
         tokens = 1_024 * sent.count("data:image") + sent.count(" example")
-        return Reply(text="twelve", tokens_in=min(tokens, context))
+        return Reply(text="twelve", tokens=(min(tokens, context), 1))
 
     async with ModelServer(reply) as server:
         result = await ask(server, "openai:a", file=picture(*["red"] * 3, kind="PDF"))
