@@ -263,7 +263,8 @@ class VoteAudit:
         }
         if len(steps) == len(recorder.earlier):
             outputs = await self._client.outputs_of(state, None).fetch(steps)
-            return task_copy(state.task), {name: outputs[at] for at, name in steps.items()}
+            task = task_copy(entry.located(state.task))
+            return task, {name: outputs[at] for at, name in steps.items()}
         if entry.status in ("failed", "cancelled"):
             return None
         raise InvalidConfig(
