@@ -43,8 +43,10 @@ def render(template: str, ctx: StepContext) -> list[str | File]:
         parts.append(template[end : found.start()])
         end = found.end()
         value = found[0][1:] if found[1] else decode_output(encode_output(_value_of(found[3], ctx)))
-        is_file = isinstance(value, FILE_TYPES)
-        parts.append(as_file(value) if is_file else written(value, found[3], nested))
+        if isinstance(value, FILE_TYPES):
+            parts.append(as_file(value))
+        else:
+            parts.append(written(value, found[3], nested))
     return [*parts, template[end:], *(it for part in labelled(nested) for it in ("\n", part))]
 
 

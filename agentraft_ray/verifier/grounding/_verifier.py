@@ -74,7 +74,7 @@ _UNIT_KEY = re.compile(r"(?:units?|uom|einheit)\Z", re.IGNORECASE)
 _CALCULATION = "calculation"
 _MISPLACED = "value in the wrong place"
 
-Given = Callable[[VerifyInput], Any] | Iterable[Any] | File
+Given = Callable[[VerifyInput], Any] | Iterable[Any]
 
 
 def given_to(request: VerifyInput) -> list[Any]:

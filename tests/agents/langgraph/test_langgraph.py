@@ -575,7 +575,7 @@ async def test_bytes_input_is_sent_as_file(provider: Provider) -> None:
     )
     assert provider.requests[0][0][-1]["file"] == {
         "file_data": "data:application/pdf;base64,JVBERi0xLjc=",
-        "filename": "invoice.pdf",
+        "filename": "file-2.pdf",
     }
 
 

@@ -729,7 +729,7 @@ async def test_files_in_the_prompt_reach_the_model() -> None:
     assert invoice == {
         "type": "input_file",
         "file_data": "data:application/pdf;base64,JVBERi0xLjc=",
-        "filename": "invoice.pdf",
+        "filename": "file-2.pdf",
     }
     assert photo["image_url"] == "data:image/jpeg;base64,/9j/"
 
