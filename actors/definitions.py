@@ -31,6 +31,7 @@ from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._pipeline import as_declared, as_pipeline
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled", "sources_of"]
@@ -241,12 +242,12 @@ def definition_of(
         InvalidConfig: `pipeline` is not a pipeline, or an object has no import path and cannot be
             pickled.
     """
-    found: Pipeline = import_object(pipeline) if isinstance(pipeline, str) else pipeline
+    found = as_pipeline(import_object(pipeline)) if isinstance(pipeline, str) else pipeline
     _check_kind(found, Pipeline, pipeline)
     modules = [*step_modules(found), "__main__"]
     if isinstance(pipeline, str):
         modules.insert(0, pipeline.partition(":")[0])
-    pipeline_path = pipeline if isinstance(pipeline, str) else path_of(found, modules)
+    pipeline_path = pipeline if isinstance(pipeline, str) else path_of(as_declared(found), modules)
     verifier_path = (
         verifier
         if isinstance(verifier, str)
@@ -281,7 +282,9 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
     """
     definition: PickledDefinition = decode(data, PickledDefinition)
     by_value = _unpickled(definition.value) if definition.value else {}
-    pipeline = pipeline or by_value.get("pipeline") or import_object(definition.pipeline)
+    pipeline = (
+        pipeline or by_value.get("pipeline") or as_pipeline(import_object(definition.pipeline))
+    )
     _check_kind(pipeline, Pipeline, definition.pipeline)
     verifier = by_value.get("verifier")
     if verifier is None and definition.verifier:

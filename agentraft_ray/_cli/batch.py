@@ -214,7 +214,7 @@ def run(
     """  # noqa: D301
     prompt: PromptJob | None = options["prompt"]
     if prompt is not None and rows is None:
-        pipeline, rows, goal = None, pipeline, goal or prompt.goal
+        pipeline, rows = None, pipeline
         name = name or (rows and prompt.batch_name(rows))
     if not (pipeline or prompt) or not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")

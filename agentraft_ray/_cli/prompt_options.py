@@ -16,15 +16,12 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
 
 _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
-# The goal is a source for verifiers, so it must not be the prompt with its examples.
-_GOAL = "Answer the prompt for this row."
 
 
 class PromptJob(NamedTuple):
-    """A pipeline of one `llm` step, the default goal of its rows, and its settings as text."""
+    """A pipeline of one `llm` step, and its settings as text."""
 
     pipeline: Pipeline
-    goal: str | None
     settings: str
 
     def batch_name(self, rows: str) -> str:
@@ -65,7 +62,6 @@ def prompt_options(command: Command) -> Command:
 def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
     from agentraft_ray._providers import base_url_in  # noqa: PLC0415
     from agentraft_ray.agents._llm.step import llm  # noqa: PLC0415 - slow import
-    from agentraft_ray.agents._llm.template import names_in  # noqa: PLC0415
 
     try:
         template = prompt.read_text("utf-8-sig")
@@ -85,5 +81,4 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
         options, vote = {"base_url": urls, **options}, Vote(voters=models)
     step = Step("answer", llm(template, output=output, **options), vote=vote)
     pipeline = Pipeline([step], name="prompt")
-    goal = None if "goal" in names_in(template) else _GOAL
-    return PromptJob(pipeline, goal, ascii((template, output, *models)))
+    return PromptJob(pipeline, ascii((template, output, *models)))

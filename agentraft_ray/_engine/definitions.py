@@ -14,6 +14,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSetting
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreFull
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._pipeline import as_declared
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = [
@@ -78,7 +79,7 @@ def importable_part(compiled: CompiledPipeline) -> Definition:
     if compiled.definition:
         return msgspec.msgpack.decode(compiled.definition, type=Definition)
     modules = application_modules(step_modules(compiled.pipeline))
-    return Definition(path_of(compiled.pipeline, modules), "", compiled.settings)
+    return Definition(path_of(as_declared(compiled.pipeline), modules), "", compiled.settings)
 
 
 class DefinitionRecorder:
@@ -119,7 +120,9 @@ class DefinitionRecorder:
             [] if isinstance(self._pipeline, str) else step_modules(self._pipeline)
         )
         pipeline = (
-            self._pipeline if isinstance(self._pipeline, str) else path_of(self._pipeline, modules)
+            self._pipeline
+            if isinstance(self._pipeline, str)
+            else path_of(as_declared(self._pipeline), modules)
         )
         if self._verifier is None:
             return Definition(pipeline, "", self._settings) if pipeline else None

@@ -54,7 +54,7 @@ from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, check_destination, input_urls
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
-from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
+from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
@@ -371,8 +371,9 @@ class AsyncBatch:
             yield planner, reader
 
     async def _reader(self, source: BatchInput, head: Head) -> RowReader:
-        limits = self._require_runner().compiled.limits
-        return await user_threads.run(RowReader, source, self._settings_over(head), limits)
+        compiled = self._require_runner().compiled
+        reader = functools.partial(RowReader, needs_goal=needs_goal(compiled.pipeline))
+        return await user_threads.run(reader, source, self._settings_over(head), compiled.limits)
 
     async def _apply(
         self,

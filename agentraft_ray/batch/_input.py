@@ -32,9 +32,9 @@ from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Limits
-from agentraft_ray.pipeline import Task
+from agentraft_ray.pipeline import Pipeline, Task
 
-__all__ = ["BatchInput", "InputRow", "RowReader", "text_of_id"]
+__all__ = ["BatchInput", "InputRow", "RowReader", "needs_goal", "text_of_id"]
 
 # A chunk is returned after this long, so that a slow source does not hold back the rows that it has
 # already produced.
@@ -42,6 +42,8 @@ _MAX_CHUNK_S = 0.05
 _MAX_ID_CHARS = 1_000
 _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _NANOSECONDS = "A time must be a whole number of microseconds. Round it, or convert it to text."
+# The goal is a source for verifiers, so it must not be the prompt with its examples.
+_PROMPT_GOAL = "Answer the prompt for this row."
 _SORTED = Codec(sort_keys=True, omits_locations=True)
 
 
@@ -121,6 +123,14 @@ def _canonical(value: Any) -> Any:
     return kind(map(_canonical, value)) if kind is list or kind is tuple else value
 
 
+def needs_goal(pipeline: Pipeline) -> bool:
+    """Return False if prompts state the task, and no template or agent sends the goal."""
+    marks = [getattr(step.fn, "__dict__", {}) for step in pipeline.block]
+    return not any(step.is_prompt for step in pipeline.block) or any(
+        mark.get("reads_goal", "declared_settings" in mark) for mark in marks
+    )
+
+
 class RowReader:
     """A single-pass reader of input rows, whose memory use is independent of their number.
 
@@ -131,7 +141,15 @@ class RowReader:
         InvalidConfig: The source is not supported, or its first rows lack the id or the goal.
     """
 
-    def __init__(self, source: BatchInput, settings: BatchSettings, limits: Limits) -> None:
+    def __init__(
+        self,
+        source: BatchInput,
+        settings: BatchSettings,
+        limits: Limits,
+        *,
+        needs_goal: bool = True,
+    ) -> None:
+        self._needs_goal = needs_goal
         self._settings = settings
         self._limits = limits
         self.total, self._records, self.skipped = open_source(source)
@@ -156,7 +174,7 @@ class RowReader:
         wanted = {
             "id_column": self._settings.id_column,
             "answer_column": self._settings.answer_column,
-            "goal": "goal" if self._settings.goal is None else None,
+            "goal": "goal" if self._settings.goal is None and self._needs_goal else None,
         }
         for setting, column in wanted.items():
             while column is not None and not any(
@@ -252,6 +270,8 @@ class RowReader:
         goal = self._settings.goal
         if goal is None:
             goal = inputs.get("goal" if isinstance(record, Mapping) else "item")
+        if not self._needs_goal and not isinstance(goal, str):
+            goal = _PROMPT_GOAL
         return Task(cast("str", goal), inputs, record.id if isinstance(record, Document) else "")
 
     def _count(self, key: str) -> int:

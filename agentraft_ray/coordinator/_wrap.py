@@ -54,7 +54,8 @@ from agentraft_ray.limits import (
     changed_limits,
     policy_of,
 )
-from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.pipeline._pipeline import as_pipeline
 from agentraft_ray.pipeline._step import ray_options_of
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier
@@ -100,7 +101,7 @@ class ClusterPort(Protocol):
 
 
 def wrap(
-    pipeline: Pipeline | str,
+    pipeline: Pipeline | Step | str,
     *,
     verifier: Verifier | str | None = None,
     store: CheckpointStore | str | Path | None = None,
@@ -136,7 +137,7 @@ def wrap(
     variables, the project's `agentraft.toml` or `pyproject.toml`, and `REDIS_URL`, in that order.
 
     Args:
-        pipeline: A `Pipeline`, or its import path ``"package.module:attribute"``.
+        pipeline: A `Pipeline` or a `Step`, or its import path ``"package.module:attribute"``.
         verifier: The verifier for every output, or its import path. The default applies rules, and
             then the model that the environment configures, if any.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
@@ -201,13 +202,14 @@ def wrap(
         InvalidConfig: A setting is invalid, or cannot take effect in this deployment.
         VerifierUnavailable: The provider that the environment selects is not installed.
 
-    >>> from agentraft_ray import Pipeline, Step, Task
+    >>> from agentraft_ray import Step, Task
     >>> greet = Step("greet", lambda ctx: f"Hello, {ctx.task.goal}.")
-    >>> coordinator = wrap(Pipeline([greet]), store="memory")
+    >>> coordinator = wrap(greet, store="memory")
     >>> coordinator.run_sync(Task("world")).output
     'Hello, world.'
     """
-    found = import_object(pipeline) if isinstance(pipeline, str) else pipeline
+    pipeline = pipeline if isinstance(pipeline, str) else as_pipeline(pipeline)
+    found = as_pipeline(import_object(pipeline)) if isinstance(pipeline, str) else pipeline
     loaded_verifier = import_object(verifier) if isinstance(verifier, str) else verifier
     _check_types(found, loaded_verifier, on_event, config)
     given = config or AgentRaftConfig()
@@ -300,7 +302,7 @@ def wrap(
         )
 
     def rewrap(other: Pipeline | str) -> Coordinator:
-        found = import_object(other) if isinstance(other, str) else other
+        found = as_pipeline(import_object(other)) if isinstance(other, str) else other
         _check_types(found, None, None, None)
         general = default_verifier(found) if chosen is None else chosen
         return host(other, compile_pipeline(found, general, settings, plain), owns_store=False)
@@ -460,7 +462,8 @@ def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
 def _check_types(pipeline: object, verifier: object, on_event: object, config: object) -> None:
     if not isinstance(pipeline, Pipeline):
         raise InvalidConfig(
-            f"wrap() expects a Pipeline, got {type(pipeline).__name__}. Use wrap(Pipeline([...]))."
+            f"wrap() expects a Pipeline or a Step, got {type(pipeline).__name__}. Use "
+            "wrap(Pipeline([...])) or wrap(Step(name, function))."
         )
     if config is not None and not isinstance(config, AgentRaftConfig):
         raise InvalidConfig(f"config must be an AgentRaftConfig, got {type(config).__name__}.")

@@ -211,3 +211,17 @@ class _Repeated(Sequence[Step]):
         return dataclass_replace(
             self._pipeline.step_at(position), name=self._pipeline.step_name(position)
         )
+
+
+class _SingleStep(Pipeline):
+    """The pipeline of a step that was given in place of a pipeline."""
+
+
+def as_pipeline(declared: Pipeline | Step) -> Pipeline:
+    """Return a pipeline unchanged, and a step as a pipeline of one step."""
+    return _SingleStep([declared]) if isinstance(declared, Step) else declared
+
+
+def as_declared(pipeline: Pipeline) -> Pipeline | Step:
+    """Return the argument of `as_pipeline`, which may have an import path."""
+    return pipeline.block[0] if isinstance(pipeline, _SingleStep) else pipeline

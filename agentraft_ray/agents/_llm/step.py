@@ -26,7 +26,7 @@ from agentraft_ray._values.file import File
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
-from agentraft_ray.agents._llm.template import check_template, render
+from agentraft_ray.agents._llm.template import check_template, names_in, render
 from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
@@ -148,6 +148,7 @@ def llm(
     vars(step).update(
         check_voters=check_voters, declared_settings=lambda: settings, prompt_output=output
     )
+    vars(step)["reads_goal"] = isinstance(prompt, str) and "goal" in names_in(prompt)
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)

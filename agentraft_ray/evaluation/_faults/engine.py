@@ -74,6 +74,7 @@ from agentraft_ray.evaluation._faults.tools import known_tools
 from agentraft_ray.evaluation._faults.trials import CleanRun, Evaluation, Mode, Trial, parts_at
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
+from agentraft_ray.pipeline._pipeline import as_pipeline
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
@@ -212,7 +213,9 @@ async def evaluate(
         AgentRaftError: A fault, or the scorer on a clean run, raised an exception.
     """
     path, found = (
-        (pipeline, import_object(pipeline)) if isinstance(pipeline, str) else ("", pipeline)
+        (pipeline, as_pipeline(import_object(pipeline)))
+        if isinstance(pipeline, str)
+        else ("", pipeline)
     )
     if isinstance(found, Pipeline):
         check_placement(found)
