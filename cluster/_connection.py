@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -212,7 +212,7 @@ class ClusterConnection:
         dataset: object,
         name: str,
         settings: Mapping[str, Any],
-        keep_columns: Sequence[str],
+        bookkeeping: bool,
         actors: int,
         max_concurrency: int,
         known: int,
@@ -220,7 +220,7 @@ class ClusterConnection:
         """Return a lazy Ray Dataset with the result of running the pipeline on each row."""
         from agentraft_ray.cluster._ray_data import DatasetStage  # noqa: PLC0415 - Ray Data is slow to import
 
-        return DatasetStage(name, settings, keep_columns, known).apply(
+        return DatasetStage(name, settings, bookkeeping, known).apply(
             dataset, self._join, actors, max_concurrency
         )
 

@@ -36,14 +36,14 @@ class DatasetStage:
     Attributes:
         name: The name of the batch.
         settings: The arguments of `Coordinator.batch`, as `checked_settings` returns them.
-        keep_columns: The input columns to append to the results.
+        bookkeeping: See `Batch.export`.
         known: The number of rows that the batch had before the stage.
         job: See `Batch.process`.
     """
 
     name: str
     settings: Mapping[str, Any]
-    keep_columns: Sequence[str]
+    bookkeeping: bool
     known: int
     job: str = field(default_factory=lambda: secrets.token_hex(8))
 
@@ -100,27 +100,17 @@ class RunPipeline:
             ),
             coordinator.connection,
         )
-        self._keep_columns, self._known, self._job = stage.keep_columns, stage.known, stage.job
+        self._bookkeeping, self._known, self._job = stage.bookkeeping, stage.known, stage.job
         self._outage_timeout_s = coordinator.compiled.plan.policies.outage_timeout_s
 
     def __call__(self, block: Any) -> Any:
-        """Return the results for a `pyarrow.Table` of rows."""
-        if missing := [name for name in self._keep_columns if name not in block.column_names]:
-            raise InvalidConfig(
-                f"keep_columns must be columns of the dataset ({', '.join(block.column_names)}), "
-                f"got {missing}."
-            )
-        results = self._process(block)
-        for name in self._keep_columns:
-            results = results.append_column(block.field(name), block.column(name))
-        return results
-
-    def _process(self, block: Any) -> Any:
         """Process a block, retrying during a store outage because an exception ends the job."""
         deadline = None
         while True:
             try:
-                return self._batch.process(block, known=self._known, job=self._job)
+                return self._batch.process(
+                    block, known=self._known, job=self._job, bookkeeping=self._bookkeeping
+                )
             except StoreUnavailable as error:
                 deadline = deadline or time.monotonic() + self._outage_timeout_s
                 if time.monotonic() >= deadline:

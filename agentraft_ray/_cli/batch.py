@@ -626,9 +626,10 @@ def rows_command(
     "inputs",
     multiple=True,
     metavar="COLUMN",
-    help="Add an input column. May be repeated.",
+    help="Include only this input column. May be repeated.",
 )
 @click.option("--step", "steps", multiple=True, help="Add a step's output. May be repeated.")
+@click.option("--bookkeeping", is_flag=True, help="Add ids, costs, effects, runs and versions.")
 @click.option(
     "--escape-formulas/--no-escape-formulas",
     default=True,
@@ -642,12 +643,13 @@ def export(
     destination: str,
     inputs: tuple[str, ...],
     steps: tuple[str, ...],
+    bookkeeping: bool,
     escape_formulas: bool,
     filters: RowFilter,
     printer: Printer,
     deployment: ClusterSettings,
 ) -> int:
-    """Write the results in the order of the input, replacing an earlier export.
+    """Write the input's rows with their results, replacing an earlier export.
 
     DESTINATION is a .parquet, .jsonl or .csv file, or a directory for Parquet files, on disk or at
     an s3:// URL.
@@ -661,7 +663,12 @@ def export(
     async def write(client: Client) -> tuple[int, BatchStatus]:
         opened = AsyncBatch(client, name)
         written = await opened.export(
-            destination, inputs=inputs, steps=steps, escape_formulas=escape_formulas, **filters
+            destination,
+            inputs=inputs or None,
+            steps=steps,
+            bookkeeping=bookkeeping,
+            escape_formulas=escape_formulas,
+            **filters,
         )
         return written, await opened.status(refresh=False)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._engine.observers import EventHook
@@ -15,8 +15,8 @@ from agentraft_ray.result import RunResult
 
 T = TypeVar("T")
 
-MapDataset = Callable[[object, str, Mapping[str, Any], Sequence[str], int, int, int], Any]
-"""A function of ``(dataset, name, settings, keep_columns, actors, max_concurrency, known)``."""
+MapDataset = Callable[[object, str, Mapping[str, Any], bool, int, int, int], Any]
+"""A function of ``(dataset, name, settings, bookkeeping, actors, max_concurrency, known)``."""
 
 
 class Submitted(NamedTuple):

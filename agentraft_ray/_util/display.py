@@ -6,14 +6,21 @@ Every value is escaped, because it may come from a model or a customer.
 from __future__ import annotations
 
 import html
+import sys
 from collections.abc import Iterable, Sequence
 
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["cost_text", "html_facts", "html_table", "price_text"]
+__all__ = ["cost_text", "html_facts", "html_table", "in_notebook", "price_text"]
 
 _MAX_CELL_CHARS = 500
 _STYLE = 'style="text-align: left; vertical-align: top; white-space: pre-wrap"'
+
+
+def in_notebook() -> bool:
+    """Return True in a Jupyter kernel."""
+    ipython = sys.modules.get("IPython")
+    return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
 def price_text(cost: CostView) -> str:

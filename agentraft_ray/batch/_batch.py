@@ -48,13 +48,15 @@ from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
-from agentraft_ray.batch._display import batch_html, leftovers
+from agentraft_ray.batch._display import batch_html, leftovers, notebook_progress
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
-from agentraft_ray.batch._export import Exporter, check_destination, input_urls
+from agentraft_ray.batch._export import Exporter, Origin, check_destination, input_urls
+from agentraft_ray.batch._given_rows import entries_of_block, entry_of, selected, with_columns
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
+from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
@@ -66,18 +68,10 @@ from agentraft_ray.batch._planner import (
     with_known_columns,
 )
 from agentraft_ray.batch._report import BatchReport, report_of
+from agentraft_ray.batch._result_table import ResultTable, TableRow
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
-from agentraft_ray.batch._revisions import cancelled, with_duplicate
-from agentraft_ray.batch._schema import (
-    Record,
-    arrow_schema,
-    arrow_table,
-    column_types,
-    concatenated,
-    data_frame,
-    merged,
-    record_of,
-)
+from agentraft_ray.batch._revisions import cancelled
+from agentraft_ray.batch._schema import ResultColumns, arrow, merged
 from agentraft_ray.batch._selection import (
     RowFilter,
     Selection,
@@ -86,9 +80,9 @@ from agentraft_ray.batch._selection import (
     statuses_of,
 )
 from agentraft_ray.batch._slots import RowSlots
+from agentraft_ray.batch._sources import is_arrow_table, is_frame
 from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import (
-    CHUNK_ROWS,
     BatchSettings,
     BatchTable,
     Entry,
@@ -146,6 +140,15 @@ class _Command(NamedTuple):
     allow: frozenset[Risk]
     filters: RowFilter | None = None
     redo: Redo = Redo()
+
+
+class _View(NamedTuple):
+    """The columns and rows of a table of results; see `AsyncBatch.export`."""
+
+    inputs: Sequence[str] | None
+    steps: Sequence[str]
+    bookkeeping: bool
+    filters: RowFilter
 
 
 class AsyncBatch:
@@ -243,6 +246,7 @@ class AsyncBatch:
             allow: The risks to accept; see `BatchPlan.stops`.
             on_plan: Called with an accepted plan, before any row changes.
             progress: Called twice a second and at the end, on the event loop that runs the batch.
+                In a notebook, the default shows a progress bar with the cost.
 
         Returns:
             The status. Check `state`: a paused batch is returned, not raised.
@@ -381,6 +385,7 @@ class AsyncBatch:
         on_plan: Callable[[BatchPlan], None] | None,
         progress: Callable[[BatchStatus], None] | None,
     ) -> BatchStatus:
+        progress = progress or notebook_progress()
         return await self._call_for(
             command, lambda table: self._execute(table, command, on_plan, progress)
         )
@@ -412,6 +417,8 @@ class AsyncBatch:
             start = functools.partial(_start, command, self._source, reader, input_id)
             try:
                 async with self._driving(table, runner, version, command.allow, start) as head:
+                    if reader is not None:
+                        await reader.layout.store(table)
                     driver = BatchDriver(runner, table, head, version, on_head)
                     await driver.run(planner.rows(head.salt), input_id=input_id)
                     await warn_about_drift(self._client.logs, table, runner.compiled)
@@ -443,7 +450,13 @@ class AsyncBatch:
         return version
 
     async def process(
-        self, rows: BatchInput, *, allow: Allow = (), known: int | None = None, job: str = ""
+        self,
+        rows: BatchInput,
+        *,
+        allow: Allow = (),
+        known: int | None = None,
+        job: str = "",
+        bookkeeping: bool = False,
     ) -> pa.Table:
         """Add rows to the batch, run them, and return their results in the order of `rows`.
 
@@ -460,14 +473,31 @@ class AsyncBatch:
                 call. Other content under the id of a later row fails as "DuplicateId".
             job: A unique name for the calls that share one input. They correct a row at most once,
                 and not to content that was a duplicate in an earlier job.
+            bookkeeping: See `export`.
 
         Returns:
-            One result for each row, in the schema of `to_arrow`.
+            The rows with their results, in the form of `to_arrow`.
         """
         require_extra("Batch.process", "batch")
-        return await self._call(
-            lambda table: self._process(table, rows, checked_risks(allow), known, job)
-        )
+
+        async def run(table: BatchTable) -> pa.Table:
+            layout, placed = await self._process(table, rows, checked_risks(allow), known, job)
+            head = await table.head()
+            columns = ResultColumns(head.columns, bookkeeping=bookkeeping)
+            entries = await entries_of_block(table, head, placed, job)
+            found = [await self._row(table, entry) for entry in entries]
+            if isinstance(rows, arrow().Table):
+                kept = [None if entry.is_erased else at for at, entry in enumerate(entries)]
+                block = rows.take(arrow().array(kept, "int64")) if None in kept else rows
+                return columns.beside(block, [*map(columns.values, found)])
+            results = ResultTable(self._client.logs.cipher, layout, columns, None)
+            included = Included(self._client, head.settings, layout, None, ())
+            for (given, _), entry, row in zip(placed, entries, found, strict=True):
+                task = None if entry.is_erased else given.task or given.rejected_task
+                results.add([TableRow(results.size, row, included.cells(entry, task))])
+            return await runtime_threads.run(results.to_arrow)
+
+        return await self._call(run)
 
     async def _process(
         self,
@@ -476,7 +506,7 @@ class AsyncBatch:
         allow: frozenset[Risk],
         known: int | None,
         job: str,
-    ) -> pa.Table:
+    ) -> tuple[Layout, list[tuple[InputRow, int]]]:
         runner, head = self._require_runner(), await _head_of(table, may_be_new=True)
         version, reader = self._checked_version(head, allow), await self._reader(source, head)
         known = head.size if known is None else known
@@ -497,42 +527,18 @@ class AsyncBatch:
                 chunks = with_known_columns(self._client.logs, table, chunks)
             chunks = corrections(self._client.logs, table, chunks, known, job)
             placed = await BatchDriver(runner, table, head, version).process(chunks, slots)
-        return await self._results(table, placed, job)
-
-    async def _results(
-        self, table: BatchTable, placed: Sequence[tuple[InputRow, int]], job: str
-    ) -> pa.Table:
-        """Return the results of a block, and record the duplicates of a job."""
-
-        def note(given: InputRow, _: Head, entry: Entry) -> Entry:
-            return with_duplicate(entry, given)
-
-        head, results = await table.head(), []
-        for start in range(0, len(placed), CHUNK_ROWS):
-            part, duplicates = placed[start : start + CHUNK_ROWS], []
-            for (given, _), entry in zip(
-                part, await table.entries([position for _, position in part]), strict=True
-            ):
-                is_replaced = entry.redo and entry.correction and entry.correction.task
-                is_own = entry.is_erased or (given.content == entry.content and not is_replaced)
-                row = await self._row(table, entry) if is_own else _not_run(given, entry)
-                if row.status == "pending" and head.pause is not None:
-                    row = replace_field(row, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
-                if job and not is_own and row.cause == "DuplicateId":
-                    duplicates.append((entry.position, functools.partial(note, given)))
-                results.append(record_of(row, head.columns))
-            await table.update_many(duplicates)
-        return arrow_table(results, column_types(head.columns))
+            await reader.layout.store(table)
+        return reader.layout, placed
 
     async def map_dataset(
         self,
         dataset: ray.data.Dataset,
         *,
-        keep_columns: Sequence[str] = (),
+        bookkeeping: bool = False,
         actors: int = 1,
         allow: Allow = (),
     ) -> ray.data.Dataset:
-        """Return a lazy Ray Dataset with the result of each row.
+        """Return a lazy Ray Dataset with the input's columns and the result of each row.
 
         The rows run on the cluster when the dataset is consumed, and never pass through this
         process. If the dataset is consumed again, or Ray repeats a task, rows that have ended do
@@ -540,7 +546,7 @@ class AsyncBatch:
 
         Args:
             dataset: The rows.
-            keep_columns: Input columns to append to the columns of `schema`.
+            bookkeeping: See `export`.
             actors: The number of Ray Data actors that submit rows. Each has up to `max_concurrency`
                 rows in progress, and reserves no CPU.
             allow: See `process`.
@@ -549,7 +555,7 @@ class AsyncBatch:
             InvalidConfig: The coordinator has no cluster or has an `on_event` hook, the batch was
                 created with rows, or an argument is invalid.
         """
-        runner, taken = self._require_runner(), (await self.schema()).names
+        runner = self._require_runner()
         if runner.connection.map_dataset is None:
             raise InvalidConfig(
                 "map_dataset requires a cluster. Pass cluster= to wrap(), or pass the dataset to "
@@ -567,13 +573,6 @@ class AsyncBatch:
             )
         if type(actors) is not int or actors < 1:
             raise InvalidConfig(f"actors must be a positive integer, got {actors!r}.")
-        if isinstance(keep_columns, str) or len({*keep_columns, *taken}) < len(keep_columns) + len(
-            taken
-        ):
-            raise InvalidConfig(
-                f"keep_columns must be a list of names that are unique and differ from the result "
-                f"columns {taken}, got {keep_columns!r}. Rename any conflicting input columns."
-            )
 
         async def start(table: BatchTable) -> Head:
             risks = checked_risks(allow)
@@ -589,7 +588,7 @@ class AsyncBatch:
             dataset,
             self.name,
             self._settings,
-            tuple(keep_columns),
+            bookkeeping,
             actors,
             limit,
             0 if are_new else head.size,
@@ -734,7 +733,7 @@ class AsyncBatch:
         refresh: bool = True,
         **filters: Unpack[RowFilter],
     ) -> list[BatchRow]:
-        """Return the selected rows in the order of the input.
+        """Return the selected rows in the order in which the batch first read them.
 
         Args:
             start: The first position to consider. To page, pass the last position plus one.
@@ -809,17 +808,18 @@ class AsyncBatch:
         refreshes: bool = True,
         requires_ids: bool = False,
     ) -> AsyncGenerator[list[Entry], None]:
-        version = ""
-        if filters.get("stale") is not None:
-            runner = self._coordinator
-            version = (
-                PipelineVersion.of(runner.compiled).id if runner else (await table.head()).version
-            )
+        version = await self._version_for(table, filters)
         selection = await self._selection(table, filters, among, version, requires_ids=requires_ids)
         if refreshes:
             await self._refresh(table)
         async for entries in selection.chunks(start):
             yield entries
+
+    async def _version_for(self, table: BatchTable, filters: RowFilter) -> str:
+        if filters.get("stale") is None:
+            return ""
+        runner = self._coordinator
+        return PipelineVersion.of(runner.compiled).id if runner else (await table.head()).version
 
     async def _selection(
         self,
@@ -880,127 +880,179 @@ class AsyncBatch:
             None if self._coordinator is None else self._coordinator.compiled.output_types[-1]
         ).decode(data)
 
-    async def _each_chunk(
-        self,
-        table: BatchTable,
-        filters: RowFilter,
-        columns: Mapping[str, str],
-        included: Included,
-        take: Callable[[list[Record]], object],
-    ) -> int:
-        """Pass the selected rows to a blocking function in chunks, and return their number."""
+    async def _stored_results(self, table: BatchTable, view: _View) -> ResultTable:
+        """Return the results beside the inputs that the store holds."""
+        head, layout = await table.head(), await Layout.read(table)
+        included = Included(self._client, head.settings, layout, view.inputs, view.steps)
+        columns = ResultColumns(head.columns, view.steps, bookkeeping=view.bookkeeping)
+        results = ResultTable(self._client.logs.cipher, layout, columns, view.inputs)
 
-        def convert(rows: list[BatchRow], cells: list[Record]) -> None:
-            take([record_of(row, columns) | more for row, more in zip(rows, cells, strict=True)])
+        async def read(entry: Entry) -> TableRow:
+            rank = entry.position if entry.rank is None else entry.rank
+            cells, steps = await included.read(table, entry)
+            return TableRow(rank, await self._row(table, entry), cells, steps, entry.label)
 
-        count = 0
-        async for entries in self._select(table, filters):
-            rows = [await self._row(table, entry) for entry in entries]
-            cells = [await included.cells(table, entry) for entry in entries]
-            await runtime_threads.run(convert, rows, cells)
-            count += len(entries)
-        included.check_names()
-        return count
+        gone = 0
+        async for entries in self._select(table, view.filters):
+            rows = await asyncio.gather(*(read(entry) for entry in entries if not entry.is_gone))
+            await runtime_threads.run(results.add, rows)
+            gone += len(entries) - len(rows)
+        if gone:
+            message = "Batch %s: %d rows are left out, because its latest input lacks them."
+            _log.warning(message, self.name, gone)
+        included.finish()
+        results.warn_about_names()
+        return results
 
-    async def schema(self) -> pa.Schema:
-        """Return the Arrow schema of the results.
+    async def _source_with_results(self, table: BatchTable, view: _View) -> Any:
+        """Return the pandas or Arrow table of this object, as it is now, with the results."""
+        head, layout = await table.head(), await Layout.read(table)
+        # Leave out the columns that the user has added since, which may be these results.
+        source = with_columns(self._source, layout.kinds) if layout.kinds else self._source
+        included = Included(self._client, head.settings, layout, (), view.steps)
+        columns = ResultColumns(head.columns, view.steps, bookkeeping=view.bookkeeping)
+        version = await self._version_for(table, view.filters)
+        selection = await self._selection(
+            table, view.filters, ROW_STATUSES, version, requires_ids=False
+        )
+        await self._refresh(table)
+        values, is_selected = [], []
+        async for rows in (await self._reader(source, head)).chunks(head.salt):
+            positions = await table.positions_of([row.key for row in rows])
+            entries = {entry.key: entry for entry in await table.entries([*positions.values()])}
+            for given in rows:
+                entry = entry_of(given, entries.get(given.key))
+                is_selected.append(await selection.matches(entry))
+                if is_selected[-1]:
+                    _, steps = await included.read(table, entry)
+                    values.append(columns.values(await self._row(table, entry), steps))
+        included.finish()
+        columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
+        return columns.beside(selected(source, is_selected, view.inputs), values)
+
+    async def schema(self, *, bookkeeping: bool = False) -> pa.Schema:
+        """Return the Arrow schema of the columns that follow the input's columns in the results.
 
         A batch from `coordinator.batch` derives the schema from its pipeline, even before it runs.
+        Clashes with the names of input columns are known only once it has run.
+
+        Args:
+            bookkeeping: See `export`.
         """
 
         async def read(table: BatchTable) -> pa.Schema:
             head = await _head_of(table, may_be_new=self._coordinator is not None)
             if self._coordinator is not None:
                 self._configure(head, self._coordinator)
-            return arrow_schema(column_types(head.columns))
+            inputs = (await Layout.read(table)).kinds
+            return ResultColumns(head.columns, bookkeeping=bookkeeping).schema(inputs)
 
         return await self._call(read)
+
+    async def _converted(self, view: _View, convert: Callable[[ResultTable], T]) -> T:
+        results = await self._call(lambda table: self._stored_results(table, view))
+        return await runtime_threads.run(convert, results)
 
     async def to_arrow(
-        self, *, inputs: Sequence[str] = (), steps: Sequence[str] = (), **filters: Unpack[RowFilter]
+        self,
+        *,
+        inputs: Sequence[str] | None = None,
+        steps: Sequence[str] = (),
+        bookkeeping: bool = False,
+        **filters: Unpack[RowFilter],
     ) -> pa.Table:
-        """Return the selected rows as a `pyarrow.Table`, in the order of the input.
+        """Return the table of `export` as a `pyarrow.Table`.
+
+        If this object was created with an Arrow table, the result has exactly that table's rows.
 
         Args:
             inputs: See `export`.
             steps: See `export`.
+            bookkeeping: See `export`.
             filters: See `RowFilter`.
         """
-
-        async def read(table: BatchTable) -> pa.Table:
-            head, included = await table.head(), Included(self._client, inputs, steps)
-            types = column_types(head.columns, included.names)
-            tables = [arrow_table([], types)]
-            await self._each_chunk(
-                table,
-                filters,
-                head.columns,
-                included,
-                lambda rows: tables.append(arrow_table(rows, types)),
-            )
-            return concatenated(tables)
-
-        return await self._call(read)
+        view = _View(inputs, steps, bookkeeping, filters)
+        if is_arrow_table(self._source):
+            return await self._call(lambda table: self._source_with_results(table, view))
+        return await self._converted(view, ResultTable.to_arrow)
 
     async def to_pandas(
-        self, *, inputs: Sequence[str] = (), steps: Sequence[str] = (), **filters: Unpack[RowFilter]
+        self,
+        *,
+        inputs: Sequence[str] | None = None,
+        steps: Sequence[str] = (),
+        bookkeeping: bool = False,
+        **filters: Unpack[RowFilter],
     ) -> pd.DataFrame:
-        """Return the selected rows as a data frame with nullable integers and booleans.
+        """Return the table of `export` as a data frame, with the index and dtypes of the input.
+
+        If this object was created with a data frame, the result has exactly that frame's rows.
 
         Args:
             inputs: See `export`.
             steps: See `export`.
+            bookkeeping: See `export`.
             filters: See `RowFilter`.
         """
+        view = _View(inputs, steps, bookkeeping, filters)
         require_extra("Batch.to_pandas", "batch")
-        return data_frame(await self.to_arrow(inputs=inputs, steps=steps, **filters))
+        if is_frame(self._source):
+            return await self._call(lambda table: self._source_with_results(table, view))
+        return await self._converted(view, ResultTable.to_pandas)
 
     async def to_ray(
-        self, *, inputs: Sequence[str] = (), steps: Sequence[str] = (), **filters: Unpack[RowFilter]
+        self,
+        *,
+        inputs: Sequence[str] | None = None,
+        steps: Sequence[str] = (),
+        bookkeeping: bool = False,
+        **filters: Unpack[RowFilter],
     ) -> ray.data.Dataset:
-        """Return the selected rows as a Ray Dataset, whose blocks are in Ray's object store.
+        """Return the table of `export` as a Ray Dataset, whose blocks are in Ray's object store.
 
         Args:
             inputs: See `export`.
             steps: See `export`.
+            bookkeeping: See `export`.
             filters: See `RowFilter`.
         """
+        view = _View(inputs, steps, bookkeeping, filters)
         with importing_extra("Batch.to_ray", "cluster"):
-            from agentraft_ray.batch._ray_dataset import DatasetBuilder  # noqa: PLC0415
-
-        async def read(table: BatchTable) -> ray.data.Dataset:
-            head, included = await table.head(), Included(self._client, inputs, steps)
-            types = column_types(head.columns, included.names)
-            builder = DatasetBuilder(types)
-            await self._each_chunk(table, filters, head.columns, included, builder.add)
-            return await runtime_threads.run(builder.build)
-
-        return await self._call(read)
+            from agentraft_ray.batch._ray_dataset import dataset_of  # noqa: PLC0415
+        return await self._converted(view, dataset_of)
 
     async def check_export(self, destination: str | os.PathLike[str]) -> None:
         """Raise InvalidConfig if `export` would reject a destination, without writing anything."""
-        uid, inputs = "", input_urls(self._source)
-        with contextlib.suppress(BatchNotFound):
-            head = await self._call(BatchTable.head)
-            uid, inputs = head.uid, inputs + head.inputs
-        await runtime_threads.run(check_destination, destination, uid, inputs)
+        head = await self._call(lambda table: _head_of(table, may_be_new=True))
+        inputs = input_urls(self._source) + head.inputs
+        await runtime_threads.run(check_destination, destination, self._origin(head), inputs)
+
+    def _origin(self, head: Head) -> Origin:
+        runner = self._coordinator
+        declared = merged({}, runner.compiled.output_types[-1].annotation) if runner else {}
+        return Origin(head.uid if head.salt else "", head.columns | declared)
 
     async def export(
         self,
         destination: str | os.PathLike[str],
         *,
-        inputs: Sequence[str] = (),
+        inputs: Sequence[str] | None = None,
         steps: Sequence[str] = (),
+        bookkeeping: bool = False,
         escape_formulas: bool = True,
         **filters: Unpack[RowFilter],
     ) -> int:
-        """Write the selected rows in the order of the input, replacing an earlier export.
+        """Write the selected rows of the latest input in its order, replacing an earlier export.
+
+        The columns are those of the input, the output's fields (or `output`), `status` and
+        `reason`. If a name is taken, a field gets the prefix `output_`, and other columns `row_`.
 
         Args:
             destination: A path or `s3://` URL. It names a `.parquet`, `.jsonl` or `.csv` file, or
                 a directory for files named `part-00000.parquet` and so on.
-            inputs: Input columns to add as `inputs_<name>`. Values other than text become JSON.
-            steps: Steps whose outputs to add as `steps_<name>`, in the same form.
+            inputs: The input columns to include. By default, all.
+            steps: Steps whose outputs to add as `steps_<name>`. Values other than text become JSON.
+            bookkeeping: Whether to add each row's id, cost, effects, run and version, and more.
             escape_formulas: Whether to put an apostrophe before CSV text that a spreadsheet would
                 evaluate.
             filters: See `RowFilter`.
@@ -1011,20 +1063,19 @@ class AsyncBatch:
         Raises:
             InvalidConfig: The destination is invalid, is part of an input, or holds other data.
             OSError: The files cannot be written.
-            RunExpired: A large output, an input or a step has expired with its run.
+            RunExpired: A large output, or a requested input or step, has expired with its run.
         """
         await self.check_export(destination)
 
         async def write(table: BatchTable) -> int:
-            head, included = await table.head(), Included(self._client, inputs, steps)
-            types = column_types(head.columns, included.names)
-            exporter = Exporter(destination, head.uid, types, escapes=escape_formulas)
+            results = await self._stored_results(table, _View(inputs, steps, bookkeeping, filters))
+            origin = self._origin(await table.head())
+            exporter = Exporter(destination, origin, results, escapes=escape_formulas)
             with contextlib.closing(exporter):
-                count = await self._each_chunk(
-                    table, filters, head.columns, included, exporter.write
-                )
+                while await runtime_threads.run(exporter.write_next):
+                    pass
                 await runtime_threads.run(exporter.commit)
-            return count
+            return results.size
 
         return await self._call(write)
 
@@ -1317,23 +1368,6 @@ def _start(
             others = () if input_id == _WHOLE else {*head.unread} - {input_id, _UNPLANNED}
             head.unread = (*others, input_id)
             head.expected = None if others else reader.total
-
-
-def _not_run(given: InputRow, entry: Entry) -> BatchRow:
-    """Return the result of a block's row whose content differs from the content that has run."""
-    row = BatchRow(id=given.id, position=entry.position, status="failed")
-    if given.task is None:
-        return replace_field(row, cause=given.cause, reason=given.reason)
-    if entry.correction is None or entry.correction.task != given.task:
-        reason = (
-            "Another row with this id and different content is already in the batch. To replace "
-            "it, pass this row to process() or run()."
-        )
-        return replace_field(row, cause="DuplicateId", reason=reason)
-    if entry.redo is not None:
-        return replace_field(row, status="pending", input_changed=True)
-    reason = "The row has changed after an effect or a cancellation. Check it, and retry it by id."
-    return replace_field(row, cause="InputChanged", reason=reason, input_changed=True)
 
 
 def _note_input(head: Head, source: object) -> None:

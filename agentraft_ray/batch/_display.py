@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+import html
+import importlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from agentraft_ray._util.display import cost_text, html_table
+from agentraft_ray._util.display import cost_text, html_table, in_notebook
 from agentraft_ray.batch._results import BatchRow, BatchStatus
 
-__all__ = ["batch_html", "leftovers", "progress_text"]
+__all__ = ["batch_html", "leftovers", "notebook_progress", "progress_text"]
 
 _MAX_CAUSES = 10
 
@@ -27,6 +29,23 @@ def progress_text(status: BatchStatus) -> str:
         if status.bottleneck is not None:
             parts.append(f"bottleneck: {status.bottleneck}")
     return ", ".join(parts)
+
+
+def notebook_progress() -> Callable[[BatchStatus], None] | None:
+    """Return a function that updates a progress bar in the current cell, or None without one."""
+    if not in_notebook():
+        return None
+    # Create the output here, because a kernel may assign that of another thread to another cell.
+    display = importlib.import_module("IPython.display").display
+    output = display({"text/plain": ""}, raw=True, display_id=True)
+
+    def show(status: BatchStatus) -> None:
+        text = progress_text(status)
+        share = f' value="{status.done + status.waiting}" max="{status.total}"'
+        bar = f"<progress{share if status.total else ''}></progress> {html.escape(text)}"
+        output.update({"text/plain": text, "text/html": bar}, raw=True)
+
+    return show
 
 
 def leftovers(status: BatchStatus) -> Iterator[str]:

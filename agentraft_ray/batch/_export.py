@@ -7,41 +7,46 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import io
+import itertools
 import json
 import os
 import re
 import secrets
 import tempfile
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable
 from pathlib import Path, PurePosixPath
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._input_files import matches_glob
-from agentraft_ray.batch._schema import (
-    Record,
-    arrow_schema,
-    arrow_table,
-    column_types,
-    concatenated,
-)
+from agentraft_ray.batch._result_table import ResultTable
+from agentraft_ray.batch._results import ROW_STATUSES
+from agentraft_ray.batch._schema import concatenated
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["Exporter", "check_destination", "input_urls"]
+__all__ = ["Exporter", "Origin", "check_destination", "input_urls"]
 
 _SUFFIXES = (".parquet", ".jsonl", ".csv")
 _PART = re.compile(r"part-\d{5,}\.parquet")
 _BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that holds `Head.uid`.
-_IDENTIFYING_COLUMNS = 13  # The exports of all releases start with the same columns.
+_CLASH_PREFIXES = re.compile(r"^(row_|output_)+")
 # Spreadsheets may skip leading space, and also accept the full-width forms of these characters.
 FORMULA = re.compile(r"[\t\r\n]|\s*[-=+@\uff0d\uff1d\uff0b\uff20]")
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?([eE][-+]?[0-9]+)?")
 _MAX_PART_BYTES = 32 * 1024 * 1024
 _MAX_GROUP_BYTES = 4 * 1024 * 1024  # The maximum size of a Parquet row group in memory.
 _MAX_LINE_BYTES = 64 * 1024 * 1024
+
+
+class Origin(NamedTuple):
+    """The uid of a batch ("" if it is new) and its output fields, which identify its exports."""
+
+    uid: str
+    fields: Collection[str]
 
 
 def _suffix(destination: str | os.PathLike[str]) -> str:
@@ -66,13 +71,13 @@ def input_urls(source: object) -> tuple[str, ...]:
 
 
 def check_destination(
-    destination: str | os.PathLike[str], batch: str, inputs: Iterable[str]
+    destination: str | os.PathLike[str], batch: Origin, inputs: Iterable[str]
 ) -> None:
     """Check that a batch can be exported without damaging other data.
 
     Args:
         destination: The file or directory to write.
-        batch: The uid of the batch, or "" if it does not exist yet.
+        batch: The batch to export.
         inputs: The locations from which the batch reads or has read its rows.
 
     Raises:
@@ -102,7 +107,7 @@ def _split(destination: str | os.PathLike[str]) -> tuple[Location, str]:
     return open_location(folder or "/"), name
 
 
-def _earlier_export(folder: Location, name: str, batch: str) -> list[str]:
+def _earlier_export(folder: Location, name: str, batch: Origin) -> list[str]:
     """Return the existing files that an export replaces.
 
     Raises:
@@ -120,27 +125,36 @@ def _earlier_export(folder: Location, name: str, batch: str) -> list[str]:
     return found
 
 
-def _is_export(folder: Location, name: str, batch: str) -> bool:
-    """Return True if a file has the columns of an export and, for a part, the uid `batch`."""
+def _is_export(folder: Location, name: str, batch: Origin) -> bool:
+    """Return True if a file is marked as an export, or has the columns and status of one.
+
+    A part must belong to this batch.
+    """
     try:
         if name.lower().endswith(".parquet"):
             from pyarrow import parquet  # noqa: PLC0415
 
             system, root = folder.arrow()
             footer = parquet.read_metadata(f"{root}/{name}", filesystem=system)
-            if _PART.fullmatch(name) and (footer.metadata or {}).get(_BATCH_KEY) != batch.encode():
-                return False
-            columns = footer.schema.to_arrow_schema().names
+            uid = (footer.metadata or {}).get(_BATCH_KEY)
+            return uid == batch.uid.encode() if _PART.fullmatch(name) else uid is not None
+        data = folder.read(name, 0, _MAX_LINE_BYTES)
+        if name.lower().endswith(".csv"):
+            csv.field_size_limit(max(csv.field_size_limit(), _MAX_LINE_BYTES))
+            lines = csv.reader(io.TextIOWrapper(io.BytesIO(data), "utf-8", newline=""))
+            first = dict(itertools.zip_longest(next(lines), next(lines, [])))
         else:
-            line = folder.read(name, 0, _MAX_LINE_BYTES).partition(b"\n")[0].decode()
-            columns = (
-                next(csv.reader([line]))
-                if name.lower().endswith(".csv")
-                else json.loads(line).keys()
-            )
-    except (ValueError, AttributeError, csv.Error):
+            first = {**json.loads(data.partition(b"\n")[0])}
+        names = [_CLASH_PREFIXES.sub("", column) for column in first]
+    except (ValueError, TypeError, csv.Error):
         return False
-    return list(columns)[:_IDENTIFYING_COLUMNS] == list(column_types({}))[:_IDENTIFYING_COLUMNS]
+    fields = {_CLASH_PREFIXES.sub("", field) or "output" for field in batch.fields}
+    return any(
+        names[at : at + 2] == ["status", "reason"]
+        and value in (None, *ROW_STATUSES)
+        and not fields.isdisjoint(names[:at])
+        for at, value in enumerate(first.values())
+    )
 
 
 def _overlaps(destination: str | os.PathLike[str], source: str) -> bool:
@@ -159,15 +173,16 @@ class Exporter:
     def __init__(
         self,
         destination: str | os.PathLike[str],
-        batch: str,
-        columns: Mapping[str, str],
+        batch: Origin,
+        results: ResultTable,
         *,
         escapes: bool,
     ) -> None:
         self._escapes = escapes
         self._batch = batch
-        self._columns = columns
+        self._results = results
         self._suffix = _suffix(destination)
+        self._chunks = results.tables() if self._suffix in ("", ".parquet") else results.records()
         self._location, self._name = _split(destination)
         self._is_local = not self._location.url.startswith("s3://")
         self._staged: list[Path] = []
@@ -175,21 +190,25 @@ class Exporter:
         self._parquet: Any = None
         self._group: list[Any] = []
 
-    def write(self, rows: Sequence[Record]) -> None:
-        """Append rows."""
+    def write_next(self) -> bool:
+        """Write the next chunk of rows, or return False if there is none."""
+        if (chunk := next(self._chunks, None)) is None:
+            return False
         file = self._file or self._start_file()
         if self._parquet is not None:
-            self._group.append(arrow_table(rows, self._columns))
+            self._group.append(chunk)
             if sum(table.nbytes for table in self._group) >= _MAX_GROUP_BYTES:
                 self._write_group()
             if not self._suffix and file.tell() >= _MAX_PART_BYTES:
                 self._end_file()
-            return
-        records = [json_value(row) for row in rows]
-        if self._suffix == ".jsonl":
+        elif self._suffix == ".jsonl":
+            records = (
+                dict(zip(self._results.names, row, strict=True)) for row in json_value(chunk)
+            )
             file.writelines(json.dumps(record, ensure_ascii=False) + "\n" for record in records)
         else:
-            csv.writer(file).writerows(map(self._csv_cell, record.values()) for record in records)
+            csv.writer(file).writerows(map(self._csv_cell, row) for row in json_value(chunk))
+        return True
 
     def _csv_cell(self, value: object) -> object:
         if isinstance(value, str) and self._escapes and FORMULA.match(value):
@@ -208,12 +227,12 @@ class Exporter:
 
             self._file = path.open("wb")
             self._parquet = parquet.ParquetWriter(
-                self._file, arrow_schema(self._columns), compression="zstd"
+                self._file, self._results.schema, compression="zstd"
             )
         else:
             self._file = path.open("w", encoding="utf-8", newline="")
             if self._suffix == ".csv":
-                csv.writer(self._file).writerow(self._columns)
+                csv.writer(self._file).writerow(map(self._csv_cell, self._results.names))
         return self._file
 
     def _write_group(self) -> None:
@@ -224,7 +243,7 @@ class Exporter:
     def _end_file(self) -> None:
         if self._parquet is not None:
             self._write_group()
-            self._parquet.add_key_value_metadata({_BATCH_KEY: self._batch})
+            self._parquet.add_key_value_metadata({_BATCH_KEY: self._batch.uid})
             self._parquet.close()
         if self._file is not None:
             self._file.close()

@@ -1,63 +1,103 @@
-"""The input columns and step outputs that an export reads from the logs of its rows."""
+"""The input columns and step outputs that a table of results reads from the logs of its rows."""
 
 from __future__ import annotations
 
+import contextlib
+import logging
 from collections.abc import Sequence
+from typing import Any
 
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.batch._schema import Record, cell_text
-from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.batch._layout import Layout
+from agentraft_ray.batch._schema import Record
+from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
 __all__ = ["Included"]
 
+_log = logging.getLogger("agentraft_ray")
+
 
 class Included:
-    """The additional columns of one export. They come from the same run as each row's output."""
+    """The inputs and step outputs of one table. They come from the same run as each row's output.
 
-    def __init__(self, client: Client, inputs: Sequence[str], steps: Sequence[str]) -> None:
+    Args:
+        inputs: The input columns, or None for all.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        settings: BatchSettings,
+        layout: Layout,
+        inputs: Sequence[str] | None,
+        steps: Sequence[str],
+    ) -> None:
         if isinstance(inputs, str) or isinstance(steps, str):
             raise InvalidConfig(
                 f"inputs and steps must be lists of names, got {inputs!r} and {steps!r}."
             )
-        self._client, self._inputs, self._steps = client, inputs, steps
-        self.names = [*(f"inputs_{name}" for name in inputs), *(f"steps_{name}" for name in steps)]
-        self._unseen: set[str] | None = None
+        self._client, self._settings, self._layout = client, settings, layout
+        self._inputs, self._steps = inputs, steps
+        self._unseen = {"inputs": {*(inputs or ())} - layout.kinds.keys(), "steps": {*steps}}
+        self._has_read, self._expired = False, 0
 
-    async def cells(self, table: BatchTable, entry: Entry) -> Record:
-        """Return a row's cells, which are None for missing values. Raises RunExpired."""
-        found: Record = {}
-        if self.names and entry.has_run:
+    async def read(self, table: BatchTable, entry: Entry) -> tuple[Record, list[Any]]:
+        """Return a row's input cells and step outputs. Raises RunExpired for requested columns."""
+        task, steps = entry.rejected_task, {}
+        if entry.has_run and (self._inputs is None or self._inputs or self._steps):
             run_id = table.run_id(entry, (entry.result or entry).generation)
             try:
-                found = await self._read(run_id)
+                task = (await self._client.logs.first_record(run_id)).task
+                steps = await self._outputs(run_id) if self._steps else {}
+                self._has_read = True
             except (RunNotFound, RunExpired) as error:
                 if entry.log_index or entry.generation:  # Otherwise it is being created.
-                    raise RunExpired(
-                        f"The inputs and steps of row {entry.id!r} have expired with its run. "
-                        "Export the batch without them.",
-                        run_id=run_id,
-                        outcome=entry.status,
-                    ) from error
-        return {name: cell_text(found.get(name)) for name in self.names}
+                    self._expired += 1
+                    if self._inputs or self._steps:
+                        raise RunExpired(
+                            f"The inputs and steps of row {entry.id!r} have expired with its run. "
+                            "Export the batch without them.",
+                            run_id=run_id,
+                            outcome=entry.status,
+                        ) from error
+        return self.cells(entry, task), [steps.get(name) for name in self._steps]
 
-    async def _read(self, run_id: str) -> Record:
+    def cells(self, entry: Entry, task: TaskRecord | None) -> Record:
+        """Return a row's input cells. Without its task, only its id and answer are known."""
+        cells: Record = (
+            {"id": entry.id, "goal": task and task.goal} if self._layout.has_tasks else {}
+        )
+        if task is not None:
+            cells |= {str(name): value for name, value in decode_output(task.inputs).items()}
+        elif entry.id is not None and (column := self._settings.id_column):
+            with contextlib.suppress(KeyError, ValueError):
+                parse = {"int": int, "float": float, "text": str}[self._layout.kinds[column]]
+                cells[column] = parse(entry.id)
+        if entry.answer is not None and self._settings.answer_column:
+            cells[self._settings.answer_column] = decode_output(entry.answer)
+        if self._inputs is None:
+            return cells
+        self._unseen["inputs"] -= cells.keys()
+        return {name: cells.get(name) for name in self._inputs}
+
+    async def _outputs(self, run_id: str) -> Record:
         state = await self._client.logs.fold(run_id)
-        inputs = decode_output(state.task.inputs)
-        found = {f"inputs_{name}": inputs[name] for name in self._inputs if name in inputs}
         steps = {name: at for name in self._steps if (at := state.plan.index_of(name)) is not None}
+        self._unseen["steps"] -= steps.keys()
         committed = tuple(filter(state.is_committed, steps.values()))
         outputs = await self._client.outputs_of(state, None).fetch(committed)
-        for name, at in steps.items():
-            found[f"steps_{name}"] = decode_output(outputs[at]) if at in committed else None
-        self._unseen = set(self.names if self._unseen is None else self._unseen) - found.keys()
-        return found
+        return {name: decode_output(outputs[at]) for name, at in steps.items() if at in committed}
 
-    def check_names(self) -> None:
-        """Raise InvalidConfig for a name that none of the runs had."""
-        if self._unseen:
-            kind, _, name = min(self._unseen).partition("_")
-            raise InvalidConfig(
-                f"{kind} must name {kind} of the selected rows, got {name!r}. Correct the name."
-            )
+    def finish(self) -> None:
+        """Warn about expired inputs, and raise InvalidConfig for a name that no run had."""
+        if self._expired:
+            _log.warning("The inputs of %d rows have expired, and are left empty.", self._expired)
+        for kind, names in self._unseen.items():
+            if names and self._has_read:
+                raise InvalidConfig(
+                    f"{kind} must name {kind} of the selected rows, got {min(names)!r}. Correct "
+                    "the name."
+                )

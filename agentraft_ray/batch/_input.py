@@ -25,6 +25,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value, python_scalar
+from agentraft_ray.batch._layout import labels_of, layout_of
 from agentraft_ray.batch._outcomes import error_text
 from agentraft_ray.batch._sources import Document, Unreadable, open_source
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
@@ -40,6 +41,7 @@ __all__ = ["BatchInput", "InputRow", "RowReader", "needs_goal", "text_of_id"]
 # already produced.
 _MAX_CHUNK_S = 0.05
 _MAX_ID_CHARS = 1_000
+_MAX_REJECTED_BYTES = 64 * 1024  # Larger inputs would slow down every scan of the batch.
 _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _NANOSECONDS = "A time must be a whole number of microseconds. Round it, or convert it to text."
 # The goal is a source for verifiers, so it must not be the prompt with its examples.
@@ -59,7 +61,10 @@ BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
 
 
 class InputRow(msgspec.Struct, frozen=True, array_like=True):
-    """A row with its identity. An invalid row has no task, and a cause and reason instead."""
+    """A row with its identity. An invalid row has no task, and a cause and reason instead.
+
+    See `Entry` for the last three fields.
+    """
 
     id: str | None
     key: str
@@ -68,6 +73,9 @@ class InputRow(msgspec.Struct, frozen=True, array_like=True):
     cause: str = ""
     reason: str = ""
     answer: bytes | None = None
+    rejected_task: TaskRecord | None = None
+    label: bytes | None = None
+    rank: int | None = None
 
 
 def text_of_id(value: object) -> str | None:
@@ -136,6 +144,7 @@ class RowReader:
 
     Attributes:
         total: The number of rows, if it is known without reading them.
+        layout: The columns of the input.
 
     Raises:
         InvalidConfig: The source is not supported, or its first rows lack the id or the goal.
@@ -152,9 +161,10 @@ class RowReader:
         self._needs_goal = needs_goal
         self._settings = settings
         self._limits = limits
-        self.total, self._records, self.skipped = open_source(source)
+        self.total, self._records, self.skipped, schema = open_source(source)
         self._ahead = self._take()
         self._check_columns()
+        self.layout, self._labels = layout_of(source, schema, self._ahead), labels_of(source)
         # An empty name creates a temporary database, which moves to disk when it exceeds 2 MB.
         self._seen = sqlite3.connect("", check_same_thread=False)
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
@@ -261,6 +271,8 @@ class RowReader:
             None if problem[0] else stored,
             *problem,
             answer,
+            stored if problem[0] and stored and len(stored.inputs) <= _MAX_REJECTED_BYTES else None,
+            None if self._labels is None else _encoded_label(next(self._labels)),
         )
 
     def _task(self, record: Any) -> Task:
@@ -292,6 +304,13 @@ def _split(record: Any, answer_column: str | None) -> tuple[Any, Any]:
         Task(record.goal, cells, record.id) if isinstance(record, Task) else cells,
         None if isinstance(answer, str) and not answer.strip() else answer,
     )
+
+
+def _encoded_label(label: object) -> bytes:
+    try:
+        return encode_output(_cell(label))
+    except AgentRaftError:  # For example a period or an interval.
+        return encode_output(str(label))
 
 
 def _checked_goal(goal: object) -> str:

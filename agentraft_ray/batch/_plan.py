@@ -117,6 +117,10 @@ class BatchPlan:
             rows += [f"Effects: {', '.join(names[:_MAX_LISTED])}"]
         return "\n".join([self.summary, *self.warnings(), *rows, *_stop_texts(self.stops)])
 
+    def _repr_pretty_(self, printer: Any, _: bool) -> None:
+        """Show the plan in a notebook as it is printed."""
+        printer.text(str(self))
+
 
 def _stop_texts(stops: dict[Risk, str]) -> list[str]:
     return [f"{text}, or pass allow={risk!r} (--allow {risk})." for risk, text in stops.items()]

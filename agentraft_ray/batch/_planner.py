@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Sequence
@@ -19,7 +20,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
-from agentraft_ray.batch._revisions import claimed, compared, queued
+from agentraft_ray.batch._revisions import claimed, compared, placed, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
 from agentraft_ray.checkpoint._batches.table import (
@@ -97,12 +98,13 @@ class Planner:
         other data, so it can stop the plan but changes no row.
         """
         adds, is_first = self._request.selection is None and not is_reference, True
+        ranks = itertools.repeat(None) if self._allows("partial_input") else itertools.count()
         async for rows in reader.chunks(self._head.salt):
             if is_first and adds:
                 await check_ids(self._table, rows[0])
             is_first = False
             positions = await self._table.positions_of([row.key for row in rows])
-            for row in rows:
+            for row, rank in zip(rows, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
                 position = positions.get(row.key)
                 if position is not None and position >= self._head.size:
@@ -111,7 +113,7 @@ class Planner:
                     self._counts["new"] += 1
                     self._risks["added"] += adds and row.task is not None
                 if position is not None or adds:
-                    self._spool.add_row(row, position)
+                    self._spool.add_row(replace(row, rank=rank), position)
         self._has_input, self._has_reference = not is_reference, is_reference
         self._skipped = () if is_reference else reader.skipped
 
@@ -148,7 +150,7 @@ class Planner:
             return entry
         if row is None:
             return entry if self._allows("partial_input") else replace(entry, is_gone=True)
-        return compared(entry, row)
+        return placed(compared(entry, row), row)
 
     def _queued(self, entry: Entry, *, is_selected: bool) -> Entry:
         redo = self._request.redo if is_selected else None

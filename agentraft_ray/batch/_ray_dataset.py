@@ -2,34 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 import ray
 import ray.data
 
-from agentraft_ray.batch._schema import Record, arrow_table, concatenated
+from agentraft_ray.batch._result_table import ResultTable
+from agentraft_ray.batch._schema import concatenated
 
-__all__ = ["DatasetBuilder"]
+__all__ = ["dataset_of"]
 
 _BLOCK_BYTES = 16 * 1024 * 1024
 
 
-class DatasetBuilder:
-    """A blocking builder that moves rows into Ray's object store one block at a time."""
-
-    def __init__(self, columns: Mapping[str, str]) -> None:
-        self._columns = columns
-        self._tables = [arrow_table([], columns)]
-        self._blocks: list[Any] = []
-
-    def add(self, rows: Sequence[Record]) -> None:
-        """Append rows."""
-        if sum(table.nbytes for table in self._tables) >= _BLOCK_BYTES:
-            self._blocks.append(ray.put(concatenated(self._tables)))
-            self._tables = []
-        self._tables.append(arrow_table(rows, self._columns))
-
-    def build(self) -> Any:
-        """Return the dataset."""
-        return ray.data.from_arrow_refs([*self._blocks, ray.put(concatenated(self._tables))])
+def dataset_of(results: ResultTable) -> ray.data.Dataset:
+    """Move a table into Ray's object store one block at a time, and return its dataset."""
+    blocks: list[Any] = []
+    tables = [results.schema.empty_table()]
+    for table in results.tables():
+        if sum(part.nbytes for part in tables) >= _BLOCK_BYTES:
+            blocks.append(ray.put(concatenated(tables)))
+            tables = []
+        tables.append(table)
+    return ray.data.from_arrow_refs([*blocks, ray.put(concatenated(tables))])

@@ -68,6 +68,10 @@ class BatchReport:
     def __str__(self) -> str:
         return "\n".join(self._lines())
 
+    def _repr_pretty_(self, printer: Any, _: bool) -> None:
+        """Show the report in a notebook as it is printed."""
+        printer.text(str(self))
+
     def _lines(self) -> Iterator[str]:
         yield "Verification:"
         width = len(f"{self.rows:,}")

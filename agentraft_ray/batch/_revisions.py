@@ -7,7 +7,16 @@ from msgspec.structs import replace
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.checkpoint._batches.table import Correction, Entry, Redo
 
-__all__ = ["cancelled", "claimed", "compared", "is_held", "queued", "registered", "with_duplicate"]
+__all__ = [
+    "cancelled",
+    "claimed",
+    "compared",
+    "is_held",
+    "placed",
+    "queued",
+    "registered",
+    "with_duplicate",
+]
 
 _MAX_DUPLICATES = 256
 
@@ -15,7 +24,7 @@ _MAX_DUPLICATES = 256
 def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
     """Return the entry for a row that a driver is about to run. A new row gets `position`."""
     if old is None or not (old.has_run or old.status == "cancelled"):
-        return Entry(
+        entry = Entry(
             position if old is None else old.position,
             row.id,
             row.key,
@@ -27,11 +36,22 @@ def registered(old: Entry | None, row: InputRow, position: int) -> Entry:
             claim=None if old is None else old.claim,
             duplicates=() if old is None else old.duplicates,
             locations=() if row.task is None else row.task.locations,
+            rejected_task=row.rejected_task,
+            label=row.label if old is None else old.label,
+            rank=None if old is None else old.rank,
         )
+        return placed(entry, row)
     if old.correction is not None and old.correction.task is not None:
         return old
     # Corrections were applied before, so other content is a duplicate id.
     return compared(old, replace(row, task=None))
+
+
+def placed(entry: Entry, row: InputRow) -> Entry:
+    """Return an entry with the row's place in a complete input. Other inputs move no row."""
+    if row.rank is None:
+        return entry
+    return replace(entry, rank=None if row.rank == entry.position else row.rank, label=row.label)
 
 
 def compared(entry: Entry, row: InputRow) -> Entry:

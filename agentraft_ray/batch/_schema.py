@@ -10,10 +10,11 @@ import datetime as dt
 import decimal
 import enum
 import json
+import logging
 import typing
 import uuid
 from collections import abc
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
@@ -25,15 +26,17 @@ from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
     "Record",
-    "arrow_schema",
-    "arrow_table",
+    "ResultColumns",
+    "arrow",
+    "arrow_type",
     "cell_text",
-    "column_types",
     "concatenated",
     "data_frame",
     "merged",
-    "record_of",
+    "scalar_kind",
 ]
+
+_log = logging.getLogger("agentraft_ray")
 
 Record = dict[str, Any]
 
@@ -50,12 +53,10 @@ _TYPES: dict[type, str] = {
     decimal.Decimal: "text",
     uuid.UUID: "text",
 }
-_FIXED = {
+_BOOKKEEPING = {
     "id": "text",
     "position": "int",
-    "status": "text",
     "cause": "text",
-    "reason": "text",
     "attempts": "int",
     "tokens": "int",
     "usd": "float",
@@ -68,14 +69,15 @@ _FIXED = {
     "accepted": "text",
     "edited_by": "text",
     "pipeline_version": "text",
-    "output": "text",
 }
+_OUTDATED = "The output is outdated, because the row's input has changed or it was run again."
+_MISFIT = "The output does not fit its columns. rows() returns all of it."
 
 
 def columns_of(annotation: Any) -> dict[str, str]:
     """Return the output columns for the return annotation of a step."""
     kind = _required(annotation)
-    columns = {_OUTPUT: "text" if kind is str else "json"}
+    columns = {_OUTPUT: _type_name(kind)}
     if isinstance(kind, type) and (is_data_class(kind) or is_typed_dict(kind)):
         columns |= {
             name: _type_name(field_type)
@@ -138,38 +140,111 @@ def _type_name(annotation: Any) -> str:
     return _TYPES.get(kind, "json") if isinstance(kind, type) else "json"
 
 
-def column_types(columns: Mapping[str, str], included: Sequence[str] = ()) -> dict[str, str]:
-    """Return the type of every column, given the output columns and the included columns."""
-    outputs = {f"output_{name}": kind for name, kind in columns.items() if name != _OUTPUT}
-    return _FIXED | outputs | dict.fromkeys(included, "text")
+def scalar_kind(value: object) -> str:
+    """Return the type name of a boolean, number or text, and "" for any other value."""
+    return _TYPES[type(value)] if type(value) in (bool, int, float, str) else ""
 
 
 def cell_text(value: Any) -> str | None:
-    """Return the cell of an included column: text and None unchanged, and other values as JSON."""
+    """Return the cell of a text column: text and None unchanged, and other values as JSON."""
     plain = json_value(value)
     return plain if plain is None or isinstance(plain, str) else _json(plain)
 
 
-def record_of(row: BatchRow, columns: Mapping[str, str]) -> Record:
-    """Convert a row to a record of the result schema. Missing or mistyped fields become None."""
-    output = decode_output(encode_output(row.output))  # Convert the output to plain data.
-    text = output if columns.get(_OUTPUT) == "text" and isinstance(output, str) else _json(output)
-    is_null = (row.status != "succeeded" and not row.outdated) or (
-        output is None and columns.get(_OUTPUT) == "text"
-    )
-    fields = (
-        output
-        if isinstance(output, dict)
-        else dict(zip(list(columns)[1:], output, strict=False))
-        if type(output) is tuple
-        else {}
-    )
+class ResultColumns:
+    """The columns that follow the input: the output, steps, status, reason and bookkeeping.
+
+    Args:
+        outputs: The output columns of the batch, from `merged`.
+    """
+
+    def __init__(
+        self, outputs: Mapping[str, str], steps: Sequence[str] = (), *, bookkeeping: bool = False
+    ) -> None:
+        self._fields = {name: kind for name, kind in outputs.items() if name != _OUTPUT}
+        self._whole, self._has_bookkeeping = outputs.get(_OUTPUT, "json"), bookkeeping
+        # A key is the prefix that the column gets if its name is taken, and that name.
+        self._main = {("output_", name): kind for name, kind in self._fields.items()} or {
+            ("row_", "output"): self._whole
+        }
+        self._main |= {("row_", f"steps_{name}"): "text" for name in steps}
+        self._main |= {("row_", "status"): "text", ("row_", "reason"): "text"}
+        more = _BOOKKEEPING | {"output": self._whole} if bookkeeping else {}
+        self._kinds = self._main | {("row_", name): kind for name, kind in more.items()}
+
+    def _names(self, inputs: Collection[str]) -> dict[tuple[str, str], str]:
+        """Name the columns. Inputs keep their names first, and then the status and reason."""
+        taken, names = set(inputs), {}
+        wanted = {name for _, name in self._kinds}
+        for key in dict.fromkeys([("row_", "status"), ("row_", "reason"), *self._kinds]):
+            prefix, name = key
+            while name in taken or (name != key[1] and name in wanted):
+                name = prefix + name
+            names[key] = name
+            taken.add(name)
+        return names
+
+    def warn_about_names(self, inputs: Collection[str]) -> None:
+        """Log a warning if columns other than bookkeeping are renamed."""
+        names = self._names(inputs)
+        if renamed := [
+            f"{key[1]!r} to {names[key]!r}" for key in self._main if names[key] != key[1]
+        ]:
+            _log.warning(
+                "Result columns whose names are taken were renamed: %s.", ", ".join(renamed)
+            )
+
+    def types(self, inputs: Collection[str]) -> dict[str, str]:
+        """Return the names and type names of the columns that follow these input columns."""
+        names = self._names(inputs)
+        return {names[key]: kind for key, kind in self._kinds.items()}
+
+    def schema(self, inputs: Collection[str]) -> Any:
+        """Return `types` as a `pyarrow.Schema`."""
+        return arrow().schema(
+            [(name, arrow_type(kind)) for name, kind in self.types(inputs).items()]
+        )
+
+    def values(self, row: BatchRow, steps: Sequence[Any] = ()) -> list[Any]:
+        """Return the cells of a row. Missing or mistyped fields become None."""
+        output = decode_output(encode_output(row.output))  # Convert the output to plain data.
+        kinds, fields = self._fields or {_OUTPUT: self._whole}, {_OUTPUT: output}
+        if self._fields and isinstance(output, dict):
+            fields = output
+        elif self._fields and type(output) is tuple:
+            fields = dict(zip(self._fields, output, strict=False))
+        cells = {name: _converted(fields.get(name), kind) for name, kind in kinds.items()}
+        notes = [row.reason, _OUTDATED if row.outdated else ""]
+        if any(value is not None and cells.get(name) is None for name, value in fields.items()):
+            notes.append(_MISFIT)
+        reason = " ".join(filter(None, notes)) or None
+        values = [*cells.values(), *map(cell_text, steps), row.status, reason]
+        if self._has_bookkeeping:
+            values += map(_bookkeeping(row).get, _BOOKKEEPING)
+            values += [_converted(output, self._whole)] if self._fields else []
+        return values
+
+    def beside(self, source: Any, values: Sequence[Sequence[Any]]) -> Any:
+        """Return a pandas or Arrow table with these columns appended, given each row's `values`."""
+        pa = arrow()
+        is_arrow = isinstance(source, pa.Table)
+        schema = self.schema(source.column_names if is_arrow else [*source, *source.index.names])
+        arrays = [
+            pa.array([row[at] for row in values], kind) for at, kind in enumerate(schema.types)
+        ]
+        if is_arrow:
+            return pa.table([*source.columns, *arrays], schema=pa.schema([*source.schema, *schema]))
+        frame = source.copy()
+        for name, column in data_frame(pa.table(arrays, schema=schema)).items():
+            frame[name] = column.array
+        return frame
+
+
+def _bookkeeping(row: BatchRow) -> Record:
     return {
         "id": row.id,
-        "position": row.position,
-        "status": row.status,
+        "position": None if row.position < 0 else row.position,
         "cause": row.cause or None,
-        "reason": row.reason or None,
         "attempts": row.attempts,
         "tokens": row.cost.tokens,
         "usd": row.cost.usd,
@@ -191,12 +266,6 @@ def record_of(row: BatchRow, columns: Mapping[str, str]) -> Record:
         "accepted": row.accepted,
         "edited_by": row.edited_by,
         "pipeline_version": row.pipeline_version,
-        "output": None if is_null else text,
-        **{
-            f"output_{name}": _converted(fields.get(name), kind)
-            for name, kind in columns.items()
-            if name != _OUTPUT
-        },
     }
 
 
@@ -222,16 +291,18 @@ def _converted(value: Any, kind: str) -> Any:
     return str(value) if kind == "text" else value
 
 
-def _pyarrow() -> Any:
+def arrow() -> Any:
+    """Return the module `pyarrow`, or raise MissingExtra."""
     with importing_extra("An Arrow, pandas or Parquet table of results", "batch"):
         import pyarrow  # noqa: ICN001, PLC0415
     return pyarrow
 
 
-def _arrow_type(kind: str) -> Any:
-    pa = _pyarrow()
+def arrow_type(kind: str) -> Any:
+    """Return the Arrow type for a type name."""
+    pa = arrow()
     if kind.startswith("list:"):
-        return pa.list_(_arrow_type(kind.removeprefix("list:")))
+        return pa.list_(arrow_type(kind.removeprefix("list:")))
     if kind == "effect":
         return pa.struct(
             [(name, pa.string()) for name in ("name", "step", "status", "arguments", "result")]
@@ -246,26 +317,19 @@ def _arrow_type(kind: str) -> Any:
     return pa.timestamp("us", "UTC") if kind == "timestamp" else types.get(kind, pa.string())
 
 
-def arrow_schema(types: Mapping[str, str]) -> Any:
-    """Return the `pyarrow.Schema` for the result of `column_types`."""
-    return _pyarrow().schema([(name, _arrow_type(kind)) for name, kind in types.items()])
-
-
-def arrow_table(records: Sequence[Record], types: Mapping[str, str]) -> Any:
-    """Return records as a `pyarrow.Table`."""
-    return _pyarrow().Table.from_pylist(records, arrow_schema(types))
-
-
 def concatenated(tables: Sequence[Any]) -> Any:
     """Return one `pyarrow.Table` with the rows of several."""
-    return _pyarrow().concat_tables(tables)
+    return arrow().concat_tables(tables)
 
 
 def data_frame(table: Any) -> Any:
     """Convert a table to pandas, which by default turns integers into floats if one is null."""
     import pandas as pd  # noqa: PLC0415
 
-    pa = _pyarrow()
-    return table.to_pandas(
-        types_mapper={pa.int64(): pd.Int64Dtype(), pa.bool_(): pd.BooleanDtype()}.get
-    )
+    pa = arrow()
+    nullable = {
+        pa.bool_(): pd.BooleanDtype(),
+        pa.int64(): pd.Int64Dtype(),
+        pa.uint64(): pd.UInt64Dtype(),
+    }
+    return table.to_pandas(types_mapper=nullable.get)

@@ -31,7 +31,15 @@ from agentraft_ray.batch._input_files import InputFile, list_files
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["Document", "Source", "Unreadable", "open_source"]
+__all__ = [
+    "Document",
+    "Source",
+    "Unreadable",
+    "index_columns",
+    "is_arrow_table",
+    "is_frame",
+    "open_source",
+]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -68,24 +76,28 @@ class Document(dict[str, File]):
 
 
 class Source(NamedTuple):
-    """The number of records (None if unknown), the records, and the names of skipped files."""
+    """The number of records (None if unknown), the records, skipped files and Arrow schema."""
 
     total: int | None
     records: Iterator[Any]
     skipped: tuple[str, ...] = ()
+    schema: Any = None
 
 
 def open_source(source: object) -> Source:
     """Open the input of a batch, or raise `InvalidConfig`."""
     if isinstance(source, (str, os.PathLike)):
         return _open_files(os.fspath(source))
-    return Source(*_open_rows(source))
+    schema = getattr(source, "schema", None)
+    return Source(
+        *_open_rows(source), schema=schema if _is_instance(schema, "pyarrow", "Schema") else None
+    )
 
 
 def _open_rows(source: Any) -> tuple[int | None, Iterator[Any]]:
-    if _is_instance(source, "pandas", "DataFrame"):
+    if is_frame(source):
         return len(source), _frame_records(source)
-    if _is_instance(source, "pyarrow", "Table"):
+    if is_arrow_table(source):
         return len(source), _arrow_records(source.to_batches())
     if _is_instance(source, "pyarrow", "RecordBatch"):
         return len(source), _arrow_records([source])
@@ -109,12 +121,27 @@ def _is_instance(value: object, module: str, name: str) -> bool:
     return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
 
 
+def is_frame(source: object) -> bool:
+    """Return True for a pandas data frame."""
+    return _is_instance(source, "pandas", "DataFrame")
+
+
+def is_arrow_table(source: object) -> bool:
+    """Return True for a `pyarrow.Table`."""
+    return _is_instance(source, "pyarrow", "Table")
+
+
+def index_columns(frame: Any) -> list[Any]:
+    """Return the levels of a data frame's index that steps receive as inputs."""
+    return [name for name in frame.index.names if name is not None and name not in frame.columns]
+
+
 def _frame_records(frame: Any) -> Iterator[Any]:
     if not frame.columns.is_unique:
         raise InvalidConfig(
             f"The columns of a data frame must be unique, got {list(frame.columns)!r:.500}."
         )
-    named = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    named = index_columns(frame)
     for start in range(0, len(frame), CHUNK_ROWS):
         part = frame.iloc[start : start + CHUNK_ROWS]
         yield from (part.reset_index(named) if named else part).to_dict("records")
@@ -167,13 +194,15 @@ def _open_files(url: str) -> Source:
         for file, is_quoted in quoting.items():
             yield from _file_records(file, is_quoted=is_quoted)
 
-    total = None
+    total = schema = None
     if all(_format(file.name) == "parquet" for file in files):
         total = sum(map(_count_parquet, files))
+        with _reporting_damage(files[0]), files[0].open() as stream:
+            schema = _parquet(stream).schema_arrow
     elif not remote_url(url) and sum(map(_text_bytes, files)) <= _MAX_COUNTED_BYTES:
         with contextlib.suppress(InvalidConfig):  # The rows before the damage still run.
             total = sum(1 for _ in records())
-    return Source(total, records(), skipped)
+    return Source(total, records(), skipped, schema)
 
 
 def _open_documents(url: str, files: list[InputFile], skipped: tuple[str, ...]) -> Source:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import secrets
 import time
 from collections.abc import (
     AsyncIterable,
@@ -23,6 +24,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from agentraft_ray._engine.connection import ManagerConnection, Submitted
 from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
+from agentraft_ray._util.display import in_notebook
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
@@ -149,17 +151,17 @@ class Coordinator(DecisionVerbs):
         )
 
     def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
-        """Run a task from synchronous code, in any thread. See `run`.
+        """Run a task from synchronous code, in any thread or in a notebook. See `run`.
 
         Args:
             task: The task.
             run_id: The id of the run. Defaults to `task.id`.
 
         Raises:
-            InvalidConfig: An event loop is running in this thread, and the run would execute in
-                this process.
+            InvalidConfig: An event loop is running in this thread outside a notebook, and the run
+                would execute in this process.
         """
-        return self.connection.block_on(self.run(task, run_id=run_id))
+        return self.connection.block_on(self.run(task, run_id=run_id), may_block_loop=in_notebook())
 
     async def run_or_raise(self, task: Task, *, run_id: str | None = None) -> Any:
         """Run a task and return its output, or raise an error if the run does not succeed.
@@ -251,7 +253,7 @@ class Coordinator(DecisionVerbs):
         self,
         rows: BatchInput | None = None,
         *,
-        name: str,
+        name: str | None = None,
         id_column: str | None = None,
         answer_column: str | None = None,
         goal: str | None = None,
@@ -269,7 +271,8 @@ class Coordinator(DecisionVerbs):
             rows: An iterable of dicts or `Task` objects, a pandas or Arrow table, a Ray Dataset, or
                 the path or URL of Parquet, JSONL or CSV files. A row becomes the inputs of
                 its task. None continues the rows that the batch already has.
-            name: The name of the batch: up to 64 letters, digits, `_` and `-`.
+            name: The name of the batch: up to 64 letters, digits, `_` and `-`. Without a name,
+                each call creates a new batch, to try a pipeline that has only `llm` steps.
             id_column: The column that identifies a row. By default a `Task` is identified by its
                 id, and any other row by its content.
             answer_column: The column with the known right output of the last step. It is removed
@@ -290,6 +293,13 @@ class Coordinator(DecisionVerbs):
         Raises:
             InvalidConfig: The name or a setting is invalid.
         """
+        if name is None:
+            if rows is None or not all(step.is_prompt for step in self.compiled.pipeline.block):
+                raise InvalidConfig(
+                    "A batch must have a name, unless it has rows and only llm() steps. Pass "
+                    "name=, so that running it again repeats no effect."
+                )
+            name = f"trial-{secrets.token_hex(6)}"
         settings = checked_settings(
             id_column=id_column,
             answer_column=answer_column,

@@ -8,6 +8,7 @@
 | `i<page>` | with encryption, the keys of 256 rows; see `key_list` |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
+| `layout` | the columns and types of the latest input |
 | `retention` | the plain `Retention` that its runs inherit |
 | `evaluator`, `evaluator-<id>` | the plain leases of an evaluation; see `expire_copies` |
 | `+` | the journal: the increments that `head` and the pages do not include yet |
@@ -295,6 +296,9 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         is_erased: Whether only the row's key and cost remain. Such a row never changes again.
         locations: The locations of the files in the task of its run.
         moved: The latest task, if only the locations differ. The row's next run receives it.
+        rejected_task: The task of an invalid row, such as a duplicate, which no log holds.
+        label: The encoded label in a data frame's index, unless that index only counts the rows.
+        rank: The row's place in the latest complete input, or None if that is its position.
     """
 
     position: int
@@ -337,6 +341,9 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     is_erased: bool = False
     locations: tuple[str, ...] = ()
     moved: TaskRecord | None = None
+    rejected_task: TaskRecord | None = None
+    label: bytes | None = None
+    rank: int | None = None
 
     @property
     def input_changed(self) -> bool:
@@ -595,7 +602,9 @@ class Transaction:
         head.last_failure = ""
         if head.pause is not None:
             head.pause = head.pause[0], "The batch was paused before a row was erased."
-        blank = Entry(old.position, None, old.key, b"", "cancelled", "Erased", reason)
+        blank = Entry(
+            old.position, None, old.key, b"", "cancelled", "Erased", reason, rank=old.rank
+        )
         return self.put(replace(blank, cost=old.cost, charged=old.charged, is_erased=True))
 
     def change(self, position: int, change: Change) -> Entry:
