@@ -986,7 +986,8 @@ class AsyncBatch:
     ) -> pd.DataFrame:
         """Return the table of `export` as a data frame, with the index and dtypes of the input.
 
-        If this object was created with a data frame, the result has exactly that frame's rows.
+        If this object was created with a data frame that holds no `File`, the result has exactly
+        that frame's rows.
 
         Args:
             inputs: See `export`.
@@ -996,7 +997,8 @@ class AsyncBatch:
         """
         view = _View(inputs, steps, bookkeeping, filters)
         require_extra("Batch.to_pandas", "batch")
-        if is_frame(self._source):
+        # Matching rows with files would read every file again, and the files may be gone.
+        if is_frame(self._source) and not (await self._call(Layout.read)).has_files:
             return await self._call(lambda table: self._source_with_results(table, view))
         return await self._converted(view, ResultTable.to_pandas)
 

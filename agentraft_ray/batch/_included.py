@@ -10,7 +10,7 @@ from typing import Any
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._layout import Layout
-from agentraft_ray.batch._schema import Record
+from agentraft_ray.batch._schema import Record, with_locations
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
@@ -50,7 +50,7 @@ class Included:
         if entry.has_run and (self._inputs is None or self._inputs or self._steps):
             run_id = table.run_id(entry, (entry.result or entry).generation)
             try:
-                task = (await self._client.logs.first_record(run_id)).task
+                task = entry.located((await self._client.logs.first_record(run_id)).task)
                 steps = await self._outputs(run_id) if self._steps else {}
                 self._has_read = True
             except (RunNotFound, RunExpired) as error:
@@ -66,16 +66,23 @@ class Included:
         return self.cells(entry, task), [steps.get(name) for name in self._steps]
 
     def cells(self, entry: Entry, task: TaskRecord | None) -> Record:
-        """Return a row's input cells. Without its task, only its id and answer are known."""
+        """Return a row's input cells. Without its task, only its id, files and answer are known."""
         cells: Record = (
             {"id": entry.id, "goal": task and task.goal} if self._layout.has_tasks else {}
         )
         if task is not None:
-            cells |= {str(name): value for name, value in decode_output(task.inputs).items()}
-        elif entry.id is not None and (column := self._settings.id_column):
-            with contextlib.suppress(KeyError, ValueError):
-                parse = {"int": int, "float": float, "text": str}[self._layout.kinds[column]]
-                cells[column] = parse(entry.id)
+            inputs = with_locations(decode_output(task.inputs))
+            cells |= {str(name): value for name, value in inputs.items()}
+        else:
+            kinds, column = self._layout.kinds, self._settings.id_column
+            files = [name for name, kind in kinds.items() if kind == "file"]
+            if len(files) == len(entry.locations) == 1:
+                cells[files[0]] = entry.locations[0]
+            if column and entry.id is not None:
+                with contextlib.suppress(KeyError, ValueError):
+                    cells[column] = {"int": int, "float": float, "text": str}[kinds[column]](
+                        entry.id
+                    )
         if entry.answer is not None and self._settings.answer_column:
             cells[self._settings.answer_column] = decode_output(entry.answer)
         if self._inputs is None:

@@ -5,6 +5,7 @@ pandas, Arrow and Ray are recognized without importing them. Everything here blo
 
 from __future__ import annotations
 
+import contextlib
 import decimal
 import itertools
 import json
@@ -27,6 +28,7 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._layout import labels_of, layout_of
 from agentraft_ray.batch._outcomes import error_text
+from agentraft_ray.batch._schema import with_locations
 from agentraft_ray.batch._sources import Document, Unreadable, open_source
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
@@ -41,7 +43,7 @@ __all__ = ["BatchInput", "InputRow", "RowReader", "needs_goal", "text_of_id"]
 # already produced.
 _MAX_CHUNK_S = 0.05
 _MAX_ID_CHARS = 1_000
-_MAX_REJECTED_BYTES = 64 * 1024  # Larger inputs would slow down every scan of the batch.
+_MAX_REJECTED_BYTES = 64 * 1024  # Larger cells would slow down every scan of the batch.
 _MAX_EXACT_FLOAT = 2**53  # larger integers are rounded when they become floats
 _NANOSECONDS = "A time must be a whole number of microseconds. Round it, or convert it to text."
 # The goal is a source for verifiers, so it must not be the prompt with its examples.
@@ -271,7 +273,7 @@ class RowReader:
             None if problem[0] else stored,
             *problem,
             answer,
-            stored if problem[0] and stored and len(stored.inputs) <= _MAX_REJECTED_BYTES else None,
+            _rejected_task(record) if problem[0] and not isinstance(record, Unreadable) else None,
             None if self._labels is None else _encoded_label(next(self._labels)),
         )
 
@@ -306,6 +308,23 @@ def _split(record: Any, answer_column: str | None) -> tuple[Any, Any]:
     )
 
 
+def _cells_of(record: Any) -> Mapping[Any, Any]:
+    if isinstance(record, Task):
+        return record.inputs
+    return record if isinstance(record, Mapping) else {"item": record}
+
+
+def _rejected_task(record: Any) -> TaskRecord:
+    """Return the cells of an invalid row that can be stored, for the table of results."""
+    cells = {}
+    for name, value in _cells_of(record).items():
+        with contextlib.suppress(AgentRaftError):
+            cell = {name: with_locations(_cell(value))}
+            if len(encode_output(cell, TASK_INPUTS)) <= _MAX_REJECTED_BYTES:
+                cells |= cell
+    return TaskRecord("", encode_output(cells, TASK_INPUTS), "")
+
+
 def _encoded_label(label: object) -> bytes:
     try:
         return encode_output(_cell(label))
@@ -330,13 +349,7 @@ def _has_column(record: Any, column: str) -> bool:
 
 def _stable_text(record: Any) -> str:
     """Describe a row that cannot be encoded, without the addresses that `repr` may contain."""
-    cells = (
-        record.inputs
-        if isinstance(record, Task)
-        else record
-        if isinstance(record, Mapping)
-        else {"item": record}
-    )
+    cells = _cells_of(record)
     return repr(
         [
             (

@@ -9,6 +9,8 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._values.content import files_in
+from agentraft_ray._values.file import File
 from agentraft_ray.batch._schema import scalar_kind
 from agentraft_ray.batch._sources import index_columns, is_frame
 from agentraft_ray.checkpoint._batches.table import BatchTable, Transaction
@@ -28,6 +30,7 @@ class Layout(msgspec.Struct, omit_defaults=True):
         dtypes: The dtypes of a data frame's columns.
         index: The names of the levels of a data frame's index.
         has_tasks: Whether the rows are `Task` objects, whose id and goal are columns too.
+        has_files: Whether the first rows of a data frame contain a `File`.
     """
 
     kinds: dict[str, str] = msgspec.field(default_factory=dict)
@@ -35,6 +38,7 @@ class Layout(msgspec.Struct, omit_defaults=True):
     dtypes: dict[str, str] = msgspec.field(default_factory=dict)
     index: tuple[str | None, ...] = ()
     has_tasks: bool = False
+    has_files: bool = False
 
     @classmethod
     async def read(cls, table: BatchTable) -> Layout:
@@ -56,6 +60,7 @@ def layout_of(source: Any, schema: Any, first: Sequence[Any]) -> Layout:
     """Return the layout of an input, given its Arrow schema or None, and its first records."""
     layout = Layout(has_tasks=any(isinstance(record, Task) for record in first))
     if is_frame(source):
+        layout.has_files = any(files_in(list(first), (File,)))
         layout.dtypes = {_name(name): str(dtype) for name, dtype in source.dtypes.items()}
         layout.index = tuple(None if name is None else _name(name) for name in source.index.names)
         schema = _frame_schema(source)

@@ -169,7 +169,9 @@ class ResultTable:
         for name in self._inputs:
             if not table[name].null_count:
                 frame[name] = table[name].to_pandas()
-            if name in layout.dtypes and name in self._declared_types:
+            if isinstance(frame[name].dtype, pd.CategoricalDtype):
+                frame[name] = frame[name].cat.reorder_categories(sorted(frame[name].cat.categories))
+            elif name in layout.dtypes and name in self._declared_types:
                 with contextlib.suppress(*_MISFITS):  # The dtype cannot hold a missing value.
                     frame[name] = frame[name].astype(layout.dtypes[name])
         frame.index = pd.Index(

@@ -19,7 +19,8 @@ from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.annotations import UNIONS, bare, classes_within, is_typed_dict
-from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.codec import MAX_NESTING, decode_output, encode_output
+from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import is_data_class, json_value
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.errors import InvalidConfig
@@ -34,6 +35,7 @@ __all__ = [
     "data_frame",
     "merged",
     "scalar_kind",
+    "with_locations",
 ]
 
 _log = logging.getLogger("agentraft_ray")
@@ -141,8 +143,21 @@ def _type_name(annotation: Any) -> str:
 
 
 def scalar_kind(value: object) -> str:
-    """Return the type name of a boolean, number or text, and "" for any other value."""
+    """Return the type name of a boolean, number, text or file, and "" for any other value."""
+    if isinstance(value, File):
+        return "file"
     return _TYPES[type(value)] if type(value) in (bool, int, float, str) else ""
+
+
+def with_locations(value: Any, depth: int = 0) -> Any:
+    """Replace each file in a cell with its location, or with its bytes if it has none."""
+    if isinstance(value, File):
+        return value.location or value.read()
+    if type(value) is dict and depth <= MAX_NESTING:
+        return {name: with_locations(item, depth + 1) for name, item in value.items()}
+    if type(value) in (list, tuple) and depth <= MAX_NESTING:
+        return type(value)(with_locations(item, depth + 1) for item in value)
+    return value
 
 
 def cell_text(value: Any) -> str | None:

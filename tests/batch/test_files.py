@@ -156,6 +156,7 @@ async def test_declared_class_gives_typed_columns() -> None:
         batch = batch_of(coordinator, tickets(2))
         await batch.run()
         table, frame = await batch.to_arrow(), await batch.to_pandas()
+        whole = (await batch.to_arrow(bookkeeping=True))["output"].to_pylist()
         opened = AsyncBatch(coordinator.client, "tickets")
         assert await opened.to_arrow() == table
         assert (
@@ -164,12 +165,9 @@ async def test_declared_class_gives_typed_columns() -> None:
             == table.schema
         )
     failed, succeeded = table.to_pylist()
-    assert {
-        name.removeprefix("output_"): value
-        for name, value in succeeded.items()
-        if name.startswith("output_")
-    } == {
-        "status": "open",
+    assert succeeded == {
+        "id": 1,
+        "output_status": "open",
         "mood": "calm",
         "count": 2**60 + 1,
         "score": 2.0,
@@ -177,13 +175,11 @@ async def test_declared_class_gives_typed_columns() -> None:
         "at": NOON,
         "tags": ["a"],
         "lines": '[{"amount": 1}]',
+        "status": "succeeded",
+        "reason": None,
     }
-    assert json.loads(succeeded["output"])["price"] == "1.50"
-    assert (failed["output"], failed["output_count"], frame["output_count"][1]) == (
-        None,
-        None,
-        2**60 + 1,
-    )
+    assert (whole[0], json.loads(whole[1])["price"]) == (None, "1.50")
+    assert (failed["count"], frame["count"][1]) == (None, 2**60 + 1)
 
 
 async def test_schema_holds_the_outputs_of_two_pipelines() -> None:
@@ -198,10 +194,11 @@ async def test_schema_holds_the_outputs_of_two_pipelines() -> None:
         await batch.run()
         assert (await batch.to_arrow())["output"].to_pylist() == ["plain", "plain"]
         await batch.fork("write", ids=[1], pipeline=Pipeline([Step("write", line)], "shop"))
-        table = await batch.to_arrow()
-    assert table.select(["output", "output_amount"]).to_pydict() == {
+        table = await batch.to_arrow(bookkeeping=True)
+    assert "does not fit" in table["reason"][0].as_py()
+    assert table.select(["output", "amount"]).to_pydict() == {
         "output": ['"plain"', '{"amount": 3}'],
-        "output_amount": [None, 3],
+        "amount": [None, 3],
     }
 
 
@@ -216,7 +213,7 @@ async def test_export_replaces_earlier_files(
         assert len(list((tmp_path / "out").iterdir())) == 2
         assert await batch.export(tmp_path / "out") == 301
         for name in ("one.parquet", "one.jsonl", "one.csv"):
-            assert await batch.export(tmp_path / name, status="succeeded") == 1
+            assert await batch.export(tmp_path / name, status="succeeded", bookkeeping=True) == 1
         assert pq.read_table(tmp_path / "out") == await batch.to_arrow()
     [row] = pq.read_table(tmp_path / "one.parquet").to_pylist()
     assert json.loads((tmp_path / "one.jsonl").read_text()) == row
@@ -425,4 +422,4 @@ async def test_named_tuple_must_keep_the_order_of_the_columns() -> None:
         await batch.run()
         with pytest.raises(InvalidConfig, match="same order"):
             await batch.retry(ids=[0], pipeline=Pipeline([Step("find", reversed_span)], "shop"))
-        assert (await batch.to_arrow())["output_start"].to_pylist() == [1]
+        assert (await batch.to_arrow())["start"].to_pylist() == [1]

@@ -126,7 +126,9 @@ async def test_failure_rate_pauses_the_batch() -> None:
         status = await batch.run()
         assert (status.pause_kind, status.failed, shop.count("reply")) == ("failure_rate", 50, 20)
         assert "no answer" in status.reason
-        assert (await batch.process([{"id": 59}]))["cause"].to_pylist() == ["paused:failure_rate"]
+        assert (await batch.process([{"id": 59}], bookkeeping=True))["cause"].to_pylist() == [
+            "paused:failure_rate"
+        ]
         shop.failing = set()
         assert (await batch.run()).succeeded == 40
 

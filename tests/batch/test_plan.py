@@ -250,8 +250,8 @@ async def test_export_includes_inputs_and_steps(tmp_path: Path) -> None:
     async with coordinator_of(*Shop().steps()) as coordinator:
         batch = batch_of(coordinator, [{"id": text} for text in texts])
         status = await batch.run(output=path)
-        await batch.export(path, inputs=["id"], steps=["look_up"])
-        assert column("id") == column("inputs_id") == [f"'{text}" for text in texts[:4]] + texts[4:]
+        await batch.export(path, inputs=["id"], steps=["look_up"], bookkeeping=True)
+        assert column("id") == column("row_id") == [f"'{text}" for text in texts[:4]] + texts[4:]
         names = ("steps_look_up", "accepted", "pipeline_version")
         assert [column(name)[0] for name in names] == ["5", "at once", status.pipeline_version]
         await batch.export(path, escape_formulas=False)
@@ -328,15 +328,15 @@ async def test_row_names_the_version_of_another_process(prompt: str, command: st
 async def test_block_corrects_the_rows_of_earlier_inputs(bank: Bank, payouts: Coordinator) -> None:
     batch = batch_of(payouts, None)
     await batch.process(amounts(9_000, 5, 9_000))
-    results = await batch.process(amounts(90, 6, 70), known=2)
+    results = await batch.process(amounts(90, 6, 70), known=2, bookkeeping=True)
     assert results["cause"].to_pylist() == [None, "InputChanged", "DuplicateId"]
-    assert (results["output"].to_pylist(), bank.paid) == (["90", None, None], [5, 90])
+    assert (results["output"].to_pylist(), bank.paid) == ([90, None, None], [5, 90])
 
 
 async def test_block_withdraws_the_approval_of_a_corrected_row(bank: Bank) -> None:
     async with coordinator_of(Step("pay", bank.step, approve_before=True)) as coordinator:
         batch = batch_of(coordinator, None)
-        [run_id] = (await batch.process(amounts(400)))["run_id"].to_pylist()
+        [run_id] = (await batch.process(amounts(400), bookkeeping=True))["run_id"].to_pylist()
         await batch.approve()
         await batch.process(amounts(40))
         await coordinator.resume(run_id)
@@ -378,8 +378,11 @@ async def test_repeated_job_does_not_take_a_duplicate_for_a_correction() -> None
         return ran[-1]
 
     async def job(name: str, *values: int) -> list[str]:
-        blocks = [await batch.process(amounts(value), known=1, job=name) for value in values]
-        return [block["cause"][0].as_py() or block["output"][0].as_py() for block in blocks]
+        blocks = [
+            await batch.process(amounts(value), known=1, job=name, bookkeeping=True)
+            for value in values
+        ]
+        return [block["cause"][0].as_py() or str(block["output"][0]) for block in blocks]
 
     async with coordinator_of(Step("echo", echo)) as coordinator:
         batch = batch_of(coordinator, None)
@@ -403,7 +406,9 @@ async def test_new_duplicate_before_its_original_is_reported(pays: int, causes: 
         batch = batch_of(coordinator, None)
         await batch.process(tickets(1, amount=1), job="first")
         for job in ("second", "third"):
-            blocks = [await batch.process(tickets(1, amount=n), job=job) for n in (2, 1)]
+            blocks = [
+                await batch.process(tickets(1, amount=n), job=job, bookkeeping=True) for n in (2, 1)
+            ]
             assert [block["cause"][0].as_py() or None for block in blocks] == causes
     assert shop.refunds.total() == pays
 

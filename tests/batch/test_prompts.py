@@ -1,4 +1,4 @@
-"""Batches of a single prompt, which need no pipeline and no goal."""
+"""Batches of a single prompt, which need no pipeline, goal or name."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from agentraft_ray import Step, Task, llm, wrap
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, llm, wrap
 from agentraft_ray._engine.definitions import importable_part
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -43,3 +43,16 @@ async def test_goal_is_required_where_it_is_read(server: ModelServer) -> None:
         async with wrap(step, store="memory") as coordinator:
             with pytest.raises(InvalidConfig, match="Pass goal="):
                 await coordinator.batch(ROWS[:1], name="cities").aio.run()
+
+
+async def test_edited_prompt_is_tried_without_a_name(server: ModelServer) -> None:
+    store = InMemoryCheckpointStore()
+    for template in ("City of {text}", "Town of {text}"):
+        async with wrap(prompt(server, template), store=store) as coordinator:
+            assert (await coordinator.batch(ROWS).aio.run()).succeeded == 2
+    assert [request.user[:4] for request in server.requests] == ["City", "City", "Town", "Town"]
+
+
+async def test_step_that_may_have_effects_needs_a_name(server: ModelServer) -> None:
+    with pytest.raises(InvalidConfig, match="repeats no effect"):
+        wrap(Pipeline([prompt(server), GREET]), store="memory").batch(ROWS)

@@ -180,7 +180,8 @@ rows = tickets(12)[:: int(sys.argv[3])]
 batch = coordinator.batch(
     rows, name="t", id_column="id", goal="Pay", max_concurrency=1, budget=budget
 )
-batch.run(output=sys.argv[1] + "/out.jsonl")
+batch.run()
+batch.export(sys.argv[1] + "/out.jsonl", bookkeeping=True)
 """
 
 
@@ -196,7 +197,7 @@ def test_killed_driver_continues_with_reordered_input(tmp_path: Path) -> None:
         )
     rows = [json.loads(line) for line in (tmp_path / "out.jsonl").read_text().splitlines()]
     assert [(row["id"], row["status"], row["tokens"]) for row in rows] == [
-        (str(number), "succeeded", 10) for number in range(12)
+        (number, "succeeded", 10) for number in reversed(range(12))
     ]
     assert sorted(map(int, (tmp_path / "paid").read_text().split())) == list(range(12))
 
@@ -363,11 +364,12 @@ async def test_process_returns_one_result_for_each_row() -> None:
         schema = await batch.schema()
         await asyncio.gather(batch.process(tickets(3)), batch.process(tickets(5)))
         table = await batch.process(
-            [{"id": 4}, {"id": 1, "other": "content"}, {"id": None}, {"id": 9}]
+            [{"id": 4}, {"id": 1, "other": "content"}, {"id": None}, {"id": 9}], bookkeeping=True
         )
         assert (await batch.status()).total == 7
-    assert table.schema == schema
-    assert table["output_text"].to_pylist() == ["Refunded 4", None, None, "Refunded 9"]
+    assert table.select(schema.names).schema == schema
+    assert table["other"].to_pylist() == [None, "content", None, None]
+    assert table["text"].to_pylist() == ["Refunded 4", None, None, "Refunded 9"]
     assert table["cause"].to_pylist() == [None, "InputChanged", "MissingId", None]
     assert set(shop.calls.values()) == {1}
 
@@ -418,7 +420,7 @@ async def test_duplicate_id_in_another_block_never_gets_the_output_of_the_first(
         # The first "same" still waits for a slot when the second arrives.
         for text in ("first", "second"):
             rows = [{"id": text, "text": text}, {"id": "same", "text": text}]
-            blocks.append(asyncio.create_task(batch.process(rows)))
+            blocks.append(asyncio.create_task(batch.process(rows, bookkeeping=True)))
             while not await batch.rows(ids=[text]):
                 await asyncio.sleep(0.005)
         is_open.set()

@@ -100,7 +100,9 @@ def test_two_reviewers_clear_a_mixed_batch_by_keyboard(
         page.screenshot("inbox-empty")
     assert list(causes.values()) == [6] * 5
     batch = threaded.run(run_tickets(client, kinds))
-    assert threaded.run(batch.export(tmp_path / "out.csv", status="succeeded")) == 30
+    assert (
+        threaded.run(batch.export(tmp_path / "out.csv", status="succeeded", bookkeeping=True)) == 30
+    )
     rows = list(csv.DictReader((tmp_path / "out.csv").read_text("utf-8-sig").splitlines()))
     for row in rows:
         output = json.loads(row["output"])

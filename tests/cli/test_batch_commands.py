@@ -120,7 +120,8 @@ def test_edited_input_is_planned_first(agentraft: Agentraft, project: Path) -> N
     assert agentraft(*command, "--dry-run", "--json").document["changed"] == 1
     assert "1 changed" in agentraft("batch", "retry", "plan", "plan.csv").err
     agentraft("batch", "export", "plan", "planned.csv", "--input", "street", "--step", "ship")
-    assert (project / "planned.csv").read_text().endswith(",'=Elm,shipped plan0\n")
+    assert (project / "planned.csv").read_text().endswith(",shipped plan0,succeeded,\n")
+    assert "street,output,steps_ship,status,reason\n'=Elm," in (project / "planned.csv").read_text()
 
 
 def test_failing_rows_do_not_flood_the_terminal(

@@ -130,7 +130,7 @@ def run_prompt(directory: Path) -> None:
 
     assert asyncio.run(run())["cost"]["tokens"] == 4 * 150
     lines = (directory / "rows.jsonl").read_text().splitlines()
-    assert [json.loads(line)["output_row"] for line in lines] == ["first", "second"]
+    assert [json.loads(line)["row"] for line in lines] == ["first", "second"]
 
 
 def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) -> None:

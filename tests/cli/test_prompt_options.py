@@ -42,7 +42,7 @@ def test_edited_prompt_is_a_new_batch(
     for column, totals in (("net", [10, 20]), ("net", [10, 20]), ("gross", [12, 24])):
         (project / "prompt.txt").write_text(f"Repeat {{{column}}}")
         agentraft("batch", "run", *PROMPT, "in.csv", "-o", "out.parquet", code=0)
-        assert pq.read_table(project / "out.parquet")["output_total"].to_pylist() == totals
+        assert pq.read_table(project / "out.parquet")["total"].to_pylist() == totals
     assert len(model.requests) == 4
 
 

@@ -43,7 +43,7 @@ def name(agentraft: Agentraft, project: Path) -> Iterator[str]:
 
 def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:
     agentraft(*RUN, "--name", name, code=None)
-    agentraft("batch", "export", name, "out.jsonl", "--status", "succeeded")
+    agentraft("batch", "export", name, "out.jsonl", "--bookkeeping", "--status", "succeeded")
     rows = map(json.loads, (project / "out.jsonl").read_text().splitlines())
     return [(json.loads(row["output"]), row["edited_by"]) for row in rows]
 

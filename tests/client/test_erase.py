@@ -179,7 +179,10 @@ async def test_erased_row_is_skipped(store: Any) -> None:
         assert (await coordinator.client.erase(batch="rows", row=GONE)).rows == 2
         assert (await batch.plan()).erased == (await batch.run()).erased == 2
         await batch.retry(ids=[GONE])
-        for table in (await batch.process(rows), await batch.to_arrow(inputs=["goal"])):
+        for table in (
+            await batch.process(rows, bookkeeping=True),
+            await batch.to_arrow(bookkeeping=True),
+        ):
             assert table["cause"].to_pylist()[:2] == ["Erased"] * 2
             assert GONE not in str(table.to_pylist())
         assert markers(store) == {KEPT}

@@ -38,7 +38,7 @@ async def test_results_batches_and_http_report_the_same_values() -> None:
         async with wrap(Pipeline([reply]), store=client.store, verifier=MockVerifier()) as here:
             batch = here.batch([{"text": "Hello"}], name="b", goal="Reply").aio
             status, [row] = await batch.run(), await batch.rows()
-            [exported] = (await batch.to_arrow()).to_pylist()
+            [exported] = (await batch.to_arrow(bookkeeping=True)).to_pylist()
         result, view = await client.result(row.run_id), await client.view(row.run_id)
         [call] = await client.trace(row.run_id, "reply")
         run, trace, http_status, rows = [

@@ -14,6 +14,7 @@ import pydantic
 from agentraft_ray import Coordinator, Limits, NonRetryableError, Pipeline, Step, StepContext, wrap
 from agentraft_ray.agents.adapter import step_function
 from agentraft_ray.batch import AsyncBatch, BatchRow, list_batches
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, PlanRejected
@@ -292,16 +293,20 @@ class Payouts:
 
     async def export(self, suffix: str) -> None:
         path, prefix = self._folder / f"out.{suffix}", "'" * (suffix == "csv")
-        await self.batch.export(path, inputs=["amount"], steps=["decide"])
+        await self.batch.export(path, inputs=["amount"], steps=["decide"], bookkeeping=True)
         lines = path.read_text().splitlines()
         records = list(csv.DictReader(lines) if suffix == "csv" else map(json.loads, lines))
-        require(len(records) == len(self.rows), "export", f"{len(records)} rows were written")
-        for row, record in zip(self.rows, records, strict=True):
+        table = BatchTable(self.batch._client.logs, self.batch.name)
+        entries = await table.entries(range(len(self.rows)))
+        rows = [self.rows[entry.position] for entry in entries if not entry.is_gone]
+        require(len(records) == len(rows), "export", f"{len(records)} rows were written")
+        records.sort(key=lambda record: int(record["position"]))
+        for row, record in zip(rows, records, strict=True):
             expected = {"id": row.id, "output": row.output and prefix + row.output}
             if row.output:
-                expected["inputs_amount"] = row.output.split()[-1]
+                expected["amount"] = row.output.split()[-1]
                 require(row.output in str(record["steps_decide"]), "export", str(record))
-            found = {name: record[name] or None for name in expected}
+            found = {name: str(record[name] or "") or None for name in expected}
             require(found == expected, "export", f"{found} differs from {expected}")
 
     async def settle(self) -> None:

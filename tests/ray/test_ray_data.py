@@ -77,22 +77,22 @@ def test_every_row_runs_once_when_ray_retries_its_task(cluster: Cluster, tmp_pat
     batch = batch_on(cluster)
     results = batch.map_dataset(
         ray.data.read_parquet(str(tmp_path / "in.parquet"), override_num_blocks=1),
-        keep_columns=["total"],
+        bookkeeping=True,
     )
     results.write_parquet(str(tmp_path / "out"))
 
     assert (tmp_path / "killed").exists()
     table = pq.read_table(tmp_path / "out")
-    assert sorted(table["id"].to_pylist(), key=str) == sorted(
-        (None if row is None else str(row) for row in ids), key=str
-    )
+    assert sorted(table["id"].to_pylist(), key=str) == sorted(ids, key=str)
     assert [row["cause"] for row in table.to_pylist() if row["status"] != "succeeded"] == [
         "MissingId"
     ]
     assert set(table["total"].to_pylist()) == {Decimal("1.25")}
     # This includes the file whose optional columns are all null.
     for file in (tmp_path / "out").iterdir():
-        assert pq.read_schema(file).remove(len(batch.schema())) == batch.schema()
+        assert pq.read_schema(file) == pa.schema(
+            [*pq.read_schema(tmp_path / "in.parquet"), *batch.schema(bookkeeping=True)]
+        )
     assert len(executions(tally)) == 300
     assert (batch.status().succeeded, batch.status().total) == (300, 301)
 
@@ -101,7 +101,6 @@ def test_invalid_arguments_are_rejected(cluster: Cluster) -> None:
     for batch, options, message in [
         (batch_on(cluster), {}, "must be a Ray Dataset"),
         (batch_on(cluster), {"actors": 0}, "actors must be"),
-        (batch_on(cluster), {"keep_columns": ["status"]}, "keep_columns must be"),
         (batch_on(cluster, [{"id": 1}]), {}, "without rows"),
         (batch_on(cluster, on_event=print), {}, "on_event must be"),
     ]:

@@ -176,6 +176,15 @@ def read_results(url: str) -> list[dict[str, Any]]:
     return parquet.read_table(root, filesystem=system).to_pylist()
 
 
+async def with_bookkeeping(s3: str) -> list[dict[str, Any]]:
+    """Return the results that the job wrote, with the bookkeeping columns of another export."""
+    command = ("batch", "export", "tickets", f"{s3}/all/", "--bookkeeping")
+    async with program("agentraft_ray", *command) as exporter:
+        assert await exporter.wait() == 0
+    pairs = zip(read_results(f"{s3}/all"), read_results(f"{s3}/out"), strict=True)
+    return [complete | written for complete, written in pairs]
+
+
 @pytest.fixture(scope="module", autouse=True)
 def without_shared_ray() -> None:
     """Stop the shared cluster before `s3` sets its variables, since that resets the environment."""
@@ -209,7 +218,7 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
             assert not open_location(f"{s3}/out").files()
             async with program(*job) as driver:
                 assert await driver.wait() == 0
-            first, paid = read_results(f"{s3}/out"), refunds(ledger)
+            first, paid = await with_bookkeeping(s3), refunds(ledger)
 
             retry = (
                 "batch",
@@ -237,7 +246,7 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
                 "agentraft_ray", *retry, *improved, "--output", f"{s3}/out/"
             ) as driver:
                 assert await driver.wait() == 1  # The invalid rows still fail.
-            second = read_results(f"{s3}/out")
+            second = await with_bookkeeping(s3)
 
     dirty = [
         (None, "MissingId"),
@@ -254,7 +263,7 @@ async def test_every_row_appears_once_and_no_refund_is_paid_twice(
     assert [row["id"] for row in first if row["status"] == "waiting"] == [
         f"ZD #{number}/b" for number in STUBBORN
     ]
-    replies = [row["output_reply"] for row in second if row["output_category"] == "refund"]
+    replies = [row["reply"] for row in second if row["category"] == "refund"]
     assert replies == [
         f"We have refunded {20 + number} EUR. Sorry!" for number in range(CLEAN_ROWS)
     ]

@@ -296,7 +296,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         is_erased: Whether only the row's key and cost remain. Such a row never changes again.
         locations: The locations of the files in the task of its run.
         moved: The latest task, if only the locations differ. The row's next run receives it.
-        rejected_task: The task of an invalid row, such as a duplicate, which no log holds.
+        rejected_task: The inputs of an invalid row, such as a duplicate, which no log holds.
         label: The encoded label in a data frame's index, unless that index only counts the rows.
         rank: The row's place in the latest complete input, or None if that is its position.
     """

@@ -128,8 +128,8 @@ def test_batch_survives_loss_of_operator_api_server_and_head(
     assert values[:7] == ["faults", "Completed", "7", "6", "1", "0", "1.75"]
     assert site.drivers(name)[0] == "FAILED"
     assert rows.starts("pay") == Counter(range(7))
-    results = rows.results()
-    assert [row["id"] for row in results] == list("0123456")
+    assert [row["id"] for row in rows.results()] == list(range(7))
+    results = site.agentraft("batch", "rows", name)["rows"]
     audits = site.agentraft("doctor", *(row["run_id"] for row in results))["reports"]
     assert [audit["commits"] for audit in audits] == [2, 1, 2, 2, 2, 2, 2]
     assert namespace.events("faults").count("Completed") == 1
