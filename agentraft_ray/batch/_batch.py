@@ -908,7 +908,7 @@ class AsyncBatch:
         """Return the pandas or Arrow table of this object, as it is now, with the results."""
         head, layout = await table.head(), await Layout.read(table)
         # Leave out the columns that the user has added since, which may be these results.
-        source = with_columns(self._source, layout.kinds) if layout.kinds else self._source
+        source: Any = with_columns(self._source, layout.kinds) if layout.kinds else self._source
         included = Included(self._client, head.settings, layout, (), view.steps)
         columns = ResultColumns(head.columns, view.steps, bookkeeping=view.bookkeeping)
         version = await self._version_for(table, view.filters)

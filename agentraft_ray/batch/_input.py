@@ -316,7 +316,7 @@ def _cells_of(record: Any) -> Mapping[Any, Any]:
 
 def _rejected_task(record: Any) -> TaskRecord:
     """Return the cells of an invalid row that can be stored, for the table of results."""
-    cells = {}
+    cells: dict[Any, Any] = {}
     for name, value in _cells_of(record).items():
         with contextlib.suppress(AgentRaftError):
             cell = {name: with_locations(_cell(value))}

@@ -91,4 +91,5 @@ def labels_of(source: Any) -> Iterator[Any] | None:
     """Return the labels of a data frame's index, or None if they only count the rows."""
     if not is_frame(source) or source.index.equals(sys.modules["pandas"].RangeIndex(len(source))):
         return None
-    return iter(source.index)
+    labels: Iterator[Any] = iter(source.index)
+    return labels
