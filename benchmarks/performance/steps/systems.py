@@ -75,7 +75,12 @@ def free_port() -> int:
 
 @contextmanager
 def server(
-    command: Sequence[str], directory: Path, is_ready: int | Callable[[], bool], **options: Any
+    command: Sequence[str],
+    directory: Path,
+    is_ready: int | Callable[[], bool],
+    *,
+    timeout_s: float = _START_TIMEOUT_S,
+    **options: Any,
 ) -> Iterator[None]:
     """Run a server in `directory`. `is_ready` is a port that must accept connections, or a test.
 
@@ -94,7 +99,7 @@ def server(
             **options,
         )
     try:
-        deadline = time.monotonic() + _START_TIMEOUT_S
+        deadline = time.monotonic() + timeout_s
         while not (is_ready() if callable(is_ready) else _accepts(is_ready)):
             if process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError(f"{command[0]} did not start: {log.read_text()[-2_000:]}")

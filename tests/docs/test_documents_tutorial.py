@@ -1,0 +1,67 @@
+"""Follows the tutorial on documents, including the commands that call models."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import csv
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
+from tests.docs.pages import DOCS, ENVIRONMENT, ROOT, Block, blocks_of, follow_tutorial
+
+BLOCKS = blocks_of(DOCS / "tutorials" / "documents.md")
+
+
+@pytest.mark.parametrize("name", ["make_receipts.py", "read_receipts.py"])
+def test_tutorial_shows_the_example(name: str) -> None:
+    (block,) = (block for block in BLOCKS if block.file_name == name)
+    assert block.code == f"# {name}\n" + (ROOT / "examples" / "receipts" / name).read_text()
+
+
+@pytest.mark.slow
+@pytest.mark.server
+async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
+    misread = "03.jpg"
+
+    def reply(request: ProviderRequest) -> Reply:
+        record = {"shop": "Kiosk", "date": "2026-10-25", "total": 60.5}
+        if request.provider == "anthropic":
+            record["shop"] = "KIOSK"
+            if misread and encoded(misread) in json.dumps(request.body):
+                record["total"] = 80.5
+        return Reply(verdict=record)
+
+    def encoded(name: str) -> str:
+        return base64.b64encode((tmp_path / "receipts" / name).read_bytes()).decode()
+
+    async def table_after(block: Block, name: str) -> list[dict[str, str]]:
+        code = block.code.replace("python answer", "echo 90.95 | python answer")
+        commands = [replace(block, skip_reason="", code=code)]
+        await asyncio.to_thread(follow_tutorial, commands, tmp_path, environment)
+        return list(csv.DictReader((tmp_path / name).read_text().splitlines()))
+
+    follow_tutorial(BLOCKS, tmp_path)
+    read, answer, command = (block for block in BLOCKS if block.skip_reason == "calls models")
+    async with ModelServer(reply) as server:
+        environment = dict(ENVIRONMENT)
+        for provider in ("openai", "anthropic"):
+            environment[f"{provider.upper()}_BASE_URL"] = server.base_url(provider)
+
+        rows = await table_after(read, "receipts.csv")
+        assert list(rows[0]) == ["file", "shop", "date", "total", "status", "reason"]
+        (waiting,) = (row for row in rows if row["status"] != "succeeded")
+        assert waiting["file"].endswith(misread)
+        assert "1 disputed field: total" in waiting["reason"]
+
+        rows = await table_after(answer, "receipts.csv")
+        assert [row["total"] for row in rows] == ["60.5"] * 2 + ["90.95"] + ["60.5"] * 9
+        assert len(server.requests) == 24
+
+        misread = ""
+        rows = await table_after(command, "table.csv")
+        assert [(row["shop"], row["status"]) for row in rows] == [("Kiosk", "succeeded")] * 12
