@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import importlib.util
+import importlib
 import sys
 import threading
 from collections.abc import Callable, Mapping
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, cast
 
@@ -33,7 +34,7 @@ class _Finder:
             return None
         self._searches.add(search)
         try:
-            spec = importlib.util.find_spec(name)
+            spec = find_spec(name)
         finally:
             self._searches.remove(search)
         if spec is not None and spec.loader is not None:
