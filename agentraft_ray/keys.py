@@ -1,7 +1,7 @@
 """Keys for `Vote(key=)`, which define when two outputs agree.
 
 A key is a function ``key(output, task)`` that returns plain data, or None if the output is
-unusable. For example: ``Vote(voters=MODELS, key=keys.fields("country", total=keys.number))``.
+unusable. For example: ``Vote(MODELS, key=keys.fields(total=keys.number, summary=None))``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import os
 import re
 import sqlite3
 import unicodedata
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import ExitStack
 from decimal import Decimal
 from fractions import Fraction
@@ -18,12 +18,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._util.blocking import is_async
+from agentraft_ray._values.agreement import FieldKeys
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray.errors import InvalidPipeline, NonRetryableError
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Key", "fields", "number", "sql_rows", "text"]
+__all__ = ["Key", "exact", "fields", "number", "sql_rows", "text"]
 
 Key = Callable[[Any, Any], object]
 """A function of an output and its task."""
@@ -97,40 +99,45 @@ def number(output: float | Decimal | str, _task: Task | None = None) -> Fraction
     return (-value if found["minus"] else value) * _SCALES.get(found["scale"], 1)
 
 
-def fields(*names: str, **keys: Key) -> Key:
-    """Return a key that compares selected fields of a dict or a typed output.
+def exact(output: object, _task: Task | None = None) -> object:
+    """Return a key in which case, spacing, and the order and classes of records count.
 
-    The other fields of the committed output come from one voter, and no vote confirms them. An
-    output that lacks a selected field is unusable. Fields that are None agree with each other.
+    Use this key for code, identifiers and ordered lists of records.
+    """
+    if (values := fields_of(output)) is not None:
+        kind = "" if isinstance(output, Mapping) else type(output).__qualname__
+        return "record", kind, {name: exact(value) for name, value in values.items()}
+    return "value", list(map(exact, output)) if isinstance(output, list | tuple) else output
+
+
+def fields(*names: str, **keys: Key | None) -> Key:
+    """Return a key that changes how some fields of a record, or of each row, are compared.
+
+    A field that is not compared comes from the sample that is closest to the merged record, and no
+    vote confirms it. If a field's key returns None, the field is compared as it is written.
 
     Args:
-        *names: The fields that must be equal.
-        **keys: Further fields, each with the sync key that compares it.
+        *names: Fields that must be exactly equal. If there are any, only the fields in `names` and
+            `keys` are compared, and an output that lacks one of them is unusable.
+        **keys: The sync key of a field, or None if the field is not compared. For a nested record
+            or list of records, use `fields` again.
 
     Raises:
-        InvalidPipeline: No field is selected, or an argument is invalid.
+        InvalidPipeline: No field is named, or an argument is invalid.
 
-    >>> fields("country", city=text)({"country": "NO", "city": "OSLO", "why": "..."}, None)
-    {'country': 'NO', 'city': 'oslo'}
+    >>> key = fields(total=number, why=None)
+    >>> key({"total": "$5", "why": "It says so."}, None) == key({"total": 5, "why": "2 + 3"}, None)
+    True
     """
-    is_valid = all(isinstance(name, str) for name in names) and all(map(callable, keys.values()))
+    is_valid = all(isinstance(name, str) for name in names) and all(
+        key is None or (callable(key) and not is_async(key)) for key in keys.values()
+    )
     if not is_valid or not (names or keys):
         raise InvalidPipeline(
-            f"keys.fields must be given field names or keys, got {names!r} and {keys!r}. Write "
-            "keys.fields('country', city=keys.text), for example."
+            f"keys.fields must be given field names or sync keys, got {names!r} and {keys!r}. "
+            "Write keys.fields(total=keys.number, summary=None), for example."
         )
-    return partial(_selected, {**dict.fromkeys(names), **keys})
-
-
-def _selected(keys: dict[str, Key | None], output: object, task: Task) -> dict[str, object] | None:
-    values = fields_of(output) or {}
-    if missing := [name for name in keys if name not in values]:
-        raise LookupError(f"keys.fields: the output has no field {missing[0]!r}")
-    found = {
-        name: values[name] if key is None or values[name] is None else key(values[name], task)
-        for name, key in keys.items()
-    }
-    return None if any(found[name] is None and values[name] is not None for name in keys) else found
+    return FieldKeys({**dict.fromkeys(names, exact), **keys}, compares_others=not names)
 
 
 def sql_rows(

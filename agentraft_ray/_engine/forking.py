@@ -20,6 +20,7 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    FieldsCounted,
     OutputProposed,
     OwnerClaimed,
     Record,
@@ -73,6 +74,7 @@ NOTHING = CostBooked(FREE, 0.0)
 _OF_A_STEP = (
     AttemptStarted
     | SampleRecorded
+    | FieldsCounted
     | OutputProposed
     | StepCommitted
     | AttemptRejected

@@ -29,6 +29,7 @@ from agentraft_ray._protocol.messages import (
     CallAcknowledged,
     CallEvent,
     CancelAttempt,
+    CountFields,
     EffectStatus,
     FindEffect,
     OpenBreaker,
@@ -284,6 +285,9 @@ class SchedulerHost(Protocol[R_contra]):
 
     def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
         """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
+
+    def on_count(self, run: R_contra, command: CountFields) -> None:
+        """Count a vote by field, and pass the result to `Scheduler.answered`."""
 
     def on_spending(self, run: R_contra) -> None:
         """Charge the accounts of a run that has advanced or left."""
@@ -745,11 +749,7 @@ class Scheduler(Generic[R]):
                     start = self.host.on_batch_work if run.batch else self.executor.run_step
                     start(run, command)  # type: ignore[arg-type]
             elif kind is AcquirePermit:
-                answer = breakers.acquire(command, run.run_id, now)  # type: ignore[arg-type]
-                if answer is not None:
-                    self._events.append((run, answer))
-                else:
-                    self._asked[id(command.call)] = (command.call, run)  # type: ignore[union-attr]
+                self._acquire(run, command, now)  # type: ignore[arg-type]
             elif kind is Verify:
                 self._verify(run, command)  # type: ignore[arg-type]
             elif kind is OpenBreaker:
@@ -760,6 +760,15 @@ class Scheduler(Generic[R]):
                 run.call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
                 self._cancel(run, command, now)  # type: ignore[arg-type]
+            elif kind is CountFields:
+                self.host.on_count(run, command)  # type: ignore[arg-type]
+
+    def _acquire(self, run: R, command: AcquirePermit, now: float) -> None:
+        answer = run.hosted.breakers.acquire(command, run.run_id, now)
+        if answer is not None:
+            self._events.append((run, answer))
+        else:
+            self._asked[id(command.call)] = (command.call, run)
 
     def _cancel(self, run: R, command: CancelAttempt, now: float) -> None:
         event = self.executor.cancel(run, command.call.number)

@@ -33,6 +33,7 @@ class Phase(Enum):
     PERMIT = "a permit from the breaker"
     PROBE = "a permit to probe an unavailable service"
     RUNNING = "a worker"
+    COUNTING = "the count of a vote by field"
     VERIFYING = "a verifier"
     FAULTED = "the delay before retrying the verifier"
     RECHECK = "a new verdict on the blamed step"

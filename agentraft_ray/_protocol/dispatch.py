@@ -9,6 +9,8 @@ from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
+    CountFields,
+    CountReturned,
     PermitDenied,
     PermitGranted,
     RunStep,
@@ -19,19 +21,21 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._protocol.records import (
     AttemptFailed,
+    FieldsCounted,
     Payload,
     SampleRecorded,
     Wait,
     waits_only_for_humans,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._protocol.votes import Poll, standing
+from agentraft_ray._protocol.votes import Poll, needs_field_count, standing
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause
 
 __all__ = [
     "answered",
     "asked",
+    "counted",
     "fail_attempt",
     "open_attempt",
     "permit_denied",
@@ -331,7 +335,7 @@ def _record_sample(
     if isinstance(event, StepRaised):
         record = replace(record, error=event.message, traceback=event.traceback)
     elif output is not None and event.key is not None:
-        record = replace(record, key=event.key or output.digest)
+        record = replace(record, key=event.key or output.digest, has_fields=event.has_fields)
     run.persist(record)
     _count_votes(run, attempt)
 
@@ -340,6 +344,10 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     """Verify the winner of the attempt's stage, draw more samples, or end a lost stage."""
     stage, poll = run.state.stage(attempt.step), run.state.polls.get(attempt.step) or Poll()
     drawn, is_last = poll.drawn(attempt.number, stage), run.state.is_last_attempt(attempt.step)
+    if needs_field_count(drawn):
+        if not attempt.calls:  # The outcome must not depend on the order in which samples finish.
+            _request_count(run, attempt, poll)
+        return
     winner, wanted = standing([record.key for record in drawn], len(stage.voters), stage.margin)
     if winner is not None:
         run.abandon_calls(attempt)
@@ -351,6 +359,49 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
         return
     if is_last and not any(record.key for record in poll.samples):
         wanted = max(wanted, 1)
+    _draw_or_end_stage(run, attempt, poll, wanted)
+
+
+def _request_count(run: Run, attempt: Attempt, poll: Poll) -> None:
+    stages = {number: attempt.spec.stage(count.stage) for number, count in poll.counts.items()}
+    stages[attempt.number] = run.state.stage(attempt.step)
+    ballots = [(stage, poll.drawn(number, stage)) for number, stage in reversed(stages.items())]
+    attempt.phase, attempt.due = Phase.COUNTING, None
+    run.command(CountFields(run.open_call(attempt), attempt.step, tuple(ballots)))
+
+
+def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
+    """Verify a merged output, draw more samples, or end a stage that has left disputes."""
+    run.close_call(attempt, event.call.number)
+    count, stage, poll = event.count, run.state.stage(attempt.step), run.state.polls[attempt.step]
+    output = None if count.data is None else run.stored(run.state.payload_of(count.data))
+    if not count.wanted:
+        run.persist(
+            FieldsCounted(
+                attempt.step,
+                attempt.lineage,
+                attempt.number,
+                stage.number,
+                output,
+                count.key,
+                count.fields,
+                count.disputes,
+                count.texts,
+                count.problem,
+                run.now,
+            )
+        )
+    if count.key is None:
+        _draw_or_end_stage(run, attempt, poll, count.wanted)
+    else:
+        attempt.payload = output
+        attempt.sample = poll.drawn(attempt.number, stage)[count.closest].sample
+        verification.verify(run, attempt)
+
+
+def _draw_or_end_stage(run: Run, attempt: Attempt, poll: Poll, wanted: int) -> None:
+    stage = run.state.stage(attempt.step)
+    drawn = poll.drawn(attempt.number, stage)
     numbers = sorted({*range(len(stage.voters))} - {record.sample for record in drawn})[:wanted]
     if numbers and attempt.outage is not None:
         outage.wait(run, attempt)
@@ -358,7 +409,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
         for number in numbers:
             if attempt.step in run.attempts:  # The budget may have run out.
                 _send(run, attempt, number)
-    elif is_last and poll.outputs:
+    elif run.state.is_last_attempt(attempt.step) and poll.outputs:
         verification.request_pick(run, attempt, poll)
     else:
         failed = next((record for record in reversed(drawn) if record.error), None)

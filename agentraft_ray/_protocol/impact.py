@@ -146,7 +146,7 @@ class Impact(msgspec.Struct, gc=False):
             self.accepted = BY_HUMAN
         elif not is_replaced and not verdict.lineage:  # Verification has corrected nothing.
             if self.accepted in (AT_ONCE, RETRIED):
-                if tally is not None and len(tally.agreeing) > 1:
+                if tally is not None and (len(tally.agreeing) > 1 or tally.fields):
                     self.accepted = AGREED
                 elif verdict.attempt:
                     self.accepted = RETRIED

@@ -11,7 +11,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.plan import BudgetSpec, Stage
 from agentraft_ray._protocol.records import (
     CallDetails,
     CallKind,
@@ -19,11 +19,13 @@ from agentraft_ray._protocol.records import (
     CallStage,
     Certificate,
     ErrorInfo,
+    FieldTally,
     GuardCheck,
     Payload,
     Question,
     Record,
     RunCost,
+    SampleRecorded,
     TaskRecord,
     Wait,
     WaitCause,
@@ -49,8 +51,11 @@ __all__ = [
     "ChildTotal",
     "CommandReceived",
     "ConfirmEffect",
+    "CountFields",
+    "CountReturned",
     "Decision",
     "EffectStatus",
+    "FieldCount",
     "FindEffect",
     "JournalReply",
     "JournalRequest",
@@ -103,13 +108,15 @@ class _Event(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=True, t
 class StepReturned(_Event, frozen=True):
     """The event for a step function that returned. `data` is its encoded output.
 
-    `key` is the digest of `Vote.key`, b"" to compare the whole output, or None if it is unusable.
+    See `SampleRecorded` for `key` and `has_fields`. The key is b"" if the step does not vote, or if
+    an evaluation has substituted the output.
     """
 
     call: Call
     data: bytes
     cost: Cost = FREE
     key: bytes | None = b""
+    has_fields: bool = False
 
 
 class StepRaised(_Event, frozen=True):
@@ -360,6 +367,32 @@ class VerdictReturned(_Event, frozen=True):
         )
 
 
+class FieldCount(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The result of a count by field. The other attributes match those of `FieldsCounted`.
+
+    Attributes:
+        wanted: The number of samples to draw next, or 0 if the stage has ended.
+        data: The encoded `FieldsCounted.output`.
+        closest: The index of the open stage's sample that is closest to the merged output.
+    """
+
+    wanted: int = 0
+    data: bytes | None = None
+    key: bytes | None = None
+    closest: int = 0
+    fields: tuple[FieldTally, ...] = ()
+    disputes: int = 0
+    texts: tuple[str, ...] = ()
+    problem: str = ""
+
+
+class CountReturned(_Event, frozen=True):
+    """The reply to `CountFields`."""
+
+    call: Call
+    count: FieldCount
+
+
 class PermitGranted(_Event, frozen=True):
     """The breaker's permission for an attempt to run.
 
@@ -426,6 +459,7 @@ AnyEvent = (
     | StepAsked
     | WorkerLost
     | VerdictReturned
+    | CountReturned
     | PermitGranted
     | PermitDenied
     | CommandReceived
@@ -598,6 +632,14 @@ class Verify(_Event, frozen=True):
     is_batch: bool = False
 
 
+class CountFields(_Event, frozen=True):
+    """The command to count a vote by field. `stages` has the latest stage first."""
+
+    call: Call
+    step: int
+    stages: tuple[tuple[Stage, list[SampleRecorded]], ...]
+
+
 class EffectStatus(_Event, frozen=True):
     """The reply to `FindEffect`.
 
@@ -740,6 +782,7 @@ class Announce(_Event, frozen=True):
 AnyCommand = (
     RunStep
     | Verify
+    | CountFields
     | CallAcknowledged
     | CancelAttempt
     | AcquirePermit

@@ -42,6 +42,8 @@ __all__ = [
     "CostBooked",
     "CostReported",
     "ErrorInfo",
+    "FieldTally",
+    "FieldsCounted",
     "GuardCheck",
     "GuardVerdict",
     "OutputProposed",
@@ -96,6 +98,14 @@ class Remarks(_Value, frozen=True):
     evidence: tuple[str, ...] = ()
 
 
+class FieldTally(_Value, frozen=True):
+    """The votes on a field. See `FieldTallyView`."""
+
+    field: str
+    voters: tuple[tuple[str, ...], ...]
+    is_agreed: bool
+
+
 class StageTally(_Value, frozen=True):
     """The votes of a stage on one output. See `TallyView` for the fields."""
 
@@ -105,6 +115,7 @@ class StageTally(_Value, frozen=True):
     unusable: tuple[str, ...]
     has_won: bool
     picked_by: str | None = None
+    fields: tuple[FieldTally, ...] = ()
 
 
 class Certificate(_Value, frozen=True):
@@ -125,7 +136,8 @@ class Certificate(_Value, frozen=True):
             see `verdict_in`.
         trace: The digest of the step's trace, or b"" if the step made no calls.
         sample: If the step votes, the first sample that returned the output. The trace holds the
-            calls of that sample. It is -1 if the voters did not agree.
+            calls of that sample. For a merged output, it is the closest sample. It is -1 if the
+            voters did not agree.
         tally: The votes on the output, if the step votes.
     """
 
@@ -269,6 +281,7 @@ class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
         key: The digest of the output's key, or None if the sample is unusable.
         cost: The sample's cost since its last record.
         error: The error message, if it raised.
+        has_fields: Whether the output is compared by field.
     """
 
     step: int
@@ -282,11 +295,37 @@ class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
     at: float
     error: str = ""
     traceback: str = ""
+    has_fields: bool = False
 
     @property
     def name(self) -> str:
         """The voter, or the number of the sample if the voters have no names."""
         return self.voter or f"sample {self.sample}"
+
+
+class FieldsCounted(_Record, frozen=True, tag="counted.1"):
+    """The record of the result of a stage whose samples are different records.
+
+    Attributes:
+        output: The merged output if there is a `key`. Otherwise, the `Draft` if there are disputes.
+        key: The digest of the merged output's key, or None if the stage is lost.
+        fields: The first tallies of the fields on which voters differ.
+        disputes: The number of disputed fields.
+        texts: The disputed text fields. In a list, most rows must dispute the field.
+        problem: The reason why the fields could not be merged, or "".
+    """
+
+    step: int
+    lineage: int
+    attempt: int
+    stage: int
+    output: Payload | None
+    key: bytes | None
+    fields: tuple[FieldTally, ...]
+    disputes: int
+    texts: tuple[str, ...]
+    problem: str
+    at: float
 
 
 class OutputProposed(_Record, frozen=True, tag="proposed.1"):
@@ -987,6 +1026,7 @@ Record = (
     | OwnerClaimed
     | AttemptStarted
     | SampleRecorded
+    | FieldsCounted
     | OutputProposed
     | StepCommitted
     | AttemptRejected

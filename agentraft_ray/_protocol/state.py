@@ -38,6 +38,7 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    FieldsCounted,
     GuardCheck,
     OutputProposed,
     OwnerClaimed,
@@ -483,6 +484,13 @@ class RunState:
         edit = self.edit_of(step, output)
         return tally if edit is None else replace(tally, picked_by=edit.by)
 
+    def disputed(self, step: int) -> FieldsCounted | None:
+        """Return the count whose disputes a waiting step has left to a reviewer, or None."""
+        proposal, poll = self.proposed.get(step), self.polls.get(step)
+        tally = proposal.certificate.tally if proposal and proposal.certificate else None
+        count = poll.last_count if poll and tally and tally.fields else None
+        return count if count is not None and count.disputes else None
+
     def edit_of(self, step: int, output: bytes) -> CommandTaken | None:
         """Return the command with which a reviewer wrote this output of a step, or None."""
         edit = self.edits.get(step)
@@ -623,6 +631,14 @@ class RunState:
         self._charge_part(record.step, record.attempt, record.cost, record.sample)
         self._progress(record.at)
 
+    def _counted(self, record: FieldsCounted) -> None:
+        self._check_attempt(record.step, record.lineage, record.attempt)
+        if record.step not in self.polls:
+            self._reject_record("the counted vote has no samples")
+        if record.output is not None:
+            self._check_payload(record.output, record.output.digest)
+        self.polls[record.step].counts[record.attempt] = record
+
     def _note_finding(self, certificate: Certificate, finding: str) -> None:
         poll = self.polls.get(certificate.step)
         candidate = poll and poll.outputs.get(certificate.output)
@@ -702,6 +718,7 @@ class RunState:
         self.edits.pop(step, None)
         if step in self.polls:
             self.polls[step].picked = None
+            self.polls[step].counts.clear()
         journal = self.journals.get(step)
         if record.causes and journal is not None and journal.has_progressed:
             journal.forget(record.causes, self.index)
@@ -1362,6 +1379,7 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
     OwnerClaimed: RunState._claimed,
     AttemptStarted: RunState._started,
     SampleRecorded: RunState._sampled,
+    FieldsCounted: RunState._counted,
     OutputProposed: RunState._proposed,
     StepCommitted: RunState._committed,
     AttemptRejected: RunState._rejected,

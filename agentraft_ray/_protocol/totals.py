@@ -30,6 +30,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         verdicts: The kind of verdict on each output that waits for a human.
         versions: See `RunState.versions`.
         edited_by: See `BatchRow.edited_by`.
+        disputed_texts: The `FieldsCounted.texts` of the steps that wait for a reviewer.
     """
 
     log_index: int = 0
@@ -45,6 +46,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     versions: dict[str, int] = {}
     edited_by: str = ""
     estimated: Cost = FREE
+    disputed_texts: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -63,6 +65,14 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,
+            disputed_texts=tuple(
+                dict.fromkeys(
+                    name
+                    for step in state.proposed
+                    if (count := state.disputed(step))
+                    for name in count.texts
+                )
+            ),
             verdicts=tuple(
                 output.certificate.kind for output in state.proposed.values() if output.certificate
             ),

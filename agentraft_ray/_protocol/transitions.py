@@ -8,6 +8,7 @@ from typing import Any
 from agentraft_ray._protocol import budget, calls, commands, dispatch, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.messages import (
+    CountReturned,
     PermitDenied,
     PermitGranted,
     StepAsked,
@@ -33,6 +34,7 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.RUNNING, StepCalled): calls.called,
     (Phase.RUNNING, StepAsked): dispatch.asked,
     (Phase.RUNNING, WorkerLost): dispatch.worker_lost,
+    (Phase.COUNTING, CountReturned): dispatch.counted,
     (Phase.VERIFYING, VerdictReturned): verification.verdict_returned,
     (Phase.RECHECK, VerdictReturned): verification.rechecked,
 }

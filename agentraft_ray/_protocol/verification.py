@@ -53,6 +53,7 @@ __all__ = [
 
 _MEMORY = "memory"  # the verifier name for repeated outputs that are rejected without verification
 _MAX_DETAIL_CHARS = 500
+_MAX_NAMED_FIELDS = 5
 # Jitter keeps runs that wait for the same verifier from all retrying at the same moment.
 _JITTER_SHARE = 0.1
 _MAX_JITTER_S = 10.0
@@ -170,6 +171,17 @@ def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
     attempt.payload, attempt.sample = candidates[0].output, -1
     run.release_probe(attempt, "released")
     reasoning = f"{len(candidates)} candidate{'s' * (len(candidates) > 1)} to pick from"
+    count = poll.last_count
+    if count is not None and count.disputes:
+        names = [tally.field for tally in count.fields if not tally.is_agreed][:_MAX_NAMED_FIELDS]
+        names += ["..."] * (count.disputes > len(names))
+        reasoning = (
+            f"{count.disputes} disputed field{'s' * (count.disputes > 1)}: {', '.join(names)}"
+        )
+        # The answers arrive as an edit of this output, which must therefore be a record.
+        attempt.payload = max(candidates, key=lambda item: item.first.has_fields).output
+    if count is not None and count.problem:
+        reasoning += f"; {count.problem}"
     verdict = VerificationResult.abstain(reasoning=reasoning, verifier="vote")
     _propose(run, attempt, _certify_attempt(run, attempt, verdict))
 

@@ -1,7 +1,8 @@
 """The counting of votes, and the samples that a step has recorded.
 
 Each attempt of a voting step is one stage. `dispatch` draws its samples, and calibration replays
-stages with the same `standing` function.
+stages with the same functions. If the samples are records that differ, `_worker.field_votes`
+applies `standing` to each field.
 """
 
 from __future__ import annotations
@@ -9,13 +10,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from agentraft_ray._protocol.plan import Stage
-from agentraft_ray._protocol.records import Payload, SampleRecorded, StageTally
+from agentraft_ray._protocol.records import FieldsCounted, Payload, SampleRecorded, StageTally
 from agentraft_ray._protocol.trace import TraceEntry
 
-__all__ = ["Candidate", "Poll", "Standing", "standing"]
+__all__ = ["Candidate", "Poll", "Standing", "needs_field_count", "standing"]
 
 
 class Standing(NamedTuple):
@@ -49,6 +50,19 @@ def standing(keys: Sequence[Hashable | None], size: int, margin: int) -> Standin
     return Standing(None, 0 if spare < 0 else min(missing, spare // 2 + 1 + (not most)))
 
 
+class _Sample(Protocol):
+    @property
+    def key(self) -> bytes | None: ...
+    @property
+    def has_fields(self) -> bool: ...
+
+
+def needs_field_count(drawn: Sequence[_Sample]) -> bool:
+    """Return True if a field's standing may differ from that of the whole outputs."""
+    keys = {sample.key for sample in drawn if sample.key}
+    return len(keys) > 1 and any(sample.has_fields for sample in drawn)
+
+
 @dataclass(slots=True)
 class Candidate:
     """One distinct output of a step's samples.
@@ -75,18 +89,27 @@ class Poll:
 
     Attributes:
         outputs: The distinct outputs, by digest.
+        counts: The counts by field since the last rejection, by attempt. The agreements behind a
+            rejected output do not carry over to later stages.
         picked: The candidate that a reviewer has picked in the open attempt.
     """
 
     samples: list[SampleRecorded] = field(default_factory=list)
     outputs: dict[bytes, Candidate] = field(default_factory=dict)
+    counts: dict[int, FieldsCounted] = field(default_factory=dict)
     picked: Candidate | None = None
     picked_by: str = ""
 
     def add(self, record: SampleRecorded, calls: list[TraceEntry]) -> None:
         self.samples.append(record)
+        self.counts.pop(record.attempt, None)  # A fork has replaced a voter.
         if (output := record.output) is not None:
             self.outputs.setdefault(output.digest, Candidate(output, record, calls))
+
+    @property
+    def last_count(self) -> FieldsCounted | None:
+        """Return the latest count by field, or None if there is none."""
+        return self.counts[max(self.counts)] if self.counts else None
 
     def drawn(self, attempt: int, stage: Stage) -> list[SampleRecorded]:
         """Return an attempt's samples in order, without those of voters that a fork replaced."""
@@ -125,8 +148,15 @@ class Poll:
         drawn = self.drawn(attempt, stage)
         winner = standing([record.key for record in drawn], len(stage.voters), stage.margin).winner
         known = self.outputs.get(output)
-        has_won = winner is not None and known is not None and drawn[winner].output == known.output
-        key = drawn[winner or 0].key if has_won else known and known.first.key
+        key, count = None if known is None else known.first.key, self.last_count
+        if count is not None and count.attempt == attempt:
+            has_won = bool(count.key and count.output and count.output.digest == output)
+            key = count.key if has_won else key
+        elif winner is not None and not needs_field_count(drawn):
+            has_won = known is not None and drawn[winner].output == known.output
+            key, count = drawn[winner].key if has_won else key, None
+        else:
+            has_won = False
         return StageTally(
             stage.number,
             tuple(record.name for record in drawn if key and record.key == key),
@@ -134,6 +164,7 @@ class Poll:
             tuple(record.name for record in drawn if record.key is None),
             has_won,
             self.picked_by if known is not None and known is self.picked else None,
+            () if count is None else count.fields,
         )
 
 

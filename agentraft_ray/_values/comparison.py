@@ -33,7 +33,7 @@ def comparison_digest(key: bytes, value: Any) -> bytes:
     its fields, and a tuple the list of its items.
     """
     try:
-        return hmac.digest(key, _encoded(value), "sha256")[:_DIGEST_BYTES]
+        return hmac.digest(key, canonical_bytes(value), "sha256")[:_DIGEST_BYTES]
     except (OutputNotEncodable, RecursionError, OverflowError):
         return UNKNOWN
 
@@ -44,10 +44,13 @@ def equality_digest(value: Any) -> bytes:
     Raises:
         OutputNotEncodable: The value is not data.
     """
-    return digest(_encoded(value, is_typed=True))
+    return digest(canonical_bytes(value, is_typed=True))
 
 
-def _encoded(value: Any, is_typed: bool = False) -> bytes:
+def canonical_bytes(value: Any, is_typed: bool = False) -> bytes:
+    """Return the bytes behind `comparison_digest`, or with `is_typed` behind `equality_digest`."""
+    if type(value) is str:
+        return msgspec.msgpack.encode(value.encode(errors="surrogatepass"))
     return msgspec.msgpack.encode(_canonical(value, is_typed))
 
 
@@ -59,9 +62,9 @@ def _canonical(value: Any, is_typed: bool = False) -> Any:
     if hasattr(type(value), "get_secret_value"):
         return _canonical(value.get_secret_value(), is_typed)
     if (fields := fields_of(value)) is not None:
-        return {"fields": sorted(_encoded(item, is_typed) for item in fields.items())}
+        return {"fields": sorted(canonical_bytes(item, is_typed) for item in fields.items())}
     if isinstance(value, list | tuple | deque | Set):
-        items = [_encoded(item, is_typed) for item in value]
+        items = [canonical_bytes(item, is_typed) for item in value]
         return sorted(items) if isinstance(value, Set) else items
     is_plain = type(value) in (bool, int, float, Fraction)
     text = _canonical(_text(value if is_plain else decode_output(encode_output(value))))

@@ -31,6 +31,8 @@ from agentraft_ray._values.annotations import (
     return_type,
 )
 from agentraft_ray._values.codec import Codec, is_kept
+from agentraft_ray._values.comparison import equality_digest
+from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.instances import (
     TypeMismatch,
     family_of,
@@ -118,6 +120,21 @@ class OutputType:
                 type=wanted,
                 flaws=flaws,
             ) from None
+
+    def with_fields(self, record: Any, fields: dict[str, Any]) -> Any:
+        """Return an instance of a record's class with these fields, which the class validates.
+
+        Raises:
+            TypeMismatch: The class rejects or changes the fields.
+        """
+        wanted, kind = equality_digest(fields), type(record)
+        if self._codec.encode(dict(fields_of(record) or {})) == self._codec.encode(fields):
+            return record
+        is_root_model = getattr(kind, "__pydantic_root_model__", False)
+        built = self._validator.validate(fields["root"] if is_root_model else fields, kind)
+        if equality_digest(built) != wanted:
+            raise TypeMismatch(("", f"{kind.__name__} changes the values of its fields"))
+        return built
 
     @property
     def schema(self) -> str:

@@ -45,10 +45,12 @@ from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._providers.responses import ModelResponse
 from agentraft_ray._util.blocking import default_executor, in_thread
+from agentraft_ray._util.identity import digest
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
+from agentraft_ray._values.agreement import Comparer, compares_fields
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._worker.child_runs import ChildDefinitions
@@ -570,16 +572,30 @@ class RunningStep:
                 f"{len(data):,}. Store it elsewhere and return a reference."
             )
             return self._raised(FailureCause.TOO_LARGE, message, final=True)
-        key = b"" if self._function.key is None else await self._key(self._function.key, data)
-        return StepReturned(self.call, data, self.bill(), key)
-
-    async def _key(self, key: Callable[[Any, Any], object], data: bytes) -> bytes | None:
-        """Return the digest of a sample's key, from a copy of the output as it will be stored."""
-        value = await in_thread(key, self._function.output_type.decode(data), self._ctx.task)
+        if not self._function.output_type.votes:
+            return StepReturned(self.call, data, self.bill())
         try:
-            return None if value is None else equality_digest(value)
+            key, has_fields = await self._key(data)
         except OutputNotEncodable as error:
             raise NonRetryableError(f"Vote.key must return plain data or None: {error}") from None
+        return StepReturned(self.call, data, self.bill(), key, has_fields)
+
+    async def _key(self, data: bytes) -> tuple[bytes | None, bool]:
+        """Return the digest of a sample's key, and whether the sample is compared by field.
+
+        The key comes from a copy of the output as it will be stored.
+        """
+        key, decode, task = self._function.key, self._function.output_type.decode, self._ctx.task
+        if key is not None and not compares_fields(key):
+            value = await in_thread(key, decode(data), task)
+            return None if value is None else equality_digest(value), False
+
+        def compare() -> tuple[bytes, bool]:
+            node = Comparer(task).of_output(decode(data), key)
+            return digest(node.key), node.has_parts
+
+        is_quick = key is None and len(data) <= _MAX_INLINE_KEY_BYTES
+        return compare() if is_quick else await in_thread(compare)
 
     def _raised(
         self,
@@ -688,6 +704,7 @@ class _FinishedHost(_NoHost):
 
 
 _FINISHED_HOST = _FinishedHost()
+_MAX_INLINE_KEY_BYTES = 8 * 1024  # A larger sample is compared in a thread.
 _MIN_TIMER_S = 0.05
 _REPORT_INTERVAL_S = 1.0  # A crash loses at most the costs of this period.
 # Reentrant, because the garbage collector can close an abandoned step while the lock is held.

@@ -24,6 +24,7 @@ from agentraft_ray._util.source_digests import (
     is_application,
     running_digests,
 )
+from agentraft_ray._values.agreement import FieldKeys
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.outputs import output_types
@@ -176,7 +177,7 @@ class _Survey:
             return None
         if isinstance(value, partial):
             return inner((value.func, value.args, value.keywords))
-        if callable(value):
+        if callable(value) and not isinstance(value, FieldKeys):
             self._note(value)
             is_own = is_application(_module_of(value), self._packages)
             return _name_of(value), inner(_parameters_of(value)) if is_own else None

@@ -9,7 +9,8 @@ from decimal import Decimal, InvalidOperation
 from typing import Any
 
 from agentraft_ray._util.blocking import in_thread
-from agentraft_ray._values.comparison import UNKNOWN, comparison_digest, equality_digest
+from agentraft_ray._values.agreement import Comparer, Key, compares_fields
+from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.errors import NonRetryableError, OutputMismatch
@@ -27,7 +28,7 @@ async def matches_answer(
     """Return whether a step's output is right, or None if the answer is missing or unusable.
 
     `compare` receives the answer as it was read. By default, the answer is converted to the form of
-    an output, and compared by the step's `Vote.key`, or else by value.
+    an output, and compared as in a vote, with the step's `Vote.key` if it has one.
 
     Raises:
         NonRetryableError: The key cannot be computed here, for example without its database.
@@ -46,11 +47,11 @@ async def matches_answer(
             if (expected := await _key_digest(step.key, reading, task)) is not None:
                 return expected == await _key_digest(step.key, output, task)
         return None
-    found = comparison_digest(b"", output)
+    found = await _key_digest(None, output, task)
     is_record = step.output_type.has_classes and fields_of(output) is not None
-    if found == UNKNOWN or (is_record and not typed):
+    if found is None or (is_record and not typed):
         return None
-    return any(comparison_digest(b"", reading) == found for reading in (*typed, *readings))
+    return found in [await _key_digest(None, reading, task) for reading in (*typed, *readings)]
 
 
 def _readings(answer: Any, output: Any) -> list[Any]:
@@ -69,9 +70,15 @@ def _readings(answer: Any, output: Any) -> list[Any]:
     return [answer]
 
 
-async def _key_digest(key: Callable[[Any, Any], object], value: Any, task: Task) -> bytes | None:
+async def _key_digest(key: Key | None, value: Any, task: Task) -> bytes | None:
+    compare = Comparer(task, is_typed=False).of_output
     try:
-        found = await in_thread(key, value, task)
+        if key is None:
+            found = compare(value).key
+        elif compares_fields(key):
+            found = (await in_thread(compare, value, key)).key
+        else:
+            found = await in_thread(key, value, task)
     except NonRetryableError:
         raise
     except Exception:  # noqa: BLE001 - as in a vote, the value is unusable

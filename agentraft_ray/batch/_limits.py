@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from collections.abc import Collection
 from typing import Literal
 
@@ -43,6 +44,9 @@ _NEARLY_ALL = 0.9
 # Several rows must be blocked before the batch pauses, so that one bad row does not stop the
 # others.
 _MAX_BLOCKED = 3
+# Disputes are counted among this many first rows, because each count rewrites the batch's head.
+_DISPUTE_ROWS = 200
+_MAX_DISPUTED_FIELDS = 20
 
 
 async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool = False) -> None:
@@ -148,9 +152,18 @@ def _budget_reason(head: Head, needed: Amount) -> str:
 
 
 def note_end(
-    head: Head, old: Entry, new: Entry, verdicts: Collection[str] = (), *, is_blocked: bool
+    head: Head,
+    old: Entry,
+    new: Entry,
+    verdicts: Collection[str] = (),
+    texts: Collection[str] = (),
+    *,
+    is_blocked: bool,
 ) -> None:
-    """Update the counters for a row that has stopped running, and pause the batch if needed."""
+    """Update the counters for a row that has stopped running, and pause the batch if needed.
+
+    `texts` has the text fields on which the row's voters did not agree.
+    """
     head.ended += old.status == "running"
     charged = new.charged - old.charged
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
@@ -166,6 +179,8 @@ def note_end(
         head.blocked = head.blocked + 1 if is_blocked else 0
         if head.is_canary:
             head.canary_marks += bytes([mark])
+    if texts and old.status == "running":
+        _count_disputes(head, texts)
     if head.blocked >= _MAX_BLOCKED:
         pause(
             head,
@@ -183,6 +198,28 @@ def note_end(
         _check_canary(head)
     elif turn is not None and (excess := _excess(head, turn, mark)):
         pause(head, "failure_rate", f"{excess}. {_advice(head)}")
+
+
+def _count_disputes(head: Head, texts: Collection[str]) -> None:
+    """Count a row's disputed text fields, and pause the batch if most rows dispute one of them."""
+    if head.ended - head.disputed_since > _DISPUTE_ROWS or head.settings.max_failure_rate == 1:
+        return
+    counts = Counter(dict(head.disputed)) + Counter(texts)
+    head.disputed = tuple(counts.most_common(_MAX_DISPUTED_FIELDS))
+    if max(counts.values()) >= _MIN_RECENT and _disputed_field(head):
+        pause(head, "disputed_field", _advice(head))
+
+
+def _disputed_field(head: Head) -> str:
+    """Describe the text field that most rows dispute, or return ""."""
+    name, count = head.disputed[0] if head.disputed else ("", 0)
+    rows = head.ended - head.disputed_since
+    if 2 * count <= rows or not count:
+        return ""
+    return (
+        f"The voters dispute the text field {name!r} in {count} of {rows} rows. If it is free "
+        "text, exclude it with Vote(key=keys.fields(FIELD=None)). "
+    )
 
 
 def _mark_of(entry: Entry, verdicts: Collection[str]) -> Mark:
@@ -241,9 +278,13 @@ def _check_canary(head: Head) -> None:
 
 
 def _advice(head: Head) -> str:
-    rate = head.settings.max_failure_rate
-    remedy = "set max_failure_rate=1" if rate is None else f"raise max_failure_rate={rate:g}"
-    return f"Fix the cause or {remedy}, then run it again.{LAST_FAILURE}{head.last_failure}"
+    rate, disputed = head.settings.max_failure_rate, _disputed_field(head)
+    remedy = (
+        "set max_failure_rate=1" if rate is None or disputed else f"raise max_failure_rate={rate:g}"
+    )
+    return (
+        f"{disputed}Fix the cause or {remedy}, then run it again.{LAST_FAILURE}{head.last_failure}"
+    )
 
 
 def pause(head: Head, kind: PauseKind, reason: str) -> None:
@@ -260,5 +301,6 @@ def unpause(head: Head) -> None:
     if head.pause is not None:
         head.pause, head.canary_marks, head.blocked = None, b"", 0
         head.order.forget()
+        head.disputed, head.disputed_since = (), head.ended
         if head.canary_started is not None:
             head.canary_started = 0

@@ -184,6 +184,7 @@ def applied(
             entry,
             new,
             outcome.result.totals.verdicts,
+            outcome.result.totals.disputed_texts,
             is_blocked=is_blocked and not has_ended,
         )
     return new

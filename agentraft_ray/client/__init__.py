@@ -1,5 +1,6 @@
 """The client for reading and managing runs, used by the CLI, the HTTP API and the monitor."""
 
+from agentraft_ray._values.disputes import Dispute
 from agentraft_ray.client._change_feed import Change, FeedUpdate
 from agentraft_ray.client._client import Client
 from agentraft_ray.client._decisions import Decision
@@ -12,6 +13,7 @@ from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, 
 from agentraft_ray.client._transcripts import Transcript, TranscriptCall
 from agentraft_ray.client._views import (
     EntryView,
+    FieldTallyView,
     InvalidEdit,
     NodeView,
     OutputView,
@@ -33,9 +35,11 @@ __all__ = [
     "Change",
     "Client",
     "Decision",
+    "Dispute",
     "EntryView",
     "EraseReport",
     "FeedUpdate",
+    "FieldTallyView",
     "InvalidEdit",
     "NodeView",
     "OutputView",

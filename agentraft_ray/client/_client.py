@@ -21,6 +21,7 @@ from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._holds import prune
 from agentraft_ray.checkpoint._log.commands import (
@@ -553,6 +554,21 @@ class Client(DecisionVerbs):
                 f"run {run_id} has several open questions. Select one by its id: {texts}"
             )
         return found[0]
+
+    async def disputes(self, run_id: str, step: str) -> list[Dispute]:
+        """Return the disputed fields of a vote that waits for review. Answer them with `resolve`.
+
+        The list is empty if the outputs were not compared by field. Use `candidates` then.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+
+        Raises:
+            AgentRaftError: The step is not waiting for review.
+        """
+        wait = await self.wait_at(run_id, step)
+        return list((await self.reviews.item(run_id, wait.id)).disputes)
 
     async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
         """Return the distinct answers of a vote that waits for review, the most promising first.

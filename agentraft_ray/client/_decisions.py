@@ -33,6 +33,7 @@ from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
 
 _TOOL_ANSWERS = {"approve": "yes", "deny": "no"}
+_MAX_CHARS_PER_BYTE = 8  # The length of JSON, relative to the stored form of the same value.
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,10 +158,11 @@ class RunDecisions:
         )
         kind, value = command.kind, command.value
         problem = objection(self.state, wait, command)
-        if len(value) > MAX_ANSWER_CHARS and not wait.question.options:
-            problem = (
-                f"the {kind} must be at most {MAX_ANSWER_CHARS:,} characters, got {len(value):,}."
-            )
+        max_chars = MAX_ANSWER_CHARS
+        if kind == "edit" and (count := self.state.disputed(wait.step)) and count.output:
+            max_chars += _MAX_CHARS_PER_BYTE * count.output.size
+        if len(value) > max_chars and not wait.question.options:
+            problem = f"the {kind} must be at most {max_chars:,} characters, got {len(value):,}."
         elif value and kind in ("approve", "deny", "release"):
             problem = f"{kind} takes no value, got {value!r:.100}. Use edit, pick or answer."
         elif kind == "edit" and not problem:

@@ -14,6 +14,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.disputes import Dispute, Draft
 from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
 from agentraft_ray.checkpoint._log.edits import edit_text
 from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
@@ -105,6 +106,9 @@ class ReviewItem(ReviewEntry):
         output: The waiting output.
         original: The step's own output, if `output` is a reviewer's edit.
         candidates: The distinct answers of a vote, the most promising first.
+        merged: If there are `disputes`, the whole record as plain data, with the agreed values and
+            one voter's value for each dispute. Otherwise None.
+        disputes: The fields on which the voters did not agree. Answer them with `resolve`.
         effects: The latest effects of the run; see `RunView.effects`.
         effects_total: The total number of effects.
     """
@@ -114,6 +118,8 @@ class ReviewItem(ReviewEntry):
     output: ShownValue | None
     original: ShownValue | None
     candidates: tuple[CandidateView, ...]
+    merged: Any
+    disputes: tuple[Dispute, ...]
     effects: tuple[Action, ...]
     effects_total: int
 
@@ -152,6 +158,8 @@ async def review_item(
     output = await read(proposal.output) if proposal else b""
     original = await read(state.edits[wait.step].original) if wait.step in state.edits else b""
     poll = state.polls[wait.step] if "pick" in wait.decisions else None
+    count = state.disputed(wait.step) if poll else None
+    drafted = await read(count.output) if count and count.output else b""
     votes = (
         [
             (item, await read(item.output), tuple(record.name for record in poll.supporters(item)))
@@ -163,6 +171,7 @@ async def review_item(
 
     def formatted() -> ReviewItem:
         compared = _compared([data for _, data, _ in votes], max_chars)
+        draft = Draft.decode(drafted) if drafted else Draft(None, ())
         return ReviewItem(
             **vars(entry),
             inputs=_shown(state.task.inputs, max_chars),
@@ -180,6 +189,8 @@ async def review_item(
                 )
                 for (item, data, voters), shown in zip(votes, compared, strict=True)
             ),
+            merged=draft.record,
+            disputes=draft.disputes,
             effects=tuple(map(shown_action, effects[-MAX_SHOWN_ACTIONS:])),
             effects_total=len(effects),
         )

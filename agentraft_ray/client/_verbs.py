@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from typing import Any, Protocol
 
+from agentraft_ray._values.disputes import Draft
+from agentraft_ray._values.instances import json_value
 from agentraft_ray.client._decisions import Decision
+from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.errors import AgentRaftError, WaitEnded
 
@@ -16,6 +20,8 @@ __all__ = ["DecisionVerbs", "Send"]
 
 
 class _Client(Protocol):
+    @property
+    def reviews(self) -> ReviewInbox: ...
     async def waits(self, run_id: str) -> list[WaitView]: ...
     async def wait_at(self, run_id: str, step: str, wait_id: str = "") -> WaitView: ...
     async def question(self, run_id: str, question: str = "") -> WaitView: ...
@@ -116,6 +122,58 @@ class DecisionVerbs(ABC):
         """
         decision = Decision(run_id, wait_id, "pick", candidate, by=by, note=note)
         await self._decide_step(step, decision)
+
+    async def resolve(
+        self,
+        run_id: str,
+        step: str,
+        answers: Mapping[str, Any],
+        *,
+        by: str = "",
+        note: str = "",
+        wait_id: str = "",
+    ) -> None:
+        """Answer the disputed fields of a vote that waits for review.
+
+        The answers and the agreed fields form an edit, which is committed if it passes the step's
+        type and verifier. Otherwise the step waits again.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            answers: The correct value for each `Dispute.field`. None removes a disputed row.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
+
+        Raises:
+            AgentRaftError: The answers do not match the disputes, or the wait has ended.
+        """
+
+        async def send(client: _Client) -> None:
+            wait = await client.wait_at(run_id, step, wait_id)
+            item = await client.reviews.item(run_id, wait.id)
+            fields = {dispute.field for dispute in item.disputes}
+            # An edit of a picked text would be taken as text.
+            if not fields or (item.output is not None and item.output.is_text):
+                raise AgentRaftError(
+                    f"run {run_id}: step {step!r} has no disputed fields. Pick a candidate, or "
+                    "edit the output.",
+                    run_id=run_id,
+                )
+            if fields != answers.keys():
+                raise AgentRaftError(
+                    f"run {run_id}: answers must have exactly the disputed fields. Missing: "
+                    f"{sorted(fields - answers.keys())!r:.300}. Not disputed: "
+                    f"{[name for name in answers if name not in fields]!r:.300}.",
+                    run_id=run_id,
+                )
+            draft = Draft(item.merged, item.disputes)
+            draft.answer(answers)
+            text = json.dumps(json_value(draft.record))
+            await client.decide(Decision(run_id, wait.id, "edit", text, by=by, note=note))
+
+        await self._send(run_id, send)
 
     async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
         """Answer a question (`StepContext.ask`) from a run or one of its child runs.

@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    FieldsCounted,
     OutputProposed,
     OwnerClaimed,
     Record,
@@ -62,6 +63,7 @@ __all__ = [
     "MAX_SHOWN_CHILD_RUNS",
     "MAX_SHOWN_STEPS",
     "EntryView",
+    "FieldTallyView",
     "NodeView",
     "OutputView",
     "RunPage",
@@ -140,6 +142,21 @@ class RunPage:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FieldTallyView:
+    """The votes on a field, or on a row of a list, on which the voters differ.
+
+    Attributes:
+        field: The path of the field, such as ``lines[2].price``.
+        voters: The voters of each distinct value. An agreed value comes first.
+        is_agreed: Whether a value has won, by the margin or in one of the stages.
+    """
+
+    field: str
+    voters: tuple[tuple[str, ...], ...]
+    is_agreed: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class TallyView:
     """The votes of one stage on an output.
 
@@ -150,6 +167,7 @@ class TallyView:
         unusable: The voters that raised an error, or whose key is None.
         has_won: Whether the output has won the stage.
         picked_by: The reviewer who picked the output, or None if it was not picked.
+        fields: Up to 100 fields on which the voters differ, the disputed ones first.
     """
 
     stage: int
@@ -158,6 +176,7 @@ class TallyView:
     unusable: tuple[str, ...]
     has_won: bool
     picked_by: str | None
+    fields: tuple[FieldTallyView, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -419,7 +438,7 @@ def verdict_view(certificate: Certificate) -> VerdictView:
         hint=remarks.hint,
         reasoning=remarks.reasoning,
         evidence=remarks.evidence,
-        tally=None if tally is None else TallyView(**msgspec.structs.asdict(tally)),
+        tally=None if tally is None else msgspec.convert(tally, TallyView, from_attributes=True),
     )
 
 
@@ -725,6 +744,11 @@ def _sampled(_: Plan, record: SampleRecorded) -> dict[str, Any]:
     return {"detail": f"{record.name}: {outcome}", "traceback": record.traceback}
 
 
+def _counted(_: Plan, record: FieldsCounted) -> dict[str, Any]:
+    outcome = "the fields were merged" if record.key else f"disputed fields: {record.disputes}"
+    return {"detail": record.problem or outcome}
+
+
 def _proposed(_: Plan, record: OutputProposed) -> dict[str, Any]:
     certificate = record.certificate
     waits_for = "a verifier" if certificate is None else "a human"
@@ -868,6 +892,7 @@ _ENTRIES: dict[type, tuple[str, Callable[[Plan, Any], dict[str, Any]]]] = {
     OwnerClaimed: ("claimed", _claimed),
     AttemptStarted: ("started", _started),
     SampleRecorded: ("sampled", _sampled),
+    FieldsCounted: ("counted", _counted),
     OutputProposed: ("proposed", _proposed),
     StepCommitted: ("committed", _committed),
     AttemptRejected: ("rejected", _rejected),

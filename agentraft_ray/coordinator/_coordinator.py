@@ -26,6 +26,7 @@ from agentraft_ray._engine.observers import EventHook, EventSink
 from agentraft_ray._engine.window import OnWaiting, RunWindow, undecided
 from agentraft_ray._util.display import in_notebook
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
+from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._batch import AsyncBatch, Batch
@@ -446,6 +447,20 @@ class Coordinator(DecisionVerbs):
     async def _send(self, run_id: str, send: Send) -> None:
         await self.connection.call(send(self.client))
         await self.connection.changed(run_id)
+
+    async def disputes(self, run_id: str, step: str) -> list[Dispute]:
+        """Return the disputed fields of a vote that waits for review. Answer them with `resolve`.
+
+        The list is empty if the outputs were not compared by field. Use `candidates` then.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+
+        Raises:
+            AgentRaftError: The step is not waiting for review.
+        """
+        return await self.connection.call(self.client.disputes(run_id, step))
 
     async def candidates(self, run_id: str, step: str) -> list[CandidateView]:
         """Return the distinct answers of a vote that waits for review, the most promising first.

@@ -25,6 +25,7 @@ class ErrorBound:
         wrong: The wrong share of the sample's shipped results.
         review: The share of the sample that did not ship.
         digests: The digests of the prompt, models, key and verifier that were measured.
+        uncovered: The fields that the vote does not compare, and the bound does not cover.
     """
 
     step: str
@@ -35,6 +36,7 @@ class ErrorBound:
     wrong: Proportion
     review: Proportion
     digests: dict[str, str]
+    uncovered: tuple[str, ...] = ()
 
     @property
     def version(self) -> str:

@@ -7,7 +7,7 @@ import json
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Any, Literal, TypedDict, Unpack, cast, overload
@@ -42,7 +42,7 @@ class Criticality(str, Enum):
     HIGH = "high"
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class Vote:
     """A vote among several samples of one step. The winning output is then verified.
 
@@ -50,6 +50,10 @@ class Vote:
     disagreement, rejection or abstention starts the next stage, so stages replace retries. After
     the last stage, the step follows `on_undecided`, and a reviewer can pick a candidate. A stage
     ends as soon as it cannot succeed. Each sample is stored, and is not repeated after a crash.
+
+    Records are compared by field, and their agreed fields are merged. Numbers and dates are
+    compared by value, and text fields without regard to case and spacing. Lists of records may
+    have any order. A reviewer answers only the disputed fields.
 
     Without `voters`, each attempt draws up to `max_samples` samples of the same function. This is
     first-to-ahead-by-k voting (Wald's sequential test, as in MAKER, arXiv 2511.09030).
@@ -60,9 +64,10 @@ class Vote:
     Attributes:
         voters: A list of stages, each a list of names such as models. A flat list is one stage.
         key: A sync or async function ``key(output, task)``. Outputs with equal keys agree, and
-            None marks an unusable output. See `agentraft_ray.keys`. Defaults to the whole output.
-        margin: The lead over every other key that wins. By default, a stage must be unanimous, as
-            must a stage with at most this many voters.
+            None marks an unusable output. See `agentraft_ray.keys`. Only `keys.fields` keeps the
+            vote by field.
+        margin: The lead over every other value that wins. By default, a stage must be unanimous,
+            as must a stage with at most this many voters.
         max_samples: The limit on an attempt's samples if there are no `voters`.
         calibration: An `ErrorBound` or the path of its file. The step then uses the certified
             stages and threshold. `wrap` rejects it if the step has changed since it was measured.
@@ -70,11 +75,12 @@ class Vote:
     Raises:
         InvalidPipeline: A field is invalid, or there are neither `voters` nor a `margin`.
 
-    >>> Vote(voters=[["mini", "flash"], ["large"]]).stages
+    >>> Vote([["mini", "flash"], ["large"]]).stages
     (('mini', 'flash'), ('large',))
     """
 
     voters: Sequence[Sequence[str]] = ()
+    _: KW_ONLY
     key: Callable[[Any, Any], object] | None = None
     margin: int | None = None
     max_samples: int = 32

@@ -182,4 +182,10 @@ def _as_json(item: ReviewItem) -> ReviewItem:
         replace(one, output=None if one.shown.is_truncated else json_value(one.output))
         for one in item.candidates
     ]
-    return replace(item, candidates=tuple(candidates))
+    disputes = [
+        replace(one, path=tuple(json_value(one.path)), values=tuple(json_value(one.values)))
+        for one in item.disputes
+    ]
+    return replace(
+        item, candidates=tuple(candidates), merged=json_value(item.merged), disputes=tuple(disputes)
+    )

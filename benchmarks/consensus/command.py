@@ -25,6 +25,7 @@ from benchmarks.consensus.measure import (
     Totals,
     chains,
 )
+from benchmarks.consensus.records import RECORD_SETS, replay, scaling
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results, check_writable
@@ -33,29 +34,43 @@ from benchmarks.harness.terminal import table
 _LENGTHS = (1, 5, 10, 20)
 _LABELS = 500
 _MIN_SHIPPED = 0.9
+_FIELD_LIMITS = {"documents": (135, 0.09), "lists": (285, 0.03)}  # wrong fields, share to read
+_LIST_SIZES = (1_250, 2_500, 5_000, 10_000, 20_000)
 
 
 @benchmark(quick={"tasks": 30, "draws": 20, "runs": 5}, is_timed=False)
-@click.option("--data", type=Path, required=True, help="The folder of recorded outputs.")
+@click.option("--data", type=Path, help="The folder of recorded answers.")
+@click.option("--records", type=Path, help="The folder of recorded extractions and labels.py.")
 @click.option("--set", "names", type=click.Choice(SETS), multiple=True, default=SETS, help="A set.")
 @click.option("--tasks", type=options.COUNT, help="Use only this many tasks of each set.")
 @click.option("--draws", type=options.COUNT, default=200, help="Certifications for each limit.")
 @click.option("--runs", type=options.COUNT, default=200, help="Chains of each length.")
 @click.option("--plot", type=Path, default="build/consensus.svg", help="The plot of the chains.")
 def main(
-    data: Path, names: tuple[str, ...], tasks: int | None, draws: int, runs: int, plot: Path
+    data: Path | None,
+    records: Path | None,
+    names: tuple[str, ...],
+    tasks: int | None,
+    draws: int,
+    runs: int,
+    plot: Path,
 ) -> Results:
     """Replay the recorded outputs of real models through votes and error bounds."""
+    if data is None and records is None:
+        raise click.UsageError("Pass --data, --records or both.")
     check_writable(plot)
     # Rejected outputs are expected, and the tables count them.
     logger, handler = logging.getLogger("agentraft_ray"), logging.NullHandler()
     logger.addHandler(handler)
     click.get_current_context().call_on_close(lambda: logger.removeHandler(handler))
+    figures, shortfalls = ({}, []) if records is None else _records(records, tasks)
+    if data is None:
+        return Results(figures, shortfalls)
     with tempfile.TemporaryDirectory() as scratch, warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="<unknown>")  # invalid literals in outputs
         sets = {name: TaskSet(name, data, Path(scratch), tasks) for name in dict.fromkeys(names)}
         totals, bounds, sweep = _policies(sets), _bounds(sets, draws), _sweep(sets, runs, plot)
-    shortfalls = [
+    shortfalls += [
         f"the bound of {limit:.0%} on {name} must hold in 90% of draws"
         for name, found in bounds.items()
         for limit, result in found.items()
@@ -63,7 +78,38 @@ def main(
     ]
     if tasks is None and len(sets) == len(SETS):
         shortfalls += _shortfalls(totals["all"], bounds)
-    return Results({"policies": totals, "bounds": bounds, "chains": sweep}, shortfalls)
+    return Results({"policies": totals, "bounds": bounds, "chains": sweep, **figures}, shortfalls)
+
+
+def _records(folder: Path, tasks: int | None) -> tuple[dict[str, object], list[str]]:
+    names = [name for name in RECORD_SETS if (folder / f"{name}.jsonl.gz").exists()]
+    if not names:
+        raise click.UsageError(f"--records must hold a set such as lists.jsonl.gz, got {folder}.")
+    totals = {name: asyncio.run(replay(folder, name, tasks)) for name in names}
+    rows = [
+        (
+            f"{name} ({one.records}; {one.fields})",
+            str(one.alone),
+            str(one.wrong),
+            f"{one.read / one.fields:.1%}",
+            f"{one.reviews / one.records:.1%}",
+        )
+        for name, one in totals.items()
+    ]
+    print(table(("set", "wrong alone", "wrong", "fields to read", "records in review"), rows))
+    sizes = _LIST_SIZES if tasks is None else (100,)
+    scales = [asyncio.run(scaling(size, share)) for share in (0.01, 1) for size in sizes]
+    times = [
+        (str(one.records), f"{one.differing:.0%}", f"{one.cpu_s:.2f}", f"{one.stall_s:.3f}")
+        for one in scales
+    ]
+    print(table(("records", "differing", "CPU (s)", "longest stall (s)"), times), flush=True)
+    return {"records": totals, "alignment": scales}, [
+        f"{name} must have at most {wrong} wrong fields, with at most {share:.0%} to read"
+        for name, (wrong, share) in _FIELD_LIMITS.items()
+        if tasks is None and name in totals
+        if totals[name].wrong > wrong or totals[name].read > share * totals[name].fields
+    ]
 
 
 def _policies(sets: dict[str, TaskSet]) -> dict[str, dict[str, Totals]]:

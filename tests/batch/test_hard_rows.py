@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Container
+from typing import Any
 
 import pytest
 
@@ -53,6 +54,27 @@ async def test_explicit_rate_counts_rejected_outputs_in_review(canary: int, kind
         settings = {"max_failure_rate": 0.2, "canary": canary, "max_concurrency": 2}
         status = await batch_of(coordinator, tickets(40), **settings).run()
     assert (status.pause_kind, status.failed) == (kind, 0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("thirds", "settings", "kind"),
+    [
+        (2, {}, "disputed_field"),
+        (3, {"canary": 5}, "canary"),
+        (1, {}, None),
+        (2, {"max_failure_rate": 1}, None),
+    ],
+)
+async def test_text_field_that_most_rows_dispute_pauses_the_batch(
+    thirds: int, settings: Any, kind: str | None
+) -> None:
+    async def read(ctx: StepContext) -> dict[str, Any]:
+        return {"total": 1, "summary": ctx.voter if ctx.task.inputs["id"] % 3 < thirds else ""}
+
+    async with coordinator_of(Step("read", read, vote=Vote(["a", "b"]))) as coordinator:
+        status = await batch_of(coordinator, tickets(90), max_concurrency=5, **settings).run()
+    assert (status.pause_kind, "text field 'summary'" in status.reason) == (kind, bool(kind))
 
 
 @pytest.mark.slow

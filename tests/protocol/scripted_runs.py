@@ -17,6 +17,9 @@ from agentraft_ray._protocol.messages import (
     CallEvent,
     ChildTotal,
     CommandReceived,
+    CountFields,
+    CountReturned,
+    FieldCount,
     PermitDenied,
     PermitGranted,
     ReportCost,
@@ -36,6 +39,7 @@ from agentraft_ray._protocol.plan import BudgetSpec, PlanSpec, Policies, StepSpe
 from agentraft_ray._protocol.records import (
     CallKind,
     CallStage,
+    FieldTally,
     OwnerClaimed,
     Question,
     RunAdmitted,
@@ -323,6 +327,17 @@ def picked_candidate() -> ScriptedRun:
     return run.receives_command("pick", 0, "2").passes()
 
 
+def merged_fields() -> ScriptedRun:
+    spec = StepSpec("only", (), max_retries=1, max_errors=2, voters=(("a", "b"), ("x", "y")))
+    run, tally = ScriptedRun(only=spec), FieldTally("total", (("a",), ("b",)), False)
+    disputed = FieldCount(data=b"draft", fields=(tally,), disputes=1)
+    for count in (disputed, FieldCount(data=b"merged", key=b"key", closest=1)):
+        for output in (b"1", b"2"):
+            run.feed(StepReturned(run._next(RunStep).call, output, has_fields=True))
+        run.feed(CountReturned(run._next(CountFields).call, count))
+    return run.passes()
+
+
 def late_reply_cost() -> ScriptedRun:
     run = ScriptedRun(slow=StepSpec("slow", (), timeout_s=4.0), last=None)
     late = run._next(RunStep).call
@@ -418,6 +433,7 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         verifier_wait,
         vote,
         picked_candidate,
+        merged_fields,
         late_reply_cost,
         reported_cost,
         lost_calls_and_a_child,

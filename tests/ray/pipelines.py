@@ -135,6 +135,14 @@ _STAGES = Vote(voters=[["one", "ONE", "two"], ["three", "four"]], key=keys.text)
 STAGED = Pipeline([Step("vote", name_voter, vote=_STAGES)], name="staged")
 
 
+def misread(ctx: StepContext) -> dict[str, str]:
+    return {"text": "word " * 30_000, "total": f"${ctx.sample}", "summary": f"By {ctx.voter}"}
+
+
+_BY_FIELD = Vote(["a", "b"], key=keys.fields(total=keys.number, summary=None))
+BY_FIELD = Pipeline([Step("read", misread, vote=_BY_FIELD)], name="by-field")
+
+
 # --- Placement and isolation ---
 
 

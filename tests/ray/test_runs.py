@@ -33,6 +33,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.verifier import CallableVerifier
 from examples import fan_out, provider_outage
 from tests.ray.pipelines import (
+    BY_FIELD,
     COUNT_3,
     COUNT_3_ASKING,
     GRUMBLING,
@@ -203,6 +204,16 @@ async def test_stages_end_with_a_pick(cluster: Cluster) -> None:
     assert (set(best.voters), len(others)) == ({"one", "ONE"}, 3)
     await coordinator.pick("staged", "vote", best.id)
     assert (await coordinator.resume("staged")).output.strip() == "one"
+
+
+async def test_disputed_field_is_resolved(cluster: Cluster) -> None:
+    coordinator = wrap(BY_FIELD, cluster=cluster)
+    assert (await coordinator.run(Task("read", id="fields"))).status == "waiting"
+    (dispute,) = await coordinator.disputes("fields", "read")
+    assert (dispute.field, dispute.values) == ("total", ("$0", "$1"))
+    await coordinator.resolve("fields", "read", {"total": "$2"})
+    output = (await coordinator.resume("fields")).output
+    assert (output["total"], output["summary"]) == ("$2", "By a")
 
 
 async def test_hooks_are_called_in_order_on_callers_loop(cluster: Cluster, tmp_path: Path) -> None:

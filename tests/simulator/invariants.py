@@ -6,6 +6,7 @@ or a store.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
 
@@ -15,6 +16,7 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     Certificate,
     CommandTaken,
+    FieldsCounted,
     OutputProposed,
     Record,
     RolledBack,
@@ -158,8 +160,28 @@ def sample_was_drawn(log: LogModel, record: Record, tally: Tally) -> str | None:
         and not item.found_away
         for item in tally.executed(log.run)
     )
-    has_key = record.key == (output and key_of(log.spec(record.step), output))
+    key = output if output in tally.records else output and key_of(log.spec(record.step), output)
+    has_key = record.key == key
     return None if is_real and has_key else f"no voter returned {record}"
+
+
+def fields_have_won(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check that a merged output has each field's latest winner, and exists if all have one."""
+    if not isinstance(record, FieldsCounted):
+        return None
+    step = record.step
+    fields: dict[str, str | None] = dict.fromkeys(("text", "x", "y"))
+    for attempt, margin in (log.counted.get(step, {}) | {record.attempt: log.margin(step)}).items():
+        samples = log.samples.get((step, attempt), {}).values()
+        outputs = [tally.records[item.output.digest] for item in samples if item.output]
+        for name in fields:
+            ranked = Counter(output[name] for output in outputs).most_common()
+            (value, most), (_, second), *_ = *ranked, ("", 0), ("", 0)
+            if most - second >= margin:
+                fields[name] = value
+    expected = None if None in fields.values() else digest(encode_output(fields))
+    merged = record.output.digest if record.output and record.key else None
+    return None if merged == expected else f"step {step} does not merge its fields to {fields}"
 
 
 def vote_is_followed(log: LogModel, record: Record, tally: Tally) -> str | None:
@@ -513,7 +535,10 @@ def _returned(
         return {log.picks[about.step]}
     if is_candidate or about.step in log.picks:
         return tally.candidates_of(log.run, about.step, about.lineage, about.inputs)
-    return tally.outputs_of(log.run, about.step, about.lineage, about.attempt, about.inputs)
+    merged = log.merged.get((about.step, about.attempt))
+    return merged or tally.outputs_of(
+        log.run, about.step, about.lineage, about.attempt, about.inputs
+    )
 
 
 def _check_output_was_returned(log: LogModel, certificate: Certificate, tally: Tally) -> str | None:
@@ -535,6 +560,7 @@ RECORD_INVARIANTS: tuple[RecordInvariant, ...] = (
     repeated_output_needs_another_verifier,
     repeated_output_goes_to_a_human,
     sample_was_drawn,
+    fields_have_won,
     vote_is_followed,
     undecided_only_at_the_end,
     committed_once,

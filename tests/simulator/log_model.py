@@ -22,6 +22,7 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    FieldsCounted,
     OutputProposed,
     OwnerClaimed,
     Record,
@@ -122,6 +123,9 @@ class LogModel:
         self.approvals: set[tuple[int, int, bytes]] = set()
         self.proposals: dict[int, OutputProposed] = {}
         self.samples: dict[tuple[int, int], dict[int, SampleRecorded]] = {}  # by (step, attempt)
+        # By step, the margin of each attempt that was counted by field since the last rejection.
+        self.counted: dict[int, dict[int, int]] = {}
+        self.merged: dict[tuple[int, int], set[bytes]] = {}  # by (step, attempt)
         self.picks: dict[int, bytes] = {}
         self.edits: set[tuple[int, int, bytes]] = set()
         self.decided: set[str] = set()
@@ -206,10 +210,15 @@ class LogModel:
             else ("",) * max(1, spec.max_samples)
         )
 
+    def margin(self, step: int) -> int:
+        size = len(self.voters(step))
+        return min(self.spec(step).vote_margin or size, size)
+
     def winners(self, step: int, attempt: int, further_votes: int = 0) -> set[bytes]:
         """Return the outputs that lead the open attempt's vote, or would with further votes."""
-        size, samples = len(self.voters(step)), self.samples.get((step, attempt), {}).values()
-        margin = min(self.spec(step).vote_margin or size, size)
+        if (step, attempt) in self.merged:
+            return self.merged[step, attempt]
+        margin, samples = self.margin(step), self.samples.get((step, attempt), {}).values()
         votes = Counter(item.key for item in samples if item.key is not None)
         return {
             item.output.digest
@@ -242,7 +251,7 @@ class LogModel:
 
     def _track_waiting(self, record: Record) -> None:
         """Update the count of claims without progress, and the time spent waiting."""
-        if isinstance(record, AttemptStarted | CostBooked | CostReported) or (
+        if isinstance(record, AttemptStarted | CostBooked | CostReported | FieldsCounted) or (
             isinstance(record, CommandTaken) and not record.applied
         ):
             return
@@ -285,6 +294,10 @@ class LogModel:
                 self.started -= len(record.unmade)
             case SampleRecorded():
                 self.samples.setdefault((record.step, record.attempt), {})[record.sample] = record
+                self.merged.pop((record.step, record.attempt), None)
+            case FieldsCounted(step=step, attempt=attempt, output=output):
+                self.counted.setdefault(step, {})[attempt] = self.margin(step)
+                self.merged[step, attempt] = {output.digest} if output and record.key else set()
             case OutputProposed():
                 self.proposals[record.step] = record
             case CallRecorded():
@@ -303,6 +316,7 @@ class LogModel:
             case AttemptRejected(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)
                 self.accusers.add(certificate.step)
+                self.counted.pop(certificate.step, None)
                 self.journal(certificate.step).rewind()
                 self.rejections[certificate.step, certificate.lineage] += not record.is_free
                 self._add_rejection(certificate.step, record)
@@ -319,6 +333,7 @@ class LogModel:
                 for step in gone:
                     self.journals.pop(step, None)
                     self.questions.pop(step, None)
+                    self.counted.pop(step, None)
                     self.lineage[step] += 1
                     self.commits.pop(step, None)
                     self.proposals.pop(step, None)
@@ -378,6 +393,7 @@ class LogModel:
                 key: item for key, item in self.samples.items() if key[0] in self.proposals
             }
         for step in record.steps:
+            self.counted.pop(step, None)
             self.journal(step).rewind()
             self.questions.pop(step, None)
             self.proposals.pop(step, None)

@@ -51,6 +51,7 @@ from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._worker import field_votes
 from agentraft_ray.breaker import ScopedBreakers
 from agentraft_ray.checkpoint._log import run_log
 from agentraft_ray.checkpoint._log.lease import Owner
@@ -715,6 +716,9 @@ BUGS: dict[str, Bug] = {
     "samples_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("polls"))),
     "one_vote_wins": planted(
         (StepSpec, "stage", lambda stage: lambda *args: stage(*args)._replace(margin=1))
+    ),
+    "majority_wins_a_field": planted(
+        (field_votes, "standing", lambda standing: lambda keys, size, _: standing(keys, size, 1))
     ),
     "first_stage_repeats": planted(
         (StepSpec, "stage", lambda stage: lambda spec, _: stage(spec, 0))

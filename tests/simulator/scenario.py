@@ -77,7 +77,7 @@ def compiled(plan: Plan, rules: Verifier) -> CompiledPipeline:
 
 @lru_cache(maxsize=256)
 def _pipeline(names: tuple[str, ...], repeats: int) -> Pipeline:
-    def never_called(ctx: StepContext) -> str:
+    def never_called(ctx: StepContext) -> str | dict[str, str]:
         raise AssertionError
 
     return Pipeline.repeat([Step(name, never_called) for name in names], repeats)

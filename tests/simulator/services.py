@@ -22,7 +22,7 @@ from agentraft_ray._protocol.messages import (
 )
 from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray._util.outages import Outage
-from agentraft_ray._values.codec import encode_output
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.breaker import BreakerState, Denied, Permit
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import (
@@ -46,6 +46,7 @@ if TYPE_CHECKING:
 __all__ = ["Services"]
 
 _LOSS_SEEN_AFTER_S = 20.0
+_SEEDS_WITH_RECORDS = (8, 12)  # modulo 16
 
 
 class Services:
@@ -174,10 +175,14 @@ class Services:
 
     def returned(self, call: Call, new: Execution, cost: Cost) -> StepReturned:
         """Return the event for a step that returns an output."""
-        data = self.work(new)
-        return StepReturned(
-            call, data, cost, key_of(self.world.checkers.logs[new.run].spec(new.step), digest(data))
-        )
+        world, data = self.world, self.work(new)
+        spec = world.checkers.logs[new.run].spec(new.step)
+        if not spec.votes or world.seed % 16 not in _SEEDS_WITH_RECORDS:
+            return StepReturned(call, data, cost, key_of(spec, digest(data)))
+        record = {"text": decode_output(data)} | {name: world.rng.choice("0001") for name in "xy"}
+        new.output = digest(data := encode_output(record))
+        world.tally.records[new.output] = record
+        return StepReturned(call, data, cost, new.output, has_fields=True)
 
     def work(self, new: Execution) -> bytes:
         """Return an encoded output, whose text tells the verifiers whether it is good."""

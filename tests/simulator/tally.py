@@ -127,6 +127,8 @@ class Tally:
     effects: dict[tuple[str, bytes], EffectInFlight] = field(default_factory=dict)
     # The ids of attempts that were breaker probes.
     probes: set[str] = field(default_factory=set)
+    # The outputs that are compared by field, by digest.
+    records: dict[bytes, dict[str, str]] = field(default_factory=dict)
 
     def executed(self, run: str) -> list[Execution]:
         return self.executions.setdefault(run, [])

@@ -56,6 +56,7 @@ def _children(seed: int, faults: Faults) -> float:
 # How likely a seed is to expose a bug that few seeds expose. Any change to the runtime can change
 # the course of a seed, but not its faults, so the seeds are tried in this order.
 CHANCES: dict[str, Callable[[int, Faults], float]] = {
+    "majority_wins_a_field": lambda seed, _: seed % 16 == 8,
     "late_owner_dispatches": _pauses,
     "lapse_unnoticed": lambda seed, faults: _pauses(seed, faults) * faults.worker_lost,
     "restored_under_another_token": lambda _, faults: (

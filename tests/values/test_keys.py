@@ -81,12 +81,15 @@ def test_text_keeps_meaningful_differences(one: str, other: str) -> None:
     assert keys.text(one) != keys.text(other)
 
 
-def test_fields_distinguish_null_from_unusable_and_missing() -> None:
+def test_field_without_a_usable_key_is_compared_as_written() -> None:
     key = keys.fields(total=keys.number)
-    assert key({"total": None}, None) == {"total": None}
-    assert key({"total": "many"}, None) is None
+    assert key({"total": None}, None) == key({"total": ""}, None) == key({}, None)
+    assert len({key({"total": total}, None) for total in (None, "many", "few", 0)}) == 4
+
+
+def test_selected_field_must_exist() -> None:
     with pytest.raises(LookupError, match="total"):
-        key({"sum": 1}, None)
+        keys.fields("total")({"sum": 1}, None)
 
 
 @pytest.fixture

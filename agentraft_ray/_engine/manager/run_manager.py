@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.append_queue import AppendQueue
 from agentraft_ray._engine.budgets.accounts import BudgetAccounts
+from agentraft_ray._engine.counting import FieldCounter
 from agentraft_ray._engine.entities.leases import EntityLeases
 from agentraft_ray._engine.managed_run import ManagedRun, P, PipelineFinder
 from agentraft_ray._engine.manager.admission import RunAdmitter
@@ -30,7 +31,7 @@ from agentraft_ray._engine.observers import Mirror
 from agentraft_ray._engine.recovery import Recovery
 from agentraft_ray._engine.scheduler import Executor, Scheduler
 from agentraft_ray._protocol.budget import within_batch
-from agentraft_ray._protocol.messages import Announce, RunStep, Verify
+from agentraft_ray._protocol.messages import Announce, CountFields, RunStep, Verify
 from agentraft_ray.checkpoint._log.command_queue import QueueReader
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
@@ -103,6 +104,7 @@ class RunManager(Generic[P]):
         self._watcher = LogWatcher(self.store, poll_s)
         self.poll_s = self._watcher.poll_s
         self._tasks = BackgroundTasks(self.poll_s)
+        self._counter = FieldCounter()
         self._queue = QueueReader(
             self.store, owner, self.poll_s, lambda: bool(self.held), self.deliver, self._check_all
         )
@@ -290,6 +292,18 @@ class RunManager(Generic[P]):
                 self.scheduler.executor.run_step(run, replace(command, replay=replay))
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
+
+    def on_count(self, run: ManagedRun[P], command: CountFields) -> None:
+        """Count a vote by field in the background."""
+        self._tasks.spawn(self._count(run, command))
+
+    async def _count(self, run: ManagedRun[P], command: CountFields) -> None:
+        try:
+            event = await self._counter.count(run, command)
+        except Exception as error:  # noqa: BLE001 - an error breaks only its own run
+            self.interrupt(run, error)
+        else:
+            self.appends.after(self.scheduler.answered, run, event, command.step)
 
     def on_spending(self, run: ManagedRun[P]) -> None:
         """Charge the accounts of a run that has advanced or left."""

@@ -10,7 +10,7 @@ Bottleneck = Literal[
 """The reason why a batch does not run more rows at once. See `BatchStatus.bottleneck`."""
 
 RowStatus = Literal["pending", "running", "waiting", "succeeded", "failed", "cancelled"]
-PauseKind = Literal["budget", "failure_rate", "canary", "blocked", "manual"]
+PauseKind = Literal["budget", "failure_rate", "canary", "disputed_field", "blocked", "manual"]
 
 RowOutcome = Literal[
     "passed_at_once",

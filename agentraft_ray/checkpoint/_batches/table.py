@@ -444,6 +444,8 @@ class Head(Counters):
         version: The id of the `PipelineVersion` that last ran the batch.
         code: The digest of the code that last ran the batch.
         mixed_version: The version that the user has allowed to run beside stale rows.
+        disputed: The number of rows that have disputed each text field.
+        disputed_since: The value of `ended` when that count began.
     """
 
     salt: bytes
@@ -472,6 +474,8 @@ class Head(Counters):
     version: str = ""
     code: str = ""
     mixed_version: str = ""
+    disputed: tuple[tuple[str, int], ...] = ()
+    disputed_since: int = 0
 
     def stale(self, version: str) -> int:
         """Return the number of rows whose unfinished run or result has another version."""

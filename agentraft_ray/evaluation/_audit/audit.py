@@ -17,6 +17,7 @@ from typing import TypeVar
 import msgspec
 
 from agentraft_ray._util.calibration_files import version_of
+from agentraft_ray._values.agreement import FieldKeys
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import changed_parts
@@ -36,8 +37,12 @@ from agentraft_ray.evaluation._audit.error_rate import AuditItem, check_label, g
 from agentraft_ray.evaluation._audit.policies import (
     THRESHOLDS,
     Draw,
+    Merge,
+    MergeNeededError,
+    Merges,
     Policy,
     Replayed,
+    Round,
     baselines,
     candidates,
     replay,
@@ -79,13 +84,16 @@ class _Sample(msgspec.Struct):
     labels: dict[str, Judgment] = {}
     used: set[int] = set()
     tries: list[str] = []
+    uncovered: tuple[str, ...] = ()
 
     def field(self, index: int) -> str:
         return f"{_SAMPLE}.{self.id}.{index}"
 
-    def replays(self, draws: Sequence[Draw]) -> dict[Policy, Replayed]:
+    def replays(self, draws: Sequence[Draw], merges: Merges) -> dict[Policy, Replayed]:
         policies = [*self.names.values(), *(item for item, _ in itertools.chain(*self.sequences))]
-        return {policy: replay(policy, self.margin, draws) for policy in dict.fromkeys(policies)}
+        return {
+            policy: replay(policy, self.margin, draws, merges) for policy in dict.fromkeys(policies)
+        }
 
 
 class _Row(msgspec.Struct):
@@ -96,6 +104,7 @@ class _Row(msgspec.Struct):
     draws: list[Draw]
     outputs: dict[bytes, bytes]
     matches: dict[bytes, bool | None] = {}
+    merges: dict[tuple[Round, ...], Merge] = {}
 
     def id_of(self, output: bytes) -> str:
         return f"{self.run_id}:{output.hex()[:16]}"
@@ -205,6 +214,7 @@ class VoteAudit:
             raise InvalidConfig(f"thresholds must be at least 0 and below 1, got {thresholds}.")
         if (size := _SIZE if size is None else size) < 1:
             raise InvalidConfig(f"size must be at least 1, got {size}.")
+        key = recorder.vote.key
         sample = _Sample(
             secrets.token_hex(8),
             recorder.step.name,
@@ -215,6 +225,7 @@ class VoteAudit:
             await self._positions(recorder, size, old.used if old else set()),
             size,
             list(map(float, thresholds)),
+            uncovered=tuple(key.uncompared()) if isinstance(key, FieldKeys) else (),
         )
 
         async def store(transaction: Transaction) -> _Sample:
@@ -298,12 +309,7 @@ class VoteAudit:
             return await self._table.transact(write)
 
         if (row := next(iter(await self._rows([field])), None)) is None:
-            draws, outputs = await recorder.record(task, earlier)
-            history = [(name, decode_output(data)) for name, data in earlier.items()]
-            # Sorting by digest hides the voter from the reviewer.
-            shipped = sorted({one.output for one in sample.replays(draws).values() if one.output})
-            given = given_text(VerifyInput(task, recorder.step, "", history))
-            row = _Row(self._table.run_id(entry), given, draws, {at: outputs[at] for at in shipped})
+            row = await _new_row(recorder, sample, self._table.run_id(entry), task, earlier)
             row = await store(row, replaces=False)
         if recorder.position == len(compiled.pipeline) - 1:
             step = compiled.functions[-1]
@@ -408,6 +414,27 @@ class VoteAudit:
         return await self._use(sample, certify)
 
 
+async def _new_row(
+    recorder: VoteRecorder, sample: _Sample, run_id: str, task: Task, earlier: dict[str, bytes]
+) -> _Row:
+    """Run every voter on a row, and merge the samples as each policy would."""
+    draws, outputs = await recorder.record(task, earlier)
+    merges: dict[tuple[Round, ...], Merge] = {}
+    verdicts: dict[bytes, Draw] = {}
+    while True:
+        try:
+            results = sample.replays(draws, merges)
+            break
+        except MergeNeededError as needed:
+            rounds = needed.args
+        merges[rounds] = await recorder.merge(rounds, task, earlier, draws, outputs, verdicts)
+    history = [(name, decode_output(data)) for name, data in earlier.items()]
+    # Sorting by digest hides the voter from the reviewer.
+    shipped = sorted({one.output for one in results.values() if one.output})
+    given = given_text(VerifyInput(task, recorder.step, "", history))
+    return _Row(run_id, given, draws, {at: outputs[at] for at in shipped}, merges=merges)
+
+
 def _unlabelled(sample: _Sample, rows: list[_Row], count: int | None) -> list[AuditItem]:
     items = (
         AuditItem(
@@ -433,7 +460,7 @@ def _outcomes(sample: _Sample, rows: list[_Row]) -> PolicyOutcomes:
     )
     outcomes = defaultdict(list)
     for row in rows:
-        for policy, (output, is_known, calls, usd) in sample.replays(row.draws).items():
+        for policy, (output, is_known, calls, usd) in sample.replays(row.draws, row.merges).items():
             # An unknown result counts as the worst case, which keeps the bound valid.
             is_wrong = not is_known or (output is not None and not row.is_right(output, sample))
             cost = usd / unit if is_priced else calls
@@ -445,4 +472,5 @@ def _outcomes(sample: _Sample, rows: list[_Row]) -> PolicyOutcomes:
         names=sample.names,
         outcomes=dict(outcomes),
         is_priced=is_priced,
+        uncovered=sample.uncovered,
     )

@@ -43,6 +43,7 @@ class PolicyOutcomes:
         names: The policies that every report includes.
         outcomes: The result of each policy on each row. A call of the strongest model costs 1.
         is_priced: False if a price is unknown, so that every call costs 1.
+        uncovered: See `ErrorBound.uncovered`.
     """
 
     step: str
@@ -51,6 +52,7 @@ class PolicyOutcomes:
     names: dict[str, Policy]
     outcomes: dict[Policy, list[LabelledResult]]
     is_priced: bool
+    uncovered: tuple[str, ...] = ()
 
     def take(self, rows: Sequence[int]) -> PolicyOutcomes:
         """Return the outcomes on the rows with these indexes, to simulate another sample."""
@@ -105,6 +107,7 @@ class PolicyOutcomes:
                 wrong=best.wrong,
                 review=best.review,
                 digests=self.digests,
+                uncovered=self.uncovered,
             )
         )
         return BoundReport(

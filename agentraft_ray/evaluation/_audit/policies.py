@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
 
-from agentraft_ray._protocol.votes import standing
+from agentraft_ray._protocol.votes import needs_field_count, standing
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
     "THRESHOLDS",
     "Draw",
+    "Merge",
+    "MergeNeededError",
+    "Merges",
     "Policy",
     "Replayed",
+    "Round",
     "Seat",
     "baselines",
     "candidates",
@@ -56,6 +60,7 @@ class Draw(msgspec.Struct, frozen=True, omit_defaults=True):
         verdict: The kind of verdict if no score passes, or "" if there is no verdict.
         blames: Whether the verdict blames an earlier step.
         failure: The error, if the sample ends the whole run.
+        has_fields: Whether the output is compared by field.
     """
 
     output: bytes = b""
@@ -67,6 +72,38 @@ class Draw(msgspec.Struct, frozen=True, omit_defaults=True):
     failure: str = ""
     usd: float | None = 0.0
     verdict_usd: float | None = 0.0
+    has_fields: bool = False
+
+
+class Round(NamedTuple):
+    """A stage with its margin, and the number of its seats that have voted."""
+
+    seats: tuple[Seat, ...]
+    margin: int
+    drawn: int
+
+
+class Merge(msgspec.Struct, frozen=True):
+    """A recorded count by field.
+
+    Attributes:
+        wanted: The number of samples to draw next.
+        winner: The merged output and its verdict, or None if there is none.
+        closest: The index in the stage of the sample that is closest to the merged output.
+        is_known: False if the verdict may depend on calls that its verifier could not see.
+    """
+
+    wanted: int = 0
+    winner: Draw | None = None
+    closest: int = 0
+    is_known: bool = True
+
+
+Merges = Mapping[tuple[Round, ...], Merge]
+
+
+class MergeNeededError(Exception):
+    """A replay needs the `Merge` of the rounds in `args`, of which the latest comes first."""
 
 
 class Replayed(NamedTuple):
@@ -148,8 +185,13 @@ def candidates(declared: _Stages, thresholds: Sequence[float]) -> list[list[tupl
     ]
 
 
-def replay(policy: Policy, margin: int | None, draws: Sequence[Draw]) -> Replayed:
-    """Return the result of a policy on a row's samples, as `_protocol.dispatch` would reach it."""
+def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Merges) -> Replayed:
+    """Return the result of a policy on a row's samples, as `_protocol.dispatch` would reach it.
+
+    Raises:
+        MergeNeededError: `merges` lacks a count by field.
+    """
+    counted: list[Round] = []  # See `Poll.counts`.
     used: list[Draw] = []
     verified: list[Draw] = []
     rejected: dict[tuple[bytes, bytes], str] = {}  # The voter of each rejected output.
@@ -163,14 +205,18 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw]) -> Replaye
         if stage[0].retry and hint_from not in ("", stage[0].voter):
             return result(is_known=False)
         needs_candidate = stage is policy.stages[-1] and not any(draw.key for draw in used)
-        drawn, winner = _poll([draws[seat.number] for seat in stage], margin, needs_candidate)
+        start = Round(stage, min(margin or len(stage), len(stage)), 0)
+        drawn, outcome = _poll(start, draws, merges, counted, needs_candidate)
         used += drawn
         if any(draw.failure for draw in drawn):
             break
-        if winner is None:
-            hint_from = stage[0].voter if len(stage) == 1 and drawn[0].verdict else hint_from
+        if not outcome.is_known:
+            return result(is_known=False)
+        if (draw := outcome.winner) is None:
+            if len(stage) == 1 and drawn[0].verdict:
+                hint_from, counted = stage[0].voter, []
             continue
-        draw = drawn[winner]
+        counted = []
         if hint_from := rejected.get((draw.output, draw.evidence), ""):
             continue
         verified.append(draw)
@@ -178,21 +224,30 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw]) -> Replaye
             return result(draw.output)
         if draw.blames:
             return result(is_known=False)
-        hint_from = stage[winner].voter
+        hint_from = stage[outcome.closest].voter
         if draw.verdict == "reject":
             rejected[draw.output, draw.evidence] = hint_from
     return result()
 
 
 def _poll(
-    draws: list[Draw], margin: int | None, needs_candidate: bool
-) -> tuple[list[Draw], int | None]:
-    """Return the samples that a stage draws, and the index of its winner."""
-    count, size = 0, len(draws)
+    stage: Round, draws: Sequence[Draw], merges: Merges, counted: list[Round], needs_candidate: bool
+) -> tuple[list[Draw], Merge]:
+    """Return the samples that a stage draws, and its outcome. Add its count to `counted`."""
+    size = len(stage.seats)
     while True:
-        keys = [draw.key for draw in draws[:count]]
-        winner, wanted = standing(keys, size, min(margin or size, size))
-        wanted = wanted or (needs_candidate and count < size and not any(keys))
-        if not wanted:
-            return draws[:count], winner
-        count += wanted
+        drawn = [draws[seat.number] for seat in stage.seats[: stage.drawn]]
+        if not needs_field_count(drawn):
+            keys = [draw.key for draw in drawn]
+            winner, wanted = standing(keys, size, stage.margin)
+            wanted = wanted or (needs_candidate and stage.drawn < size and not any(keys))
+            outcome = Merge(wanted) if winner is None else Merge(0, drawn[winner], winner)
+        elif (stage, *counted) in merges:
+            outcome = merges[stage, *counted]
+            if not outcome.wanted:
+                counted.insert(0, stage)
+        else:
+            raise MergeNeededError(stage, *counted)
+        if not outcome.wanted:
+            return drawn, outcome
+        stage = stage._replace(drawn=stage.drawn + outcome.wanted)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import itertools
 import logging
+from collections.abc import Sequence
 from dataclasses import fields, replace
 from functools import cached_property
 
 from msgspec import structs
 
+from agentraft_ray._protocol.plan import Stage
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -16,11 +18,13 @@ from agentraft_ray._protocol.records import (
     OutputProposed,
     SampleRecorded,
 )
+from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, plan_of_pipeline
+from agentraft_ray._worker.field_votes import Ballots, count_fields
 from agentraft_ray._worker.journal.interception import InterceptedCall, Substitute
 from agentraft_ray._worker.versions import StepVersion
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
-from agentraft_ray.evaluation._audit.policies import Draw, seats_of
+from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, seats_of
 from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
 from agentraft_ray.evaluation._faults.sandbox import (
     NoVerifier,
@@ -101,6 +105,7 @@ class VoteRecorder:
             )
         [(self.position, self.step, self.vote)] = voting
         self.seats = seats_of(self.vote.voters)
+        self._compiled = compiled
         self._chains: list[list[list[str]]] = []
         for seat in itertools.chain(*self.seats):
             self._chains += [] if seat.retry else [[]]
@@ -154,6 +159,52 @@ class VoteRecorder:
             draws += found + found[-1:] * (len(chain) - len(found))
         return draws, outputs
 
+    async def merge(
+        self,
+        rounds: Sequence[Round],
+        task: Task,
+        earlier: dict[str, bytes],
+        draws: Sequence[Draw],
+        outputs: dict[bytes, bytes],
+        known: dict[bytes, Draw],
+    ) -> Merge:
+        """Count recorded samples by field, and verify the merged output.
+
+        A new output is added to `outputs`, and its verdict to `known`.
+
+        Raises:
+            InvalidConfig: A service or the budget stopped the verifier.
+        """
+        usable = [outputs[draw.output] if draw.key else None for draw in draws]
+        stages = [
+            Ballots(
+                Stage(0, tuple(seat.voter for seat in seats), margin),
+                [(seat.voter, usable[seat.number]) for seat in seats[:drawn]],
+            )
+            for seats, margin, drawn in rounds
+        ]
+        function, limits = self._compiled.functions[self.position], self._compiled.limits
+        count = await user_threads.run(
+            count_fields, stages, function, task, limits.max_payload_bytes
+        )
+        if count.key is None or count.data is None:
+            return Merge(count.wanted)
+        closest = draws[rounds[0].seats[count.closest].number]
+        if count.data == outputs[closest.output]:
+            return Merge(0, closest, count.closest)
+        if closest.evidence:
+            return Merge(is_known=False)
+        if count.data not in known:
+            interceptor = _WithoutEffects({**earlier, self.step.name: count.data})
+            run = await self._sandboxes[0].run(task, _RUN_ID, interceptor)
+            if not (found := self._draws(run, outputs)):
+                raise InvalidConfig(
+                    f"The verifier must finish on every merged output, got {run.result.error}. Fix "
+                    "the cause, and repeat the audit to continue."
+                )
+            known[count.data] = found[0]
+        return Merge(0, known[count.data], count.closest)
+
     def _draws(self, run: SandboxRun, outputs: dict[bytes, bytes]) -> list[Draw]:
         """Return the sample of each stage that has ended."""
         draws, draw, step, recording = [], Draw(), len(self.earlier), run.recording
@@ -166,7 +217,7 @@ class VoteRecorder:
                 case SampleRecorded(output=output) if record.step == step and output:
                     outputs[output.digest] = recording.data(output)
                     evidence = recording.state_at(position + 1).trace_of(step).evidence
-                    draw = Draw(output.digest, evidence, record.key)
+                    draw = Draw(output.digest, evidence, record.key, has_fields=record.has_fields)
                     continue
                 case AttemptFailed() if record.step == step:
                     if record.final or record.cause == "no_majority":

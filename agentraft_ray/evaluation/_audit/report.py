@@ -84,6 +84,8 @@ class BoundReport:
             else f"With {self.bound.confidence:.0%} confidence, at most {limit} of the results "
             f"that step {self.bound.step!r} ships automatically are wrong under: {self.selected}",
         ]
+        if self.bound is not None and self.bound.uncovered:
+            lines.append(f"Not compared, and not covered: {'; '.join(self.bound.uncovered)}.")
         return "\n".join(lines)
 
     def plot(self, path: Path | str) -> None:

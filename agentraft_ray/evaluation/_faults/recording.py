@@ -19,6 +19,7 @@ from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
     AttemptStarted,
     CallRecorded,
+    FieldsCounted,
     OutputProposed,
     OwnerClaimed,
     Payload,
@@ -229,7 +230,7 @@ class Recording:
             if isinstance(entry, AttemptStarted):
                 return (entry.step, entry.attempt, entry.sample) in at_cut.reservations
             return (
-                isinstance(entry, SampleRecorded)
+                isinstance(entry, SampleRecorded | FieldsCounted)
                 and entry.step in at_cut.polls.keys() - at_cut.proposed.keys()
                 and entry.attempt == at_cut.history(entry.step).attempt
             )

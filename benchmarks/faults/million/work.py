@@ -235,6 +235,11 @@ def __getattr__(name: str) -> Any:
     return build(*map(int, numbers))
 
 
+async def _whole_move(output: object, _task: object) -> object:
+    """Compare moves whole, as the formulas assume. An async key needs no thread."""
+    return output
+
+
 @cache
 def _pipeline(discs: int, k: int) -> Pipeline:
     async def move(ctx: StepContext) -> dict[str, Any]:
@@ -249,7 +254,7 @@ def _pipeline(discs: int, k: int) -> Pipeline:
         move,
         goal="Make the next move",
         criticality=Criticality.LOW,
-        vote=Vote(margin=k, max_samples=MAX_SAMPLES),
+        vote=Vote(key=_whole_move, margin=k, max_samples=MAX_SAMPLES),
     )
     return Pipeline.repeat(step, moves_of(discs), name=f"hanoi{discs}")
 

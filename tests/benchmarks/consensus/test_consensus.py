@@ -33,6 +33,26 @@ def test_results_are_counted(tmp_path: Path) -> None:
     assert found["bounds"]["math"]["0.05"]["shipped"] == 0.75
 
 
+LABELS = """
+plain = lambda value: value
+size = lambda value: 1
+match = lambda left, right: {}
+score = lambda gold, output: sum(gold[name] != output[name] for name in gold)
+"""
+
+
+@pytest.mark.slow
+def test_reviewer_corrects_only_disputed_fields(tmp_path: Path) -> None:
+    samples = [{"output": {"shared": 0, "disputed": number}} for number in (2, 3)]
+    task = {"gold": {"shared": 1, "disputed": 1}, "fields": 2, "samples": samples}
+    (tmp_path / "pages.jsonl.gz").write_bytes(gzip.compress(json.dumps(task).encode()))
+    (tmp_path / "labels.py").write_text(LABELS)
+    paths = [f"--records={tmp_path}", f"--json={tmp_path}/out.json", f"--plot={tmp_path}/out.svg"]
+    assert main(["consensus", "--tasks=1", *paths]) == 0
+    found = json.loads((tmp_path / "out.json").read_text())["records"]["pages"]
+    assert (found["alone"], found["wrong"], found["read"]) == (2, 1, 1)
+
+
 def test_code_requires_the_sandbox(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(InvalidConfig, match="bubblewrap"):

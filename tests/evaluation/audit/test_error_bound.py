@@ -128,7 +128,7 @@ async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | No
         certified, unknown = under(step, bound_for(step, stages, policy.threshold)), 0
         async with coordinator_for(certified, failure_threshold=1000) as coordinator:
             for task, (draws, outputs) in zip(tasks, rows, strict=True):
-                found, real = replay(policy, margin, draws), await coordinator.run(task)
+                found, real = replay(policy, margin, draws, {}), await coordinator.run(task)
                 unknown += not found.is_known
                 if found.is_known:
                     shipped = found.output and decode_output(outputs[found.output])
@@ -137,6 +137,30 @@ async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | No
                     if max(map(len, stages)) == 1 or all(draw.key for draw in draws):
                         assert found.usd == real.cost.usd, (policy, task)
         assert unknown <= (len(tasks) / 4 if stages[1:] == (("x",), ("x",)) else 0)
+
+
+async def misread(ctx: StepContext) -> dict[str, Any]:
+    rng = random.Random(f"{ctx.task.inputs['n']}{ctx.voter}")
+    return {"why": ctx.voter} | {name: int(rng.random() < 0.2) for name in "wxyz"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("voters", "margin"), SHAPES[:2])
+async def test_audit_replays_votes_by_field(voters: Any, margin: int | None) -> None:
+    vote = Vote(voters, margin=margin, key=keys.fields(why=None))
+    step = Step(
+        "read", misread, vote=vote, verifier=CallableVerifier(lambda it: not it.output["w"])
+    )
+    async with audited(range(30), step) as (coordinator, audit):
+        await audit.draw(coordinator, compare=lambda output, _: not output["x"], thresholds=())
+        outcomes, report = await audit.outcomes(), await audit.calibrate(0.5)
+    assert "not covered: why." in str(report)
+    for policy, replayed in outcomes.outcomes.items():
+        stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
+        async with coordinator_for(under(step, bound_for(step, stages))) as coordinator:
+            real = [await coordinator.run(Task("Count", {"n": n})) for n in range(30)]
+        expected = [(one.success, one.success and one.output["x"] == 1) for one in real]
+        assert [one[:2] for one in replayed] == expected, stages
 
 
 @pytest.mark.parametrize("thresholds", [(), THRESHOLDS])

@@ -1,0 +1,52 @@
+"""Execution of the command `CountFields`, outside the owner's event loop."""
+
+from __future__ import annotations
+
+import asyncio
+
+from agentraft_ray._engine.scheduler import ActiveRun
+from agentraft_ray._protocol.messages import CountFields, CountReturned, FieldCount
+from agentraft_ray._protocol.records import SampleRecorded
+from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._worker.field_votes import Ballots, count_fields
+from agentraft_ray.checkpoint._log.outputs import task_copy
+
+__all__ = ["FieldCounter"]
+
+_MAX_THREADS = 2  # Each busy thread competes with the event loop for the interpreter lock.
+_TIMEOUT_S = 300.0
+
+
+class FieldCounter:
+    """The counter of one owner's votes by field."""
+
+    def __init__(self) -> None:
+        self._threads = asyncio.Semaphore(_MAX_THREADS)
+
+    async def count(self, run: ActiveRun, command: CountFields) -> CountReturned:
+        """Read the samples and count their fields. May raise StoreError and LogCorrupted."""
+        compiled = run.hosted.compiled
+        async with self._threads:
+            stages = [
+                Ballots(stage, [(sample.name, await _output(run, sample)) for sample in samples])
+                for stage, samples in command.stages
+            ]
+            work = asyncio.get_running_loop().run_in_executor(
+                user_threads,
+                count_fields,
+                stages,
+                compiled.functions[command.step % run.hosted.width],
+                task_copy(run.state.task),
+                compiled.limits.max_payload_bytes,
+            )
+            try:
+                count = await asyncio.wait_for(work, _TIMEOUT_S)
+            except TimeoutError:
+                count = FieldCount(problem=f"the fields were not compared within {_TIMEOUT_S:g} s")
+        return CountReturned(command.call, count)
+
+
+async def _output(run: ActiveRun, sample: SampleRecorded) -> bytes | None:
+    if sample.output is None or sample.key is None:
+        return None
+    return await run.outputs.fetch_payload(sample.output)

@@ -1,0 +1,187 @@
+"""The comparison of outputs by field, which votes and known answers share."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Set
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+import msgspec
+
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.comparison import canonical_bytes
+from agentraft_ray._values.content import fields_of
+
+__all__ = ["BLANK", "Comparer", "FieldKeys", "Key", "Node", "compares_fields"]
+
+Key = Callable[[Any, Any], object]
+
+_encode = msgspec.msgpack.Encoder().encode
+
+
+@dataclass(frozen=True)
+class FieldKeys:
+    """The result of `keys.fields`.
+
+    Attributes:
+        keys: The key of each named field, or None if the field is not compared.
+        compares_others: Whether the other fields are compared.
+    """
+
+    keys: Mapping[str, Key | None]
+    compares_others: bool
+
+    def __call__(self, output: object, task: object) -> bytes:
+        return Comparer(task).of_output(output, self).key
+
+    def compares(self, name: str) -> bool:
+        """Return True if a field is compared."""
+        return self.keys[name] is not None if name in self.keys else self.compares_others
+
+    def uncompared(self, prefix: str = "") -> Iterator[str]:
+        """Describe the fields that are not compared."""
+        if not self.compares_others:
+            yield f"the fields other than {', '.join(prefix + name for name in self.keys)}"
+        for name, key in self.keys.items():
+            if key is None:
+                yield prefix + name
+            elif isinstance(key, FieldKeys):
+                yield from key.uncompared(f"{prefix}{name}.")
+
+
+def compares_fields(key: Key | None) -> bool:
+    """Return True if a `Vote.key` compares records by field instead of whole."""
+    return key is None or isinstance(key, FieldKeys)
+
+
+class Node(msgspec.Struct, gc=False):
+    """A value, split into the parts that are compared.
+
+    Attributes:
+        key: Bytes that are equal for values that agree, and empty for a blank field.
+        fields: The compared fields of a record.
+        rows: The items of a list of records.
+        overrides: The user's keys for the fields of the record, or of each row.
+    """
+
+    value: Any
+    key: bytes
+    fields: dict[Any, Node] | None = None
+    rows: list[Node] | None = None
+    overrides: FieldKeys | None = None
+
+    @property
+    def has_parts(self) -> bool:
+        """Whether the value is a record or a list of records."""
+        return self.fields is not None or self.rows is not None
+
+    @property
+    def shape(self) -> str | bytes:
+        """A value that is equal for nodes that agree, or whose parts can be compared."""
+        if self.fields is not None:
+            return _class_name(self.value)
+        return self.key if self.rows is None else "[]"
+
+
+BLANK = Node(None, b"")
+"""The node of an omitted field or row."""
+
+
+@dataclass(slots=True)
+class Comparer:
+    """The rules under which two values agree.
+
+    Attributes:
+        task: The second argument of the user's keys.
+        is_typed: False for values from a table, in which a number or date may be text and a record
+            has no class.
+    """
+
+    task: object
+    is_typed: bool = True
+
+    def of_output(self, output: Any, key: Key | None = None) -> Node:
+        """Return the node of an output. `key` must satisfy `compares_fields`.
+
+        Raises:
+            LookupError: The output lacks a field that `key` requires.
+            OutputNotEncodable: The output or the result of a field's key is not data.
+        """
+        return self._node(output, key if isinstance(key, FieldKeys) else None, in_record=False)
+
+    def _node(self, value: Any, overrides: FieldKeys | None, *, in_record: bool) -> Node:
+        if (fields := fields_of(value)) is not None:
+            return self._record(value, fields, overrides)
+        if isinstance(value, list) and value and all(fields_of(row) is not None for row in value):
+            rows = [self._node(row, overrides, in_record=in_record) for row in value]
+            key = _digest("rows", sorted(row.key for row in rows))
+            return Node(value, key, rows=rows, overrides=overrides)
+        if isinstance(value, (list, tuple, deque, Set)):
+            items = [self._node(item, overrides, in_record=in_record).key for item in value]
+            key = _digest("items", sorted(items) if isinstance(value, Set) else items)
+            return Node(value, key if items or not in_record else b"")
+        if overrides is not None and value is not None:
+            raise LookupError(f"keys.fields: the output has no field {min(overrides.keys)!r}")
+        if not in_record:
+            return Node(value, canonical_bytes(value, self.is_typed))
+        return Node(value, self._plain_field(value))
+
+    def _plain_field(self, value: Any) -> bytes:
+        if isinstance(value, str) and not isinstance(value, Enum):
+            text = unicodedata.normalize("NFC", " ".join(value.casefold().split()))
+            return _encode(text.encode(errors="surrogatepass")) if text else b""
+        if value is None:
+            return b""
+        key = canonical_bytes(value, self.is_typed)
+        if self.is_typed or isinstance(value, bytes):
+            return key
+        written = msgspec.msgpack.decode(key)
+        is_text = isinstance(written, bytes)
+        return self._plain_field(written.decode(errors="surrogateescape")) if is_text else key
+
+    def _record(self, value: Any, fields: Mapping[Any, Any], overrides: FieldKeys | None) -> Node:
+        kind = _class_name(value)
+        if overrides is None:
+            nodes = {name: self._field(item, None) for name, item in fields.items()}
+        else:
+            # A dict may omit a blank field, but a misspelled selection would compare nothing.
+            missing = overrides.keys.keys() - fields.keys()
+            if missing and (kind or not overrides.compares_others):
+                raise LookupError(f"keys.fields: the output has no field {min(missing)!r}")
+            nodes = {
+                name: self._field(item, overrides.keys.get(name))
+                for name, item in fields.items()
+                if overrides.compares(name)
+            }
+        filled = sorted(
+            (canonical_bytes(name, self.is_typed), node.key)
+            for name, node in nodes.items()
+            if node.key
+        )
+        key = _digest(kind if self.is_typed else "", filled)
+        return Node(value, key, nodes, overrides=overrides)
+
+    def _field(self, value: Any, key: Key | None) -> Node:
+        if value is None or (key is None and type(value) in (str, int, float)):
+            return Node(value, self._plain_field(value))
+        if key is None or isinstance(key, FieldKeys):
+            node = self._node(value, key, in_record=True)
+            return Node(value, b"") if node.key == _BLANK_DICT else node
+        if (found := key(value, self.task)) is not None:
+            return Node(value, _digest("key", canonical_bytes(found, is_typed=True)))
+        is_blank = isinstance(value, str) and not value.strip()
+        return Node(value, b"" if is_blank else canonical_bytes(value, self.is_typed))
+
+
+def _class_name(record: object) -> str:
+    return "" if isinstance(record, Mapping) else type(record).__qualname__
+
+
+def _digest(kind: str, content: object) -> bytes:
+    return digest(_encode((kind, content)))
+
+
+_BLANK_DICT = _digest("", [])

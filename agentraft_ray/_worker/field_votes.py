@@ -1,0 +1,252 @@
+"""The counting of a vote by field, which merges the agreed fields of records that differ.
+
+Runs and audits share `count_fields`. It may take seconds, so call it in a thread.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Hashable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any, NamedTuple
+
+from agentraft_ray._protocol.messages import FieldCount
+from agentraft_ray._protocol.plan import Stage
+from agentraft_ray._protocol.records import FieldTally, abbreviated
+from agentraft_ray._protocol.votes import standing
+from agentraft_ray._util.identity import digest
+from agentraft_ray._values.agreement import BLANK, Comparer, Node
+from agentraft_ray._values.alignment import align
+from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.disputes import Dispute, Draft, path_text
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.compiled_pipeline import StepFunction
+from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.pipeline import Task
+
+__all__ = ["Ballots", "count_fields"]
+
+_MAX_TALLIES = 100  # Every verdict on the output repeats them.
+_MAX_PROBLEM_CHARS = 500
+
+_Votes = dict[int, Node]
+"""The versions of one value, by the number of their sample in ascending order."""
+
+
+class Ballots(NamedTuple):
+    """A stage with the voter and encoded output of each sample. None is an unusable sample."""
+
+    stage: Stage
+    samples: Sequence[tuple[str, bytes | None]]
+
+
+def count_fields(
+    stages: Sequence[Ballots], step: StepFunction, task: Task, max_bytes: int
+) -> FieldCount:
+    """Count the open stage, which comes first, and the lost stages from the latest backwards."""
+    try:
+        return _count(stages, step, Comparer(task), max_bytes)
+    except Exception as error:  # noqa: BLE001 - user-defined keys and types may raise anything
+        return FieldCount(problem=_problem("the fields cannot be compared", error))
+
+
+def _count(
+    stages: Sequence[Ballots], step: StepFunction, comparison: Comparer, max_bytes: int
+) -> FieldCount:
+    samples = [sample for ballots in stages for sample in ballots.samples]
+    votes = {
+        number: comparison.of_output(step.output_type.decode(data), step.key)
+        for number, (_, data) in enumerate(samples)
+        if data is not None
+    }
+    merger = _Merger(stages)
+    merged = merger.merge(votes, _Place())
+    if merger.wanted:
+        return FieldCount(merger.wanted)
+    closest = merger.closest([number for number in votes if number < len(stages[0].samples)])
+    problem = ""
+    if not merger.disputes:
+        try:
+            data = step.output_type.encode(merger.build(merged, step.output_type))
+            output = step.output_type.decode(data, is_new=True)
+        except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
+            problem = _problem("the agreed fields do not form a valid output", error)
+        else:
+            if len(data) <= max_bytes:
+                key = digest(comparison.of_output(output, step.key).key)
+                return FieldCount(0, data, key, closest, merger.tallies())
+            problem = f"the merged output must be at most {max_bytes:,} bytes, got {len(data):,}"
+        # Any field on which the voters differ may be the cause, so require unanimity.
+        merger = _Merger([Ballots(Stage(0, ("",) * len(samples), len(votes)), samples)])
+        merged = merger.merge(votes, _Place())
+    if isinstance(merged, Node):  # The outputs have nothing in common.
+        return FieldCount(problem=problem)
+    draft = Draft(merger.build(merged, None), tuple(merger.disputes))
+    texts = [column for column, share in merger.texts.items() if 2 * share > 1]
+    return FieldCount(
+        data=draft.encode(),
+        fields=merger.tallies(),
+        disputes=len(draft.disputes),
+        texts=tuple(texts[:_MAX_TALLIES]),
+        problem=problem,
+    )
+
+
+def _problem(summary: str, error: Exception) -> str:
+    return abbreviated(f"{summary}: {described(error)}", _MAX_PROBLEM_CHARS)
+
+
+class _Place(NamedTuple):
+    """A field's path, the same path without indexes, and the field's share of that column."""
+
+    path: tuple[Any, ...] = ()
+    column: tuple[Any, ...] = ()
+    share: float = 1.0
+
+    def field(self, name: object) -> _Place:
+        return _Place((*self.path, name), (*self.column, name), self.share)
+
+    def row(self, index: int, rows: int) -> _Place:
+        return _Place((*self.path, index), self.column, self.share / rows)
+
+
+@dataclass(slots=True)
+class _Merged:
+    """A record or list whose parts come from several versions."""
+
+    votes: _Votes
+    parts: dict[Any, Node | _Merged]
+
+
+class _Merger:
+    """One count of the fields.
+
+    Attributes:
+        wanted: The number of further samples that could decide a field in the open stage.
+        texts: The disputed share of each column of text.
+    """
+
+    def __init__(self, stages: Sequence[Ballots]) -> None:
+        self.wanted = 0
+        self.disputes: list[Dispute] = []
+        self.texts: dict[str, float] = defaultdict(float)
+        self._stages = stages
+        self._names = [name for ballots in stages for name, _ in ballots.samples]
+        self._tallies: list[FieldTally] = []
+        self._wins: Counter[int] = Counter()
+
+    def tallies(self) -> tuple[FieldTally, ...]:
+        """Return the tallies of the fields on which voters differ, the disputed fields first."""
+        return tuple(sorted(self._tallies, key=lambda tally: tally.is_agreed)[:_MAX_TALLIES])
+
+    def closest(self, numbers: Sequence[int]) -> int:
+        """Return the first of these samples that has the most agreed values."""
+        return max(numbers, key=self._wins.__getitem__)
+
+    def _winner(self, keys: Mapping[int, Hashable]) -> int | None:
+        """Return the first sample with the key that has won the latest stage, or None."""
+        start = 0
+        for stage, samples in self._stages:
+            cast = [keys.get(start + index) for index in range(len(samples))]
+            winner, wanted = standing(cast, len(stage.voters), stage.margin)
+            if winner is not None:
+                return start + winner
+            if not start:
+                self.wanted = max(self.wanted, wanted)
+            start += len(samples)
+        return None
+
+    def _agreed_shape(self, votes: _Votes) -> Node | None:
+        winner = self._winner({number: node.shape for number, node in votes.items()})
+        return None if winner is None else votes[winner]
+
+    def merge(self, votes: _Votes, place: _Place) -> Node | _Merged:
+        """Return the agreed value, with one voter's value in the place of each dispute."""
+        return self._merge_as(self._agreed_shape(votes), votes, place)
+
+    def _merge_as(self, agreed: Node | None, votes: _Votes, place: _Place) -> Node | _Merged:
+        if agreed is None:
+            return self._dispute(votes, place)
+        # A voter that lacks a record has no vote on the record's fields.
+        shape = agreed.shape
+        alike = {number: node for number, node in votes.items() if node.shape == shape}
+        if len(alike) < len(votes):
+            self._wins.update(alike.keys())
+            others = _groups({number: votes[number] for number in votes if number not in alike})
+            self._tally(place, [list(alike), *others], is_agreed=True)
+        if agreed.overrides is None and all(node.key == agreed.key for node in alike.values()):
+            return agreed
+        if agreed.rows is not None:
+            return self._merge_rows(alike, place)
+        records = {number: node.fields or {} for number, node in alike.items()}
+        parts = {}
+        for name in dict.fromkeys(chain(*records.values())):
+            versions = {number: fields.get(name, BLANK) for number, fields in records.items()}
+            parts[name] = self.merge(versions, place.field(name))
+        return _Merged(alike, parts)
+
+    def _merge_rows(self, votes: _Votes, place: _Place) -> _Merged:
+        lists = {number: node.rows or [] for number, node in votes.items()}
+        rows = [
+            {number: row.get(index, BLANK) for index, number in enumerate(lists)}
+            for row in align(list(lists.values()))
+        ]
+        shapes = [self._agreed_shape(row) for row in rows]
+        # A row that the voters read too differently to align would lose once for each version. So
+        # rows are dropped only if the voters agree that the remaining number is enough.
+        kept = sum(shape is not BLANK for shape in shapes)
+        is_enough = {number: len(items) <= kept for number, items in lists.items()}
+        if (winner := self._winner(is_enough)) is None or not is_enough[winner]:
+            shapes = [None if shape is BLANK else shape for shape in shapes]
+        parts: dict[int, Node | _Merged] = {}
+        for shape, row in zip(shapes, rows, strict=True):
+            part = self._merge_as(shape, row, place.row(len(parts), len(rows)))
+            if part is not BLANK:
+                parts[len(parts)] = part
+        return _Merged(votes, parts)
+
+    def _dispute(self, votes: _Votes, place: _Place) -> Node:
+        groups = _groups(votes)
+        nodes = [votes[group[0]] for group in groups]
+        voters = self._tally(place, groups, is_agreed=False)
+        is_optional = any(node is BLANK for node in votes.values())
+        values = tuple(node.value for node in nodes)
+        self.disputes.append(Dispute(place.path, values, voters, is_optional))
+        if any(type(value) is str for value in values):
+            self.texts[abbreviated(path_text(place.column))] += place.share
+        return next(node for node in (*nodes, *votes.values()) if node is not BLANK)
+
+    def _tally(
+        self, place: _Place, groups: list[list[int]], *, is_agreed: bool
+    ) -> tuple[tuple[str, ...], ...]:
+        voters = tuple(tuple(self._names[number] for number in group) for group in groups)
+        self._tallies.append(FieldTally(abbreviated(path_text(place.path)), voters, is_agreed))
+        return voters
+
+    def build(self, merged: Node | _Merged, declared: OutputType | None) -> Any:
+        """Return a merged value. Without `declared`, merged records are unvalidated dicts."""
+        if isinstance(merged, Node):
+            return merged.value
+        parts = {
+            name: self.build(part, declared)
+            for name, part in merged.parts.items()
+            if part is not BLANK
+        }
+        closest = merged.votes[self.closest(list(merged.votes))]
+        if closest.rows is not None:
+            return list(parts.values())
+        own = fields_of(closest.value) or {}
+        fields = {name: own[name] for name in own if name in parts or name not in merged.parts}
+        fields |= parts
+        if declared is None or isinstance(closest.value, Mapping):
+            return fields
+        return declared.with_fields(closest.value, fields)
+
+
+def _groups(votes: _Votes) -> list[list[int]]:
+    """Return the samples that agree with each other, the largest group first."""
+    groups = defaultdict(list)
+    for number, node in votes.items():
+        groups[node.key].append(number)
+    return sorted(groups.values(), key=len, reverse=True)

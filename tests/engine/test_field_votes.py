@@ -1,0 +1,282 @@
+"""Tests of votes by field, and of answering their disputes."""
+
+from __future__ import annotations
+
+import asyncio
+import datetime as dt
+import random
+import threading
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any
+
+import pydantic
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, Vote, keys, wrap
+from agentraft_ray._values.agreement import Comparer
+from agentraft_ray._values.alignment import align
+from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.verifier import CallableVerifier
+
+TASK = Task("Read", id="run")
+
+
+@dataclass
+class Approve:
+    note: str
+
+
+@dataclass
+class Deny:
+    note: str
+
+
+class Line(pydantic.BaseModel):
+    item: str = pydantic.Field(alias="Item")
+    price: Decimal
+    day: dt.date = dt.date(2026, 1, 2)
+
+
+class Bill(pydantic.BaseModel):
+    lines: list[Line]
+    total: Decimal
+
+    @pydantic.model_validator(mode="after")
+    def check_total(self) -> Bill:
+        if self.total != sum(line.price for line in self.lines):
+            raise ValueError("the total is wrong")
+        return self
+
+
+def bill(*prices: str) -> dict[str, Any]:
+    lines = [{"Item": f"Item {at}", "price": price} for at, price in enumerate(prices)]
+    return {"lines": lines, "total": str(sum(map(Decimal, prices)))}
+
+
+def lines(*numbers: int) -> list[dict[str, Any]]:
+    return [{"item": f"Item {number}", "count": number, "price": 2 * number} for number in numbers]
+
+
+def voting(
+    *outputs: Any, kind: Any = Any, store: Any = "memory", check: Any = None, **vote: Any
+) -> Any:
+    """Return a coordinator whose voters "a", "b", ... return these outputs."""
+    by_voter = dict(zip("abcdefg", outputs, strict=False))
+
+    async def read(ctx: Any) -> Any:
+        return by_voter[ctx.voter]
+
+    read.__annotations__["return"] = kind
+    step = Step("read", read, vote=Vote(vote.pop("stages", list(by_voter)), **vote))
+    return wrap(Pipeline([step]), store=store, verifier=CallableVerifier(check or (lambda _: True)))
+
+
+async def disputed(coordinator: Any) -> dict[str, Any]:
+    assert (await coordinator.run(TASK)).status == "waiting"
+    return {one.field: one.values for one in await coordinator.disputes("run", "read")}
+
+
+async def resolved(coordinator: Any, answers: dict[str, Any]) -> Any:
+    await coordinator.resolve("run", "read", answers, by="ann")
+    result = await coordinator.resume("run")
+    assert not (await coordinator.client.audit("run")).problems
+    return result.output
+
+
+@pytest.mark.parametrize(
+    ("a", "b", "agree"),
+    [
+        (100, 100.0, True),
+        ({"x": Decimal("1.50")}, {"x": 1.5}, True),
+        ({"x": "New  York "}, {"x": "NEW YORK"}, True),
+        ({"x": 1, "y": None, "z": []}, {"x": 1, "y": " ", "w": {"v": ""}}, True),
+        (lines(1, 2), lines(2, 1), True),
+        (lines(1, 1, 2), lines(1, 2, 2), False),
+        ("Yes", "yes", False),
+        (None, [], False),
+        ({"x": [1, 2]}, {"x": [2, 1]}, False),
+        ({"x": [None, 2]}, {"x": [2]}, False),
+        ({"x": 0}, {"x": None}, False),
+        ({"x": False}, {}, False),
+        ({"x": "1"}, {"x": 1}, False),
+        ({"x": Approve("")}, {"x": Deny("")}, False),
+        (Approve("Fine"), Deny("Fine"), False),
+    ],
+)
+async def test_comparison(a: Any, b: Any, agree: bool) -> None:
+    result = await voting(a, b).run(TASK)
+    assert (result.status, result.output) == (("succeeded", a) if agree else ("waiting", None))
+
+
+async def test_fields_that_lead_by_the_margin_are_merged() -> None:
+    right = dict.fromkeys("wxyz", 1)
+    coordinator = voting(*({**right, name: 2} for name in right), margin=2)
+    assert (await coordinator.run(TASK)).output == right
+    assert not (await coordinator.client.audit("run")).problems
+    tally = (await coordinator.client.view("run")).steps_shown[0].verdict.tally
+    assert (tally.has_won, len(tally.fields)) == (True, 4)
+    assert (tally.fields[0].field, tally.fields[0].voters) == ("w", (("b", "c", "d"), ("a",)))
+
+
+async def test_plain_majority_never_ships() -> None:
+    coordinator = voting({"x": 1, "y": 1}, {"x": 2, "y": 1}, {"x": 2, "y": 1})
+    assert await disputed(coordinator) == {"x": (2, 1)}
+    with pytest.raises(AgentRaftError, match=r"Missing: \['x'\]. Not disputed: \['y'\]"):
+        await coordinator.resolve("run", "read", {"y": 1})
+    assert await resolved(coordinator, {"x": 2}) == {"x": 2, "y": 1}
+
+
+async def test_lead_of_a_whole_record_does_not_decide_its_fields() -> None:
+    outputs = [{"x": 2, "y": 2}, {"x": 2, "y": 3}, *[{"x": 1, "y": 1}] * 3]
+    assert await disputed(voting(*outputs, margin=2)) == {"x": (1, 2)}
+
+
+STAGES = [["a", "b"], ["c", "d"]]
+
+
+def xyz(*digits: str) -> list[dict[str, str]]:
+    return [dict(zip("xyz", one, strict=True)) for one in digits]
+
+
+async def test_later_stage_replaces_and_earlier_stage_fills() -> None:
+    coordinator = voting(*xyz("111", "112", "523", "513"), stages=STAGES)
+    assert [(await coordinator.run(TASK)).output] == xyz("513")
+
+
+async def test_rejected_agreement_fills_nothing() -> None:
+    outputs = xyz("111", "111", "521", "531")
+    coordinator = voting(*outputs, stages=STAGES, check=lambda it: it.output["x"] == "5")
+    assert await disputed(coordinator) == {"y": ("2", "3")}
+
+
+async def test_disputes_remain_if_the_last_stage_fails() -> None:
+    assert await disputed(voting(*xyz("111", "112"), stages=STAGES)) == {"z": ("1", "2")}
+
+
+async def test_merged_record_is_verified() -> None:
+    outputs = xyz("111", "112", "523", "533")
+    coordinator = voting(*outputs, stages=STAGES, check=lambda it: it.output in outputs)
+    assert await disputed(coordinator) == {}
+    await coordinator.approve("run", "read", overrule=True)
+    assert [(await coordinator.resume("run")).output] == xyz("513")
+
+
+async def test_merged_record_has_its_type() -> None:
+    outputs = [bill("1", "2") for _ in range(4)]
+    outputs[0]["lines"][0]["Item"] = outputs[1]["lines"][1]["Item"] = "Other"
+    outputs[2]["lines"][0]["day"] = outputs[3]["lines"][1]["day"] = "2020-01-01"
+    assert (await voting(*outputs, kind=Bill, margin=2).run(TASK)).output == Bill(**bill("1", "2"))
+
+
+async def test_merged_record_that_breaks_its_type_is_disputed() -> None:
+    coordinator = voting(
+        *(bill(*one) for one in ("2111", "1211", "1121", "1112")), kind=Bill, margin=2
+    )
+    fields = await disputed(coordinator)
+    assert "the total is wrong" in (await coordinator.result("run")).error
+    assert await resolved(coordinator, dict.fromkeys(fields, 1)) is None
+    answers = dict(zip(fields, (1, 1, 1.5, "1.5"), strict=True))
+    assert await resolved(coordinator, answers) == Bill(**bill("1", "1", "1.5", "1.5"))
+
+
+@dataclass
+class Ruling:
+    action: Approve | Deny
+    x: int = 0
+    y: int = 0
+    z: int = 0
+
+
+async def test_class_of_a_field_is_voted_on() -> None:
+    outputs = [Ruling(Approve("")), *(Ruling(Deny(""), **{name: 1}) for name in "xyz")]
+    assert (await voting(*outputs, kind=Ruling, margin=2).run(TASK)).output == Ruling(Deny(""))
+
+
+@pytest.mark.parametrize(("a", "b"), [([Approve("")], [Deny("")]), (lines(1, 2), lines(2, 1))])
+async def test_exact_key_keeps_classes_and_order(a: Any, b: Any) -> None:
+    assert list(await disputed(voting({"x": a}, {"x": b}, key=keys.fields(x=keys.exact)))) == ["x"]
+
+
+async def test_missing_line_is_one_dispute() -> None:
+    second = [{**lines(4)[0], "price": 0}, *lines(1, 5, 3)]
+    coordinator = voting({"lines": lines(1, 2, 3, 4)}, {"lines": second})
+    assert await disputed(coordinator) == {
+        "lines[1]": (None, *lines(5)),
+        "lines[2]": (*lines(2), None),
+        "lines[4].price": (8, 0),
+    }
+    answers = {"lines[1]": None, "lines[2]": lines(2)[0], "lines[4].price": 8}
+    assert await resolved(coordinator, answers) == {"lines": lines(1, 2, 3, 4)}
+
+
+async def test_outvoted_line_is_dropped() -> None:
+    coordinator = voting(lines(1, 9, 2), lines(1), lines(2, 1), lines(1, 2), margin=2)
+    assert (await coordinator.run(TASK)).output == lines(1, 2)
+
+
+@pytest.mark.parametrize("vote", [{"margin": 2}, {"stages": STAGES}])
+async def test_line_that_each_voter_reads_differently_is_not_dropped(vote: Any) -> None:
+    assert len(await disputed(voting(*(lines(1, at) for at in range(5, 9)), **vote))) == 4
+
+
+async def test_field_keys_override_the_comparison() -> None:
+    key = keys.fields(total=keys.number, summary=None, lines=keys.fields(sku=keys.exact))
+    a = {"total": "$5", "summary": "A", "city": "Oslo", "lines": [{"sku": "x", "unit": "kg"}]}
+    b = {"total": 5, "summary": "B", "city": "Rome", "lines": [{"sku": "X", "unit": "KG"}]}
+    assert list(await disputed(voting(a, b, key=key))) == ["city", "lines[0].sku"]
+
+
+@pytest.mark.parametrize("key", [keys.fields(z=None), keys.fields("x", "y")])
+async def test_uncompared_field_comes_from_the_closest_sample(key: Any) -> None:
+    coordinator = voting(*xyz("21a", "12b", "11c", "11d"), margin=2, key=key)
+    assert [(await coordinator.run(TASK)).output] == xyz("11c")
+
+
+async def test_other_keys_compare_whole_outputs() -> None:
+    coordinator = voting(*xyz("111", "112"), key=keys.exact)
+    assert await disputed(coordinator) == {}
+    with pytest.raises(AgentRaftError, match="no disputed fields"):
+        await coordinator.resolve("run", "read", {})
+
+
+async def test_count_leaves_the_loop_free_and_survives_its_coordinator() -> None:
+    seen, counting, released = list[str](), threading.Event(), threading.Event()
+
+    def slow(value: str, _: Task) -> str:
+        seen.append(value)
+        if len(seen) > 2:
+            counting.set()
+            released.wait()
+        return value
+
+    options: Any = {"key": keys.fields(x=slow), "store": InMemoryCheckpointStore()}
+    running = asyncio.create_task(voting(*xyz("111", "112"), **options).run(TASK))
+    await asyncio.to_thread(counting.wait)
+    running.cancel()
+    await asyncio.wait([running])
+    released.set()
+    coordinator = voting(stages=["a", "b"], **options)  # These voters would raise.
+    assert (await coordinator.resume("run")).status == "waiting"
+    assert [await resolved(coordinator, {"z": "3"})] == xyz("113")
+
+
+@pytest.mark.slow
+async def test_long_list_is_resolved_by_another_coordinator() -> None:
+    right, other, store = lines(*range(5_000)), lines(*range(5_000)), InMemoryCheckpointStore()
+    other[70]["price"] = -1
+    random.Random(0).shuffle(other)
+    assert await disputed(voting(right, other, store=store)) == {"[70].price": (140, -1)}
+    coordinator = voting(stages=["a", "b"], store=store)
+    assert await resolved(coordinator, {"[70].price": 140}) == right
+
+
+@given(st.lists(st.lists(st.text("12", min_size=3, max_size=3)), min_size=1, max_size=4))
+def test_alignment_keeps_every_record_and_the_first_order(digits: list[list[str]]) -> None:
+    lists = [list(map(Comparer(None).of_output, xyz(*one))) for one in digits]
+    rows = align(lists)
+    assert [row[0] for row in rows if 0 in row] == lists[0]
+    for number, records in enumerate(lists):
+        assert sorted(id(row[number]) for row in rows if number in row) == sorted(map(id, records))
