@@ -559,7 +559,8 @@ class Verifier(ABC):
         verify = vars(cls).get("verify")
         if inspect.isfunction(verify) and not getattr(verify, "is_nonblocking", False):
             cls.verify = _adapted(verify)  # type: ignore[method-assign]
-        if verify is not None and "verify_now" not in vars(cls):
+        inherits_shortcut = "verify_now" not in vars(cls) and cls.verify_now != Verifier.verify_now
+        if verify is not None and inherits_shortcut:
             # An inherited shortcut would bypass the new `verify`.
             cls.verify_now = Verifier.verify_now  # type: ignore[method-assign]
 
