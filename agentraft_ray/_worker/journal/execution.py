@@ -546,7 +546,13 @@ class Execution:
         self._queue.append(write)
         if self._writer is None:
             self._writer = self.host.loop.create_task(self._write_queue(self.recorder))
+            self._writer.add_done_callback(self._close_if_cancelled)
         return write
+
+    def _close_if_cancelled(self, writer: asyncio.Task[None]) -> None:
+        """End the execution when its event loop shuts down, because no write will be answered."""
+        if writer.cancelled():
+            self.close()
 
     async def _write_queue(self, recorder: Recorder) -> None:
         """Send the queued requests to the run's owner, one message at a time.
