@@ -271,6 +271,10 @@ class Step:
             return vars(self.fn)["prompt_output"] is not str
         return bool(self.vote) and bare(OutputType(self.fn).annotation) not in (str, Any, object)
 
+    def __getstate__(self) -> dict[str, Any]:
+        """Omit the cached property, because a cluster identifies a pipeline by its pickled form."""
+        return {name: value for name, value in vars(self).items() if name != "is_typed"}
+
     def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
         """Call the step's function directly, without verifying its output."""
         return self.fn(cast("Any", ctx))  # both annotations name the same class
