@@ -513,7 +513,9 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "call_timeout_s": ShownBy(
             "providers/test_faults.py", "test_slow_response_is_a_timeout_fault"
         ),
-        "connect_timeout_s": here("test_provider_limits_reach_the_request"),
+        "connect_timeout_s": ShownBy(
+            "providers/test_transport.py", "test_timeout_is_harmless_only_before_the_request"
+        ),
         "thinking_tokens": here("test_provider_limits_reach_the_request"),
         "failure_threshold": PROVIDER_BREAKER,
         "cooldown_s": PROVIDER_BREAKER,

@@ -130,23 +130,16 @@ async def test_refused_connection_is_harmless(provider: str) -> None:
     assert outage == Outage(FaultKind.CONNECTION, is_harmless=True, endpoint=address)
 
 
-@pytest.mark.parametrize(
-    ("scheme", "limit", "kind", "is_harmless"),
-    [
-        ("https", "connect_timeout_s", FaultKind.CONNECTION, True),
-        ("http", "call_timeout_s", FaultKind.TIMEOUT, False),
-    ],
-)
 @pytest.mark.slow
-async def test_timeout_is_harmless_only_before_the_request(
-    provider: str, scheme: str, limit: str, kind: FaultKind, is_harmless: bool
-) -> None:
+async def test_timeout_is_harmless_only_before_the_request(provider: str) -> None:
     async def stay_silent(reader: asyncio.StreamReader, _: asyncio.StreamWriter) -> None:
         await reader.read()
 
     async with listening(stay_silent) as address:
-        outage = await outage_at(provider, f"{scheme}://{address}", **{limit: 2.0})
-    assert outage == Outage(kind, is_harmless, address)
+        handshake = await outage_at(provider, f"https://{address}", connect_timeout_s=0.2)
+        reply = await outage_at(provider, f"http://{address}", call_timeout_s=2.0)
+    assert handshake == Outage(FaultKind.CONNECTION, is_harmless=True, endpoint=address)
+    assert reply == Outage(FaultKind.TIMEOUT, is_harmless=False, endpoint=address)
 
 
 async def test_default_transport_serves_what_aiohttp_cannot(
