@@ -121,6 +121,16 @@ class OutputType:
                 flaws=flaws,
             ) from None
 
+    def check_schema(self, value: Any) -> None:
+        """Raise OutputMismatch if a value violates the JSON Schema of a prompt.
+
+        The annotation has only the schema's types, and the prompt checks only its own replies.
+        """
+        schema_problem = getattr(self._fn, "schema_problem", None)
+        if schema_problem is not None and (problem := schema_problem(value)):
+            wanted = format_annotation(self.annotation)
+            raise OutputMismatch(problem, step=self.step, type=wanted, flaws=(problem,))
+
     def with_fields(self, record: Any, fields: dict[str, Any]) -> Any:
         """Return an instance of a record's class with these fields, which the class validates.
 

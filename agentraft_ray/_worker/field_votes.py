@@ -70,6 +70,7 @@ def _count(
         try:
             data = step.output_type.encode(merger.build(merged, step.output_type))
             output = step.output_type.decode(data, is_new=True)
+            step.output_type.check_schema(output)
         except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
             problem = _problem("the agreed fields do not form a valid output", error)
         else:

@@ -15,10 +15,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, Vote, keys, wrap
+from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, Vote, keys, llm, wrap
 from agentraft_ray._values.agreement import Comparer
 from agentraft_ray._values.alignment import align
 from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
 
 TASK = Task("Read", id="run")
@@ -280,3 +281,18 @@ def test_alignment_keeps_every_record_and_the_first_order(digits: list[list[str]
     assert [row[0] for row in rows if 0 in row] == lists[0]
     for number, records in enumerate(lists):
         assert sorted(id(row[number]) for row in rows if number in row) == sorted(map(id, records))
+
+
+async def test_json_schema_applies_to_merged_records_and_answers() -> None:
+    fields = {name: {"enum": ["1", "2"]} for name in "xyz"}
+    schema = {"type": "object", "properties": fields, "not": {"enum": xyz("111")}}
+    replies = dict(zip("abcd", xyz("211", "121", "112", "111"), strict=True))
+    replies["d"] |= {"w": "1"}
+    async with ModelServer(lambda request: Reply(verdict=replies[request.model])) as server:
+        read = llm("{goal}", output=schema, base_url=server.base_url("openai"))
+        vote = Vote([f"openai:{name}" for name in replies], margin=2)
+        async with wrap(Step("read", read, vote=vote), store="memory") as coordinator:
+            assert set(await disputed(coordinator)) == set("wxyz")
+            answers = {"w": None, "x": "1", "y": "1"}
+            assert await resolved(coordinator, answers | {"z": "typo"}) is None
+            assert [await resolved(coordinator, answers | {"z": "2"})] == xyz("112")

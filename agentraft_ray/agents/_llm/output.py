@@ -52,6 +52,13 @@ class OutputFormat:
             "" if plain.schema == full.schema else json.dumps(plain.schema),
         )
 
+    def schema_problem(self, data: Any) -> str:
+        """Return the reason why data violates the JSON Schema, or ""."""
+        if self._verifier is None:
+            return ""
+        verdict = self._verifier.rejection_of(data, may_be_empty=True, is_parsed=True)
+        return "" if verdict is None else verdict.reasoning
+
     def parse(self, reply: str, prompt: str) -> Any:
         """Return a reply's data, which the runtime converts to the type. Raises OutputRejected."""
         answer = without_reasoning(

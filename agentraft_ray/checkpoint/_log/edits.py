@@ -72,6 +72,7 @@ def typed_edit(command: CommandReceived, declared: OutputType, max_bytes: int) -
         written = _parse_as(declared, command.data, command.value)
         data = declared.encode(declared.validate(written, "the edit"))
         old, new = (json_value(decode_output(one)) for one in (command.data, data))
+        declared.check_schema(new)
         if len(data) > max_bytes:
             problem = f"the edit must be at most {max_bytes:,} bytes, got {len(data):,}"
         elif not _survives_editing(command.data, declared):
