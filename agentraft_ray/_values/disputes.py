@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
+
+import msgspec
 
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import equality_digest
@@ -71,7 +74,16 @@ class Draft(NamedTuple):
             if answer is None and dispute.is_optional:
                 del parent[name]
             else:
+                answer = _parsed(answer, dispute.values)
                 # Prefer a voter's form of the value, such as a Decimal for a float.
                 key = equality_digest(answer)
                 equal = (value for value in dispute.values if equality_digest(value) == key)
                 parent[name] = next(equal, answer)
+
+
+def _parsed(answer: Any, values: Sequence[Any]) -> Any:
+    """Read a text as a number or boolean if the voters gave only such values."""
+    if isinstance(answer, str) and all(isinstance(value, int | float | None) for value in values):
+        with suppress(msgspec.DecodeError):
+            return msgspec.json.decode(answer.lower(), type=bool | int | float)
+    return answer

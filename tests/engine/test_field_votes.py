@@ -296,3 +296,18 @@ async def test_json_schema_applies_to_merged_records_and_answers() -> None:
             answers = {"w": None, "x": "1", "y": "1"}
             assert await resolved(coordinator, answers | {"z": "typo"}) is None
             assert [await resolved(coordinator, answers | {"z": "2"})] == xyz("112")
+
+
+@pytest.mark.parametrize(
+    ("values", "text", "wanted"),
+    [
+        ((5.5, 7), "5.50", 5.5),
+        ((5, None), " 6 ", 6),
+        ((True, False), "False", False),
+        (("5", "7"), "6", "6"),
+    ],
+)
+async def test_answer_as_text_has_the_voters_type(values: Any, text: str, wanted: Any) -> None:
+    coordinator = voting(*({"x": value} for value in values))
+    await disputed(coordinator)
+    assert await resolved(coordinator, {"x": text}) == {"x": wanted}
