@@ -189,6 +189,7 @@ def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
 def propose_again(run: Run, attempt: Attempt) -> None:
     """Begin a new wait for the waiting output."""
     run.persist(_proposal(run, attempt, attempt.certificate))
+    _await_approval(run, attempt)
 
 
 def verify_replacement(run: Run, attempt: Attempt, output: Payload, sample: int) -> None:
@@ -517,6 +518,8 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
     finding = remarks.reasoning or ("" if is_generic else remarks.hint)
     if certificate.is_disagreement:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
+        if edit := run.state.invalid_edits.get(certificate.step):
+            remarks_text += f"; invalid edit: {edit.problem}"
     elif certificate.kind == "reject" and certificate.step in run.state.edits:
         summary, remarks_text = f"{certificate.verifier} rejected the edit", finding
     elif certificate.kind == "reject" and certificate.tally is not None and not certificate.cached:

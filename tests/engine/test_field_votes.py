@@ -311,3 +311,10 @@ async def test_answer_as_text_has_the_voters_type(values: Any, text: str, wanted
     coordinator = voting(*({"x": value} for value in values))
     await disputed(coordinator)
     assert await resolved(coordinator, {"x": text}) == {"x": wanted}
+
+
+async def test_wait_names_an_invalid_answer() -> None:
+    coordinator = voting({"x": 1}, {"x": 2}, kind=dict[str, int])
+    await disputed(coordinator)
+    await coordinator.resolve("run", "read", {"x": "1,5"})
+    assert "invalid edit" in str((await coordinator.resume("run")).error)
