@@ -142,3 +142,12 @@ async def test_retry_after_a_move_repeats_no_effect(tmp_path: Path) -> None:
         batch = batch_of(coordinator, old.rename(tmp_path / "new"))
         assert (await batch.run()).failed == 1
         assert (await batch.retry()).succeeded == len(sent) == 1
+
+
+async def test_row_without_its_file_fails_before_the_request(server: ModelServer) -> None:
+    async with reader(server) as coordinator:
+        batch = batch_of(coordinator, [{"file": None}, {"file": File(b"one")}])
+        await batch.run()
+        (row,) = await batch.rows(status="failed")
+    assert "null for {file}" in row.reason
+    assert [request.user for request in server.requests] == ["Read one"]

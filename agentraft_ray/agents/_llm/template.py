@@ -43,11 +43,21 @@ def render(template: str, ctx: StepContext) -> list[str | File]:
         parts.append(template[end : found.start()])
         end = found.end()
         value = found[0][1:] if found[1] else decode_output(encode_output(_value_of(found[3], ctx)))
+        if value is None:
+            _require_an_input(template, ctx)
         if isinstance(value, FILE_TYPES):
             parts.append(as_file(value))
         else:
             parts.append(written(value, found[3], nested))
     return [*parts, template[end:], *(it for part in labelled(nested) for it in ("\n", part))]
+
+
+def _require_an_input(template: str, ctx: StepContext) -> None:
+    """Reject a prompt whose inputs are all null, because the model would invent an answer."""
+    names, inputs = sorted(names_in(template)), ctx.task.inputs
+    if all(name in inputs and inputs[name] is None for name in names):
+        listed = ", ".join(f"{{{name}}}" for name in names)
+        raise NonRetryableError(f"the prompt must have an input, got null for {listed}.")
 
 
 def _value_of(placeholder: str, ctx: StepContext) -> Any:
