@@ -206,7 +206,9 @@ class Planner:
 
     def _count_risks(self, old: Entry, new: Entry, row: InputRow | None) -> None:
         risks, will_run = self._risks, new.has_run and new.status not in FINISHED
-        risks["renewed"] += new.redo is not None and old.is_stale(self._request.version)
+        # A row that is gone leaves the table of results, so its version mixes with no other.
+        is_superseded = new.redo is not None or (new.is_gone and not will_run)
+        risks["superseded"] += is_superseded and old.is_stale(self._request.version)
         risks["starting"] += new.redo is not None and old.redo is None
         if old.is_gone or not (old.has_run or old.status == "pending"):
             return
@@ -237,7 +239,9 @@ class Planner:
                 "another batch name"
             )
         elif self._mixes():
-            stops |= mixing(head, request.version, head.stale(request.version) - risks["renewed"])
+            stops |= mixing(
+                head, request.version, head.stale(request.version) - risks["superseded"]
+            )
         if 2 * risks["lost"] > risks["known"]:
             stops["partial_input"] = (
                 f"The input lacks {risks['lost']:,} of the {risks['known']:,} known rows. Check "

@@ -8,7 +8,17 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Coordinator, File, Pipeline, Step, StepContext, Vote, llm, wrap
+from agentraft_ray import (
+    Coordinator,
+    File,
+    InMemoryCheckpointStore,
+    Pipeline,
+    Step,
+    StepContext,
+    Vote,
+    llm,
+    wrap,
+)
 from agentraft_ray._util.locations import open_location
 from agentraft_ray.batch._export import Origin, check_destination
 from agentraft_ray.batch._sources import open_source
@@ -151,3 +161,20 @@ async def test_row_without_its_file_fails_before_the_request(server: ModelServer
         (row,) = await batch.rows(status="failed")
     assert "null for {file}" in row.reason
     assert [request.user for request in server.requests] == ["Read one"]
+
+
+async def test_deleted_file_does_not_block_a_new_version(
+    server: ModelServer, tmp_path: Path
+) -> None:
+    folder(tmp_path, {f"{name}.txt": name.encode() for name in "abc"})
+    store = InMemoryCheckpointStore()
+    read = llm("Read {file}", model="openai:a", base_url=server.base_url("openai"))
+    async with wrap(Step("read", read), store=store) as coordinator:
+        await batch_of(coordinator, tmp_path).run()
+    (tmp_path / "a.txt").rename(tmp_path / "d.txt")
+    async with wrap(Step("read", read, version="2"), store=store) as coordinator:
+        batch = batch_of(coordinator, tmp_path)
+        assert "mixed_versions" in (await batch.plan()).stops
+        await batch.retry(stale=True)
+        await batch.run()
+    assert sorted(it.user for it in server.requests[3:]) == ["Read a", "Read b", "Read c"]
