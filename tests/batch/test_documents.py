@@ -178,3 +178,12 @@ async def test_deleted_file_does_not_block_a_new_version(
         await batch.retry(stale=True)
         await batch.run()
     assert sorted(it.user for it in server.requests[3:]) == ["Read a", "Read b", "Read c"]
+
+
+async def test_path_in_place_of_a_file_is_reported(
+    server: ModelServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    read = llm("Read {scan_path}", model="openai:a", base_url=server.base_url("openai"))
+    async with wrap(Step("read", read), store="memory") as coordinator:
+        await batch_of(coordinator, [{"scan_path": "a.PDF"}, {"scan_path": Path("b.jpg")}]).run()
+    assert caplog.text.count("{scan_path} is only the name of a file") == 1

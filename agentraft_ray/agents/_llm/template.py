@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from pathlib import PurePath
 from typing import Any
 
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.file import FILE_TYPES, File, as_file
+from agentraft_ray._values.media_types import type_by_name
 from agentraft_ray.agents._prompts import labelled, written
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
 # Braces around quotes or line breaks are text, so examples in JSON need no escapes.
 _PLACEHOLDER = re.compile(r"""(\\)?\{(\{)? *(\w[^{}"\n]*?) *\}(?(2)\})""")
+_SUFFIX_CHARS = 6
 
 
 def check_template(template: str) -> None:
@@ -49,7 +53,18 @@ def render(template: str, ctx: StepContext) -> list[str | File]:
             parts.append(as_file(value))
         else:
             parts.append(written(value, found[3], nested))
+            _warn_about_path(value, found[3])
     return [*parts, template[end:], *(it for part in labelled(nested) for it in ("\n", part))]
+
+
+def _warn_about_path(value: object, placeholder: str) -> None:
+    end = str(value)[-_SUFFIX_CHARS:] if isinstance(value, str | PurePath) else ""
+    if "." in end[:-1] and type_by_name(end):
+        warn_once(
+            "The prompt's {%s} is only the name of a file. To send its content, pass a folder or "
+            "File(path).",
+            placeholder,
+        )
 
 
 def _require_an_input(template: str, ctx: StepContext) -> None:
