@@ -183,7 +183,7 @@ def _parse_openai(
         "openai",
         body["model"],
         by_role.get("system", ""),
-        by_role["user"],
+        _text(by_role["user"] or ""),
         mechanism,
         body,
         headers,

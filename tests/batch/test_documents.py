@@ -187,3 +187,9 @@ async def test_path_in_place_of_a_file_is_reported(
     async with wrap(Step("read", read), store="memory") as coordinator:
         await batch_of(coordinator, [{"scan_path": "a.PDF"}, {"scan_path": Path("b.jpg")}]).run()
     assert caplog.text.count("{scan_path} is only the name of a file") == 1
+
+
+async def test_model_server_reports_the_text_beside_an_image(server: ModelServer) -> None:
+    async with reader(server) as coordinator:
+        await batch_of(coordinator, [{"file": picture("red", kind="JPEG")}]).run()
+    assert [request.user for request in server.requests] == ["Read "]
