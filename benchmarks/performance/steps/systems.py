@@ -122,7 +122,8 @@ def _accepts(port: int) -> bool:
 @contextmanager
 def postgres(directory: Path) -> Iterator[tuple[str, str]]:
     """Run Postgres on a unix socket in `directory`, and yield its URL and description."""
-    user = {"user": "nobody"} if os.geteuid() == 0 else {}  # Postgres does not run as root
+    # Postgres does not run as root.
+    user: dict[str, Any] = {"user": "nobody"} if os.geteuid() == 0 else {}
     if user:
         shutil.chown(directory, "nobody")
     program, data = find_program("postgres"), directory / "data"
@@ -135,7 +136,7 @@ def postgres(directory: Path) -> Iterator[tuple[str, str]]:
         "--locale=C",
         "--no-sync",
     ]
-    subprocess.run(initdb, cwd=directory, stdout=subprocess.DEVNULL, check=True, **user)  # type: ignore[call-overload]  # noqa: S603
+    subprocess.run(initdb, cwd=directory, stdout=subprocess.DEVNULL, check=True, **user)  # noqa: S603
     settings = [
         "--listen_addresses=",
         f"--unix_socket_directories={directory}",
