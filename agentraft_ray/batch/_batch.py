@@ -483,7 +483,7 @@ class AsyncBatch:
         async def run(table: BatchTable) -> pa.Table:
             layout, placed = await self._process(table, rows, checked_risks(allow), known, job)
             head = await table.head()
-            columns = ResultColumns(head.columns, bookkeeping=bookkeeping)
+            columns = ResultColumns(head.columns, version=head.version, bookkeeping=bookkeeping)
             entries = await entries_of_block(table, head, placed, job)
             found = [await self._row(table, entry) for entry in entries]
             if isinstance(rows, arrow().Table):
@@ -884,7 +884,9 @@ class AsyncBatch:
         """Return the results beside the inputs that the store holds."""
         head, layout = await table.head(), await Layout.read(table)
         included = Included(self._client, head.settings, layout, view.inputs, view.steps)
-        columns = ResultColumns(head.columns, view.steps, bookkeeping=view.bookkeeping)
+        columns = ResultColumns(
+            head.columns, view.steps, version=head.version, bookkeeping=view.bookkeeping
+        )
         results = ResultTable(self._client.logs.cipher, layout, columns, view.inputs)
 
         async def read(entry: Entry) -> TableRow:
@@ -910,7 +912,9 @@ class AsyncBatch:
         # Leave out the columns that the user has added since, which may be these results.
         source: Any = with_columns(self._source, layout.kinds) if layout.kinds else self._source
         included = Included(self._client, head.settings, layout, (), view.steps)
-        columns = ResultColumns(head.columns, view.steps, bookkeeping=view.bookkeeping)
+        columns = ResultColumns(
+            head.columns, view.steps, version=head.version, bookkeeping=view.bookkeeping
+        )
         version = await self._version_for(table, view.filters)
         selection = await self._selection(
             table, view.filters, ROW_STATUSES, version, requires_ids=False

@@ -73,6 +73,7 @@ _BOOKKEEPING = {
     "pipeline_version": "text",
 }
 _OUTDATED = "The output is outdated, because the row's input has changed or it was run again."
+_STALE = "The output is from another version of the pipeline. Retry the stale rows."
 _MISFIT = "The output does not fit its columns. rows() returns all of it."
 
 
@@ -171,11 +172,18 @@ class ResultColumns:
 
     Args:
         outputs: The output columns of the batch, from `merged`.
+        version: The pipeline version that last ran the batch.
     """
 
     def __init__(
-        self, outputs: Mapping[str, str], steps: Sequence[str] = (), *, bookkeeping: bool = False
+        self,
+        outputs: Mapping[str, str],
+        steps: Sequence[str] = (),
+        *,
+        version: str = "",
+        bookkeeping: bool = False,
     ) -> None:
+        self._version = version
         self._fields = {name: kind for name, kind in outputs.items() if name != _OUTPUT}
         self._whole, self._has_bookkeeping = outputs.get(_OUTPUT, "json"), bookkeeping
         # A key is the prefix that the column gets if its name is taken, and that name.
@@ -230,6 +238,8 @@ class ResultColumns:
             fields = dict(zip(self._fields, output, strict=False))
         cells = {name: _converted(fields.get(name), kind) for name, kind in kinds.items()}
         notes = [row.reason, _OUTDATED if row.outdated else ""]
+        if row.status == "succeeded" and row.pipeline_version not in (None, self._version):
+            notes.append(_STALE)
         if any(value is not None and cells.get(name) is None for name, value in fields.items()):
             notes.append(_MISFIT)
         reason = " ".join(filter(None, notes)) or None

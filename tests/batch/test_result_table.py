@@ -16,7 +16,7 @@ import pyarrow.parquet as pq
 import pytest
 from pandas.testing import assert_frame_equal
 
-from agentraft_ray import Coordinator, File, Step, StepContext, Task
+from agentraft_ray import Coordinator, File, InMemoryCheckpointStore, Step, StepContext, Task, wrap
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import InvalidConfig
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
@@ -180,3 +180,16 @@ async def test_file_is_shown_at_its_latest_location(
         table = await batch.to_pandas()
         assert table["scan"].to_dict() == {5: paths[0], 6: paths[1]}
         assert list(table["status"]) == ["succeeded", "failed"]
+
+
+def test_output_of_an_earlier_version_is_marked_until_it_is_retried() -> None:
+    def reasons(version: str, *, retries: bool = False) -> list[str | None]:
+        with wrap(Step("greet", lambda _: "Hello.", version=version), store=store) as coordinator:
+            batch = coordinator.batch([{"id": 1}], name="greetings", goal="Greet")
+            batch.retry(stale=True) if retries else batch.run()
+            return batch.to_arrow()["reason"].to_pylist()
+
+    store = InMemoryCheckpointStore()
+    assert reasons("1") == [None]
+    assert "another version" in reasons("2")[0]
+    assert reasons("2", retries=True) == [None]
