@@ -26,7 +26,7 @@ def test_guide_extracts_csv_to_parquet(llama_cpp: str, tmp_path: Path) -> None:
     rows = pq.read_table(tmp_path / "addresses.parquet").to_pylist()
     # The model is too small to be right reliably, but the server enforces the form.
     assert [(row["status"], type(row["city"])) for row in rows] == [("succeeded", str)] * 2
-    assert all(row["tokens"] > 0 for row in rows)
+    assert [row["text"] for row in rows] == ["28195 Bremen", "75001 Paris"]
 
 
 async def test_prompt_that_ollama_truncates_is_not_answered(ollama: str) -> None:
