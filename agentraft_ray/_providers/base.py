@@ -130,7 +130,7 @@ class ProviderConfig:
 
     @property
     def needs_keepalive(self) -> bool:
-        """Whether a reply may take so long that it needs the TCP keepalive of Anthropic's SDK."""
+        """True if requests need TCP keepalive, which applies to long replies from Anthropic."""
         return self.provider == "anthropic" and self.max_tokens > _MAX_QUICK_TOKENS
 
     def output_token_limit(self, traits: ModelTraits) -> int:

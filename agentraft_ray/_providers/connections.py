@@ -55,8 +55,8 @@ class ProviderConnections:
         self.engines = engines
         self.endpoints: dict[str, Endpoint] = {}
         # The request options by endpoint, without those that its server has rejected.
-        self.files = defaultdict[str, FileLoader](FileLoader)  # by `traits_key`
         self.traits: dict[str, ModelTraits] = {}
+        self.files = defaultdict[str, FileLoader](FileLoader)  # by `traits_key`
         self._guard = guard
         self._own = LocalGuard()
         self._clients: dict[Hashable, asyncio.Future[ProviderClient]] = {}

@@ -647,7 +647,7 @@ class _QuestionCall(StepCall):
 class _ApprovalCall(_QuestionCall):
     """A request to approve a tool call. A refusal is traced and counted like a blocked call.
 
-    The answer does not count as the user's text, so it is no consent to another call.
+    The answer does not count as the user's text, so it does not authorize another call.
     """
 
     def __init__(self, call: TraceSpec, gate: Gate, *arguments: Any) -> None:

@@ -35,7 +35,7 @@ from agentraft_ray.pipeline import StepContext
 _Parts = Sequence[str | File]
 Prompt = str | Callable[[StepContext], str | _Parts | Awaitable[str | _Parts]]
 
-_MAX_CONNECTIONS = 1_000  # The batch's concurrency and the rate limits are the real limits.
+_MAX_CONNECTIONS = 1_000  # The limit on the threads and connections of a Bedrock client.
 _MAX_PREPARED = 256
 
 
