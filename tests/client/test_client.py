@@ -760,3 +760,18 @@ async def test_slow_score_scan_returns_partial_counts(
     scores, is_complete = await client.scores.current(10)
     assert (len(scores), is_complete) == (1, True)
     await client.close()
+
+
+async def test_run_that_starts_while_it_is_read_is_not_corrupted() -> None:
+    class Store(InMemoryCheckpointStore):
+        is_first_read = True
+
+        async def read(self, run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
+            found = await super().read(run_id, start, count)
+            if self.is_first_read:
+                self.is_first_read = False
+                await coordinator.run(Task("it", id=run_id))
+            return found
+
+    async with wrap(GRAPH, store=Store()) as coordinator:
+        assert (await coordinator.result("new")).status == "waiting"

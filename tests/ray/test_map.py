@@ -143,7 +143,6 @@ async def test_run_approved_during_map_yields_final_result(
             while not await is_waiting(run_id):
                 await asyncio.sleep(0.02)
         await coordinator.approve("decided-2000", "pay", by="ann", overrule=True)
-        go.touch()
 
     async def is_waiting(run_id: str) -> bool:
         with contextlib.suppress(RunNotFound):
@@ -151,6 +150,7 @@ async def test_run_approved_during_map_yields_final_result(
         return False
 
     deciding = asyncio.create_task(decide())
+    deciding.add_done_callback(lambda _: go.touch())  # Also after an error, which would be hidden.
     found = {result.run_id: result.status async for result in coordinator.map(tasks)}
     await deciding
     assert found == {

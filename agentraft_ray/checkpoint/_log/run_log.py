@@ -418,6 +418,10 @@ class RunLogs:
         state = RunState(run_id)
         while True:
             batch = await self.store.read(run_id, state.index, MAX_READ_RECORDS)
+            if not batch and not state.index:
+                # An empty log is damaged only if the run existed before the read.
+                await self.meta(run_id)
+                batch = await self.store.read(run_id, 0, MAX_READ_RECORDS)
             for stored in batch:
                 record = decode_record(self.cipher.decrypt(run_id, state.index, stored, state.head))
                 if before is not None:
