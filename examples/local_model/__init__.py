@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-NAME = "SmolLM2-360M-Instruct"
+NAME = "granite-4.0-350m"
 
 
 class Unavailable(Exception):

@@ -20,7 +20,8 @@ _MAX_REPLY_TOKENS = 48
 _MAX_BATCH = 8
 _BATCH_WAIT_S = 0.5
 _LANES = 2
-_END = "<|im_end|>"
+_ROLE = "<|start_of_role|>{}<|end_of_role|>"
+_END = "<|end_of_text|>"
 
 Tokens = tuple[str, ...]
 
@@ -42,11 +43,11 @@ class Model:
 
     async def complete(self, body: dict[str, Any]) -> dict[str, Any]:
         *earlier, last = (
-            f"<|im_start|>{m['role']}\n{m['content']}{_END}\n" for m in body["messages"]
+            f"{_ROLE.format(m['role'])}{m['content']}{_END}\n" for m in body["messages"]
         )
         opening = _opening(body)
         shared = self._tokens("".join(earlier))
-        prompt = self._tokens(f"{last}<|im_start|>assistant\n{opening}")
+        prompt = self._tokens(last + _ROLE.format("assistant") + opening)
         prompts, batch = self._open.get(shared, ([], None))
         if batch is None or len(prompts) == _MAX_BATCH:
             prompts = []

@@ -20,8 +20,8 @@ from numpy.typing import NDArray
 
 from examples.local_model import NAME, Unavailable
 
-REPOSITORY = f"HuggingFaceTB/{NAME}"
-REVISION = "a10cc1512eabd3dde888204e902eca88bddb4951"
+REPOSITORY = f"ibm-granite/{NAME}"
+REVISION = "bd8a1497065c0d6ba1ef19af6b0d2b14bacf71c2"
 STALL_S = 30.0
 MEMORY_GB = 5.0  # for the model and the Ray cluster
 DISK_GB = 1.3
@@ -32,13 +32,13 @@ def prepare() -> Path:
     _require("free memory", MEMORY_GB, _free_memory())
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "agentraft"
     folder = cache / f"{NAME}-{REVISION[:8]}"
-    with FileLock(folder.with_suffix(".lock")):
+    with FileLock(f"{folder}.lock"):
         if not folder.exists():
-            print(f"Downloading {REPOSITORY} (0.73 GB, first run only) ...", file=sys.stderr)
+            print(f"Downloading {REPOSITORY} (0.71 GB, first run only) ...", file=sys.stderr)
             for path in (cache, Path(constants.HF_HUB_CACHE)):
                 path.mkdir(parents=True, exist_ok=True)
                 _require(f"free disk space in {path}", DISK_GB, shutil.disk_usage(path).free)
-            source, partial = _download(), folder.with_suffix(".partial")
+            source, partial = _download(), Path(f"{folder}.partial")
             print(f"Converting it to 8 bits in {folder} ...", file=sys.stderr)
             partial.mkdir(exist_ok=True)
             _convert(source, partial)
@@ -86,6 +86,7 @@ def _download() -> Path:
 
 
 def _convert(source: Path, target: Path) -> None:
+    """Write the model as a Llama, by folding Granite's four multipliers into its weights."""
     config = json.loads((source / "config.json").read_bytes())
     data = np.memmap(source / "model.safetensors", mode="r")
     start = 8 + int.from_bytes(bytes(data[:8]), "little")
@@ -109,24 +110,28 @@ def _convert(source: Path, target: Path) -> None:
         rotary_base=config["rope_theta"],
     )
     spec.decoder.scale_embeddings = False
-    spec.decoder.embeddings.weight = tensor("embed_tokens")
-    spec.decoder.projection.weight = tensor("embed_tokens")
+    spec.decoder.embeddings.weight = tensor("embed_tokens") * config["embedding_multiplier"]
+    spec.decoder.projection.weight = tensor("embed_tokens") / config["logits_scaling"]
     spec.decoder.layer_norm.gamma = tensor("norm")
+    residual = config["residual_multiplier"]
+    # The runtime divides attention scores by the root of the head size.
+    head_size = config["hidden_size"] / config["num_attention_heads"]
+    query_scale = config["attention_multiplier"] * head_size**0.5
     for number, layer in enumerate(spec.decoder.layer):
         attention, prefix = layer.self_attention, f"layers.{number}"
         attention.layer_norm.gamma = tensor(f"{prefix}.input_layernorm")
-        attention.linear[0].weight = np.concatenate(
-            [tensor(f"{prefix}.self_attn.{part}_proj") for part in "qkv"]
-        )
-        attention.linear[1].weight = tensor(f"{prefix}.self_attn.o_proj")
+        query, key, value = (tensor(f"{prefix}.self_attn.{part}_proj") for part in "qkv")
+        attention.linear[0].weight = np.concatenate([query * query_scale, key, value])
+        attention.linear[1].weight = tensor(f"{prefix}.self_attn.o_proj") * residual
         layer.ffn.layer_norm.gamma = tensor(f"{prefix}.post_attention_layernorm")
-        layer.ffn.linear_0.weight = tensor(f"{prefix}.mlp.gate_proj")
-        layer.ffn.linear_0_noact.weight = tensor(f"{prefix}.mlp.up_proj")
-        layer.ffn.linear_1.weight = tensor(f"{prefix}.mlp.down_proj")
+        gate, up = np.split(tensor(f"{prefix}.shared_mlp.input_linear"), 2)
+        layer.ffn.linear_0.weight, layer.ffn.linear_0_noact.weight = gate, up
+        layer.ffn.linear_1.weight = tensor(f"{prefix}.shared_mlp.output_linear") * residual
     ids = json.loads((source / "tokenizer.json").read_bytes())["model"]["vocab"]
     tokens = sorted(ids, key=ids.get)
     spec.register_vocabulary(tokens)
-    spec.config.unk_token, spec.config.bos_token, spec.config.eos_token = tokens[:3]
+    end = tokens[config["eos_token_id"]]
+    spec.config.unk_token = spec.config.bos_token = spec.config.eos_token = end
     spec.config.layer_norm_epsilon = config["rms_norm_eps"]
     spec.validate()
     spec.optimize(quantization="int8")
