@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-import uuid
-from functools import partial
+from dataclasses import replace
 from pathlib import Path
-from typing import cast
+from typing import cast, get_args
 
 import click
 
@@ -23,43 +21,37 @@ from agentraft_ray._cli.output import (
     item_id,
 )
 from agentraft_ray._cli.review_csv import (
-    choices,
     decision_of,
+    disputes_text,
     export_items,
     import_decisions,
+    text_of,
+    wait_of,
 )
 from agentraft_ray._cli.serve import run_monitor
 from agentraft_ray._cli.transcript import highlighted
 from agentraft_ray._protocol.records import WaitCause, abbreviated
+from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
-from agentraft_ray._util.blocking import user_threads
-from agentraft_ray._util.periodic import repeat
 from agentraft_ray.batch import AsyncBatch, RowFilter
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
-from agentraft_ray.client._review_inbox import CAUSES, CLAIM_S, MAX_PAGE_ENTRIES
-from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
+from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES
 
 __all__ = ["review"]
 
-_KEYS = {
-    "a": "approve",
-    "O": "overrule",
-    "d": "deny",
-    "e": "edit",
-    "p": "pick",
-    "t": "answer",
-    "r": "release",
-}
 _FILE = click.Path(dir_okay=False, path_type=Path)
 
 
 @click.command()
 @click.argument("item", required=False)
 @click.argument(
-    "choice", required=False, metavar="[DECISION]", type=click.Choice([*_KEYS.values()])
+    "choice", required=False, metavar="[DECISION]", type=click.Choice(get_args(DecisionKind))
 )
-@click.argument("value", default="")
+@click.argument("value", required=False)
+@click.option(
+    "--field", "fields", multiple=True, metavar="NAME=VALUE", help="The correct value of a field."
+)
 @click.option("--step", help="The step of ITEM or --all, if several are waiting.")
 @click.option(
     "--cause",
@@ -71,24 +63,24 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.option(
     "--all",
     "bulk",
-    type=click.Choice(["approve", "overrule", "deny"]),
+    type=click.Choice(["accept", "reject"]),
     help="Decide all waiting outputs and step starts of --batch, without showing them.",
 )
 @click.option("--row", "rows", multiple=True, metavar="ID", help="Restrict --all to these rows.")
 @click.option("--web", is_flag=True, help="Review in the monitor, which also shows runs.")
 @click.option("--port", type=click.IntRange(0, 65_535), help="The monitor's port (default: any).")
 @click.option("--no-open", is_flag=True, help="Only print the monitor's link.")
-@click.option("--list", "lists", is_flag=True, help="List the first 100 items.")
 @click.option("--export", "target", type=_FILE, help="Write the items to a new CSV file.")
 @click.option("--import", "source", type=_FILE, help="Apply the decisions in such a file.")
-@click.option("--note", default="", help="A comment on DECISION, or the hint after a denial.")
+@click.option("--note", default="", help="The reason for DECISION, or the hint for the retry.")
 @by_option
 @json_option
 @store_options
 def review(
     item: str | None,
     choice: str | None,
-    value: str,
+    value: str | None,
+    fields: tuple[str, ...],
     step: str | None,
     cause: tuple[str, ...],
     batch: str,
@@ -98,7 +90,6 @@ def review(
     web: bool,
     port: int | None,
     no_open: bool,
-    lists: bool,
     target: Path | None,
     source: Path | None,
     note: str,
@@ -106,11 +97,10 @@ def review(
     printer: Printer,
     deployment: ClusterSettings,
 ) -> None:
-    """Review the waiting items of all runs and batches, with one key per decision.
+    """List, show and decide the waiting items of all runs and batches.
 
-    Without a terminal, the items are listed. With ITEM, that item is shown, or decided with
-    approve, overrule, deny, release, or pick, answer or edit and a VALUE. ITEM is RUN:WAIT from
-    --list, or the id of a run that waits for one decision.
+    ITEM is RUN:WAIT from the list, or the id of a run that waits for one decision. DECISION is
+    accept, reject, answer or release. VALUE is the answer, the correct output or a candidate's id.
 
     A running coordinator applies a decision immediately. If none is running, use `agentraft resume`
     or `agentraft batch run`.
@@ -119,9 +109,10 @@ def review(
     Examples:
       agentraft review --batch november --cause rejected
       agentraft review --web
-      agentraft review memo-17 deny --note "Name the quarter."
-      agentraft review ITEM edit "We refund 20 EUR."
-      agentraft review --batch november --all approve --cause approval:reply
+      agentraft review memo-17 reject --note "Name the quarter."
+      agentraft review ITEM accept "We refund 20 EUR."
+      agentraft review ITEM accept --field total=60.30
+      agentraft review --batch november --all accept --cause approval:reply
       agentraft review --export items.csv
       agentraft review --import items.csv
     """  # noqa: D301
@@ -135,7 +126,7 @@ def review(
             deployment,
             lambda client: _decide_rows(AsyncBatch(client, batch), bulk, step, by, note, filters),
         )
-        verb = "Denied" if bulk == "deny" else "Approved"
+        verb = "Rejected" if bulk == "reject" else "Accepted"
         printer.result({"rows": number}, f"{verb} {count(number, 'row')}.")
         return
     wanted = ReviewFilter(cast("tuple[WaitCause, ...]", cause), batch, pipeline)
@@ -147,11 +138,13 @@ def review(
             decided: list[str] = []
             if item and choice:
                 decided = [await _item_named(client, item, step, choice)]
-                await client.decide(decision_of(decided[0], choice, value, by, note))
+                found = await client.reviews.item(*wait_of(decided[0]))
+                decision = decision_of(found, choice, value, by, note)
+                await client.decide(replace(decision, fields=_answers(fields)))
                 printer.result({"decided": decided}, f"Recorded: {choice}")
             elif item:
                 named = await _item_named(client, item, step, None)
-                found = await client.reviews.item(*named.partition(":")[::2])
+                found = await client.reviews.item(*wait_of(named))
                 (printer.document if printer.as_json else _print_item)(found)
             elif target:
                 exported = await export_items(client, wanted, target)
@@ -161,10 +154,8 @@ def review(
                 decided = report.decided
                 counts = ", ".join(f"{len(ids):,} {name}" for name, ids in vars(report).items())
                 printer.result(report, "\nstale: ".join([counts, *report.stale]))
-            elif lists or printer.as_json or not (sys.stdin.isatty() and sys.stdout.isatty()):
-                await _list(client, printer, wanted)
             else:
-                decided = await _interact(client, printer, wanted, by)
+                await _list(client, printer, wanted)
             steps = {await client.next_step(name.partition(":")[0]) for name in decided}
             for text in sorted(steps - {""}):
                 printer.note(text)
@@ -177,7 +168,8 @@ def _check_usage(
     *,
     item: str | None,
     choice: str | None,
-    value: str,
+    value: str | None,
+    fields: tuple[str, ...],
     step: str | None,
     cause: tuple[str, ...],
     batch: str,
@@ -187,7 +179,6 @@ def _check_usage(
     web: bool,
     port: int | None,
     no_open: bool,
-    lists: bool,
     target: Path | None,
     source: Path | None,
     note: str,
@@ -196,16 +187,18 @@ def _check_usage(
     """Reject arguments that would have no effect."""
     for is_wrong, message in (
         (
-            sum(map(bool, (item, bulk, web, lists, target, source))) > 1,
-            "Pass only one of ITEM, --all, --web, --list, --export and --import.",
+            sum(map(bool, (item, bulk, web, target, source))) > 1,
+            "Pass only one of ITEM, --all, --web, --export and --import.",
         ),
         (
             (item or source or web) and (cause or batch or pipeline),
             "Filters do not apply to ITEM, --web or --import.",
         ),
-        (choice in ("edit", "pick", "answer") and not value, f"{choice} requires a VALUE."),
+        (choice == "answer" and not value, "answer requires a VALUE."),
+        (fields and choice != "accept", "--field requires ITEM and accept."),
+        (any("=" not in field for field in fields), "--field must be NAME=VALUE."),
         (
-            choice not in ("edit", "pick", "answer") and value,
+            choice in ("reject", "release") and value,
             f"{choice} takes no VALUE. Use --step for a step, and --note for a comment.",
         ),
         (note and not (choice or bulk), "--note requires ITEM and DECISION, or --all."),
@@ -229,6 +222,10 @@ def _check_usage(
             raise click.UsageError(message)
 
 
+def _answers(fields: tuple[str, ...]) -> dict[str, str]:
+    return dict(field.split("=", 1) for field in fields)
+
+
 async def _item_named(client: Client, item: str, step: str | None, choice: str | None) -> str:
     """Return the id of the item RUN:WAIT, or of the only wait of RUN that the choice fits."""
     if ":" in item:
@@ -239,9 +236,8 @@ async def _item_named(client: Client, item: str, step: str | None, choice: str |
     if not waits:
         subject = f"run {item}" if step is None else f"step {step!r} of run {item}"
         raise click.UsageError(f"{subject} is not waiting for a decision.")
-    kind = "approve" if choice == "overrule" else choice
     # If no wait fits, `Client.decide` reports the decisions that do.
-    waits = [wait for wait in waits if kind in wait.decisions] or waits
+    waits = [wait for wait in waits if choice in wait.decisions] or waits
     waits = [wait for wait in waits if wait.run_id == item] or waits
     first = waits[0]
     # The parent does not show the outputs of its child runs, so they are approved by their own id.
@@ -257,9 +253,8 @@ async def _item_named(client: Client, item: str, step: str | None, choice: str |
 async def _decide_rows(
     batch: AsyncBatch, choice: str, step: str | None, by: str, note: str, filters: RowFilter
 ) -> int:
-    if choice == "deny":
-        return await batch.deny(step, by=by, note=note, **filters)
-    return await batch.approve(step, by=by, note=note, overrule=choice == "overrule", **filters)
+    decide = batch.reject if choice == "reject" else batch.accept
+    return await decide(step, by=by, note=note, **filters)
 
 
 async def _list(client: Client, printer: Printer, wanted: ReviewFilter) -> None:
@@ -277,96 +272,6 @@ async def _list(client: Client, printer: Printer, wanted: ReviewFilter) -> None:
     printer.note(counts or "Nothing waits for review.")
 
 
-async def _interact(client: Client, printer: Printer, wanted: ReviewFilter, by: str) -> list[str]:
-    """Present one claimed item after another, and return the ids of the decided ones."""
-    reviewer, after, decided = f"{by} {uuid.uuid4().hex}", None, list[str]()
-    while item := await client.reviews.claim_next(reviewer, wanted, after=after):
-        claim = partial(client.reviews.claim, reviewer, item.wait)
-        renewal = asyncio.create_task(
-            repeat(
-                claim,
-                every_s=CLAIM_S / 5,
-                retry_on=StoreError,
-                name="renew the claim",
-                wait_first=True,
-            )
-        )
-        try:
-            _print_item(item)
-            choice = await _decide(client, printer, item, by)
-        finally:
-            renewal.cancel()
-            await asyncio.wait([renewal])
-            await claim(release=True)
-        if choice == "quit":
-            return decided
-        if choice == "skip":
-            after = item.cursor
-        else:
-            decided.append(item_id(item.wait))
-    printer.line("No further item is free.")
-    return decided
-
-
-async def _decide(client: Client, printer: Printer, item: ReviewItem, by: str) -> str:
-    """Read keys until the item is decided or left, and return the choice."""
-    wait = item.wait
-    draft = (
-        wait.invalid_edit.text
-        if wait.invalid_edit
-        else item.output.edit_text
-        if item.output
-        else None
-    )
-    while True:
-        choice, value, note = await user_threads.run(_read_choice, item, draft)
-        if choice in ("skip", "quit"):
-            return choice
-        draft = value if choice == "edit" else draft
-        try:
-            await client.decide(decision_of(item_id(wait), choice, value, by, note))
-        except AgentRaftError as error:
-            printer.note(str(error))
-            if isinstance(error, WaitEnded):
-                return choice
-        else:
-            checked = ". It returns here if it fails its checks." * (choice in ("edit", "pick"))
-            printer.line(f"Recorded: {choice}{checked}")
-            return choice
-
-
-def _read_choice(item: ReviewItem, draft: str | None) -> tuple[str, str, str]:
-    """Return the reviewer's choice, with its value and note."""
-    allowed = set(choices(item.wait)) - ({"edit"} if draft is None else set())
-    keys = {key: name for key, name in _KEYS.items() if name in allowed} | {
-        "s": "skip",
-        "q": "quit",
-    }
-    options = [("pick", one.id) for one in item.candidates]
-    options += [("answer", option) for option in item.wait.options]
-    numbered = dict(zip("123456789", options, strict=False))
-    labels = {key: " ".join(option) for key, option in numbered.items()} | keys
-    echo(clean("  ".join(f"[{key}] {label}" for key, label in labels.items())))
-    while True:
-        try:
-            key = click.getchar() or "q"
-        except (KeyboardInterrupt, EOFError):
-            key = "q"
-        if key in numbered:
-            return *numbered[key], ""
-        match keys.get(key):
-            case "edit":
-                assert draft is not None
-                if (text := click.edit(draft)) is not None:  # `edit` adds a final newline.
-                    return "edit", text if draft.endswith("\n") else text.removesuffix("\n"), ""
-            case "deny" if item.wait.about == "output":
-                return "deny", "", click.prompt("Hint for the retry", "", show_default=False)
-            case "pick" | "answer" as choice:
-                return choice, click.prompt(choice.title()), ""
-            case str(choice):
-                return choice, "", ""
-
-
 def _print_item(item: ReviewItem) -> None:
     wait = item.wait
     start = " before it runs" if wait.about == "running" else ""
@@ -382,10 +287,14 @@ def _print_item(item: ReviewItem) -> None:
     _section("original output", item.original)
     title = "output" if wait.edited_by is None else f"output, edited by {wait.edited_by}"
     _section(title, None if wait.cause == "disagreement" else item.output)
-    for number, one in enumerate(item.candidates, 1):
-        _section(f"[{number}] {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
+    if item.disputes:
+        _section("record", text_of(item.merged))
+        _section("disputed fields (accept --field NAME=VALUE)", disputes_text(item))
+    for one in () if item.disputes else item.candidates:
+        _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
     _section("finding", item.finding)
     _section("question", wait.question)
+    _section("options", "\n".join(wait.options))
     _section("schema of the answer", as_json(wait.form) if wait.form else None)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import json
 import re
 import uuid
 from dataclasses import dataclass, field, replace
@@ -10,12 +11,16 @@ from itertools import chain
 from pathlib import Path
 from typing import cast
 
+import msgspec
+
 from agentraft_ray._cli.output import clean, describe_action, item_id
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.private_files import open_private
+from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._export import FORMULA
-from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem, WaitView
+from agentraft_ray.checkpoint._log.edits import exact_json
+from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -27,8 +32,8 @@ from agentraft_ray.errors import (
 )
 
 _COLUMNS = (
-    "id cause batch row_id pipeline step goal inputs earlier effects question finding candidates "
-    "output choices decision value note by"
+    "id cause batch row_id pipeline step goal inputs earlier effects question finding disputes "
+    "candidates output choices decision value note"
 ).split()
 # Apostrophes before a formula are escaped too, so that the escape can be undone exactly.
 _NEEDS_ESCAPE = re.compile(f"'*(?:{FORMULA.pattern})")
@@ -46,21 +51,58 @@ class ImportReport:
     stale: list[str] = field(default_factory=list)
 
 
-def choices(wait: WaitView) -> list[str]:
-    """Return the words with which a wait can be decided."""
-    return [
-        "overrule" if (kind, wait.cause) == ("approve", "rejected") else kind
-        for kind in wait.decisions
-    ]
-
-
-def decision_of(item: str, choice: str, value: str, by: str, note: str) -> Decision:
-    """Return the decision for an `item_id` and a choice, which `Client.decide` validates."""
+def wait_of(item: str) -> tuple[str, str]:
+    """Return the ids of the run and the wait in an `item_id`."""
     run_id, _, wait_id = item.partition(":")
     if not re.fullmatch("[0-9a-f]{32}", wait_id):
-        raise InvalidConfig(f"the id must be RUN:WAIT from `review --list`, got {item!r:.200}.")
-    kind = cast("DecisionKind", "approve" if choice == "overrule" else choice)
-    return Decision(run_id, wait_id, kind, value, by=by, note=note, overrule=choice == "overrule")
+        raise InvalidConfig(f"the id must be RUN:WAIT from `agentraft review`, got {item!r:.200}.")
+    return run_id, wait_id
+
+
+def decision_of(item: ReviewItem, kind: str, text: str | None, by: str, note: str) -> Decision:
+    """Return a decision, which `Client.decide` validates. `text` may be a candidate's id."""
+    decision = Decision(
+        item.wait.run_id, item.wait.id, cast("DecisionKind", kind), by=by, note=note
+    )
+    if text is None:
+        return decision
+    if item.candidates and re.fullmatch("#[0-9a-f]{12}", text.strip()):
+        return replace(decision, candidate=text.strip()[1:])
+    if text in (one.id for one in item.candidates):
+        return replace(decision, candidate=text)
+    is_json = kind == "accept" and item.output is not None
+    return replace(decision, value=value_of(text, item.merged) if is_json else text)
+
+
+def value_of(text: str, output: object) -> object:
+    """Parse the replacement of an output: text for a string, and otherwise JSON."""
+    try:
+        return text if isinstance(output, str) else exact_json(text)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise InvalidConfig(
+            f"the value must be JSON, because the output is not a string: {error}"
+        ) from None
+
+
+def text_of(value: object) -> str:
+    """Return the text that `value_of` parses to a value."""
+    return value if isinstance(value, str) else _json(value, indent=2)
+
+
+def _json(value: object, indent: int | None = None) -> str:
+    return json.dumps(json_value(value), ensure_ascii=False, indent=indent)
+
+
+def disputes_text(item: ReviewItem) -> str:
+    """Return one line for each disputed field, with the values and their voters."""
+    return "\n".join(
+        f"{dispute.field}: "
+        + " or ".join(
+            f"{_json(value)} ({', '.join(voters)})"
+            for value, voters in zip(dispute.values, dispute.voters, strict=True)
+        )
+        for dispute in item.disputes
+    )
 
 
 async def export_items(client: Client, wanted: ReviewFilter, path: Path) -> int:
@@ -82,7 +124,11 @@ async def export_items(client: Client, wanted: ReviewFilter, path: Path) -> int:
 
 def _cells(item: ReviewItem) -> dict[str, str]:
     wait, output = item.wait, item.output
-    draft = wait.invalid_edit.text if wait.invalid_edit else _edit_text(item)
+    shown = output.text if output else ""
+    draft = wait.invalid_edit.text if wait.invalid_edit else ""
+    if draft and isinstance(item.merged, str):
+        draft = text_of(json.loads(draft))
+    candidates = () if item.disputes else item.candidates
     cells = {
         "id": item_id(wait),
         "cause": wait.cause,
@@ -96,23 +142,20 @@ def _cells(item: ReviewItem) -> dict[str, str]:
         "effects": "\n".join(describe_action(effect, wait.run_id) for effect in item.effects),
         "question": clean(" | ".join([wait.question, *wait.options])),
         "finding": clean(item.finding),
-        "candidates": "\n".join(f"#{one.id}: {one.shown.text}" for one in item.candidates),
-        "output": output.text if output else "",
+        "candidates": "\n".join(f"#{one.id}: {one.shown.text}" for one in candidates),
+        "disputes": clean(disputes_text(item)),
+        "output": clean(text_of(item.merged)) if item.disputes else shown,
         "value": draft,
     }
     subject = (
         ("inputs", "earlier")
         if wait.about == "running"
-        else ("question", "candidates", "output", "value")
+        else ("question", "disputes", "candidates", "output", "value")
     )
     is_complete = all(_fitted(cells[name]) == cells[name] for name in subject)
     return cells | {
-        "choices": ", ".join(one for one in choices(wait) if is_complete or one == "deny")
+        "choices": ", ".join(one for one in wait.decisions if is_complete or one == "reject")
     }
-
-
-def _edit_text(item: ReviewItem) -> str:
-    return item.output.edit_text or "" if item.output else ""
 
 
 def _fitted(text: str) -> str:
@@ -162,39 +205,29 @@ async def import_decisions(client: Client, path: Path, by: str) -> ImportReport:
 async def _checked(client: Client, row: dict[str, str], by: str, mark: str) -> Decision | None:
     """Return a row's valid decision, or None if a command whose id starts with `mark` made it."""
     choice = row["decision"].strip().lower()
-    name, author, note = (_unescaped(row.get(column, "")) for column in ("id", "by", "note"))
-    decision = decision_of(name, choice, "", author or by, note)
-    run = await RunDecisions.read(client.logs, decision.run_id)
-    if any(first.id.startswith(mark) for first in run.about(decision.wait_id)[:1]):
+    name, note = (_unescaped(row.get(column, "")) for column in ("id", "note"))
+    run_id, wait_id = wait_of(name)
+    run = await RunDecisions.read(client.logs, run_id)
+    if any(first.id.startswith(mark) for first in run.about(wait_id)[:1]):
         return None
-    item = await client.reviews.item(decision.run_id, decision.wait_id)
+    item = await client.reviews.item(run_id, wait_id)
     cells = _cells(item)
-    if choice in choices(item.wait) and choice not in cells["choices"].split(", "):
+    if choice in item.wait.decisions and choice not in cells["choices"].split(", "):
         raise InvalidConfig(f"the item is too long for a spreadsheet. Use: agentraft review {name}")
-    texts = {
-        column: _unescaped(row.get(column, ""), cells[column]) for column in ("output", "value")
-    }
-    value = texts["value"] if "\r" in cells["value"] else texts["value"].replace("\r\n", "\n")
-    values = {"edit": value, "answer": value, "pick": value.strip("# ")}
-    decision = replace(decision, value=values.get(choice, ""))
+    output, value = (_unescaped(row.get(key, ""), cells["output"]) for key in ("output", "value"))
+    if choice == "reject":
+        value = ""
+    elif output not in ("", value) and output.splitlines() != cells["output"].splitlines():
+        raise InvalidConfig(
+            f"{choice} would ignore the changed 'output' cell. Clear that cell. To change the "
+            "output, put the new output in 'value'."
+        )
+    elif value and value == cells["value"]:
+        raise InvalidConfig("the 'value' cell still has the invalid edit. Correct or clear it.")
+    if "\r" not in text_of(item.merged):
+        value = value.replace("\r\n", "\n")
+    decision = decision_of(item, choice, value or None, by, note)
     await run.command(decision)
-    changed = [
-        column
-        for column, original in (("output", cells["output"]), ("value", _edit_text(item)))
-        if texts[column] and texts[column].splitlines() != original.splitlines()
-    ]
-    ignored = [
-        column for column in changed if choice not in values or texts[column] != texts["value"]
-    ]
-    if ignored and choice != "deny":
-        raise InvalidConfig(
-            f"{choice} would ignore the changed {ignored[0]!r} cell. Clear that cell. To change "
-            "the output, put the new output in 'value' and decide 'edit'."
-        )
-    if choice in ("edit", "answer") and "value" not in changed:
-        raise InvalidConfig(
-            f"the {choice} must be in the 'value' cell, which is empty or unchanged."
-        )
     return decision
 
 

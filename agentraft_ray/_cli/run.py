@@ -61,7 +61,7 @@ if TYPE_CHECKING:
 __all__ = ["resume", "retry", "run"]
 
 _DECISIONS = {
-    "approval": "agentraft show {0} --outputs; agentraft review {0} approve",
+    "approval": "agentraft show {0} --outputs; agentraft review {0} accept",
     "rejected": "agentraft review",
     "disagreement": "agentraft review",
     "entity": "answer the other run's question, or check its effect and use agentraft review {0} "

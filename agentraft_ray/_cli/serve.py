@@ -56,7 +56,7 @@ __all__ = ["run_monitor", "serve"]
     "--scope",
     "scopes",
     multiple=True,
-    type=click.Choice(["read", "submit", "operate"]),
+    type=click.Choice(["read", "submit", "operate", "overrule"]),
     help="A scope of the new token (default: all). May be repeated.",
 )
 @click.option(

@@ -349,7 +349,7 @@ def event_line(event: Event) -> str:
 
 
 def _without_id(command: str) -> str:
-    """Remove the id from a command: ``approve 9f86d081 (x)`` becomes ``approve (x)``."""
+    """Remove the id from a command: ``accept 9f86d081 (x)`` becomes ``accept (x)``."""
     kind, _, rest = command.partition(" ")
     return f"{kind} {rest.partition(' ')[2]}".rstrip()
 
@@ -504,11 +504,13 @@ def _print_waits(printer: Printer, view: RunView) -> None:
         if (edit := wait.invalid_edit) is not None:
             printer.line(f"          invalid edit by {edit.by}: {edit.problem}".replace("\n", " "))
         if wait.cause == "disagreement":
-            printer.line(f"          agentraft review {item_id(wait)}   (then pick or deny)")
+            printer.line(
+                f"          agentraft review {item_id(wait)}   (then accept a value, or reject)"
+            )
             continue
         if wait.run_id != view.run_id:
             printer.line(f"          agentraft show {wait.run_id} --outputs")
-        printer.line(f"          {_approval(wait)}   (or deny)")
+        printer.line(f"          {_approval(wait)}   (or reject)")
 
 
 def _print_question(printer: Printer, wait: WaitView) -> None:
@@ -564,12 +566,12 @@ def _print_output(printer: Printer, view: RunView, output: OutputView) -> None:
         if (wait.about, wait.position) == (
             "output",
             output.position,
-        ) and "approve" in wait.decisions:
-            printer.line(f"--- to approve exactly this output: {_approval(wait)}")
+        ) and wait.cause != "disagreement":
+            printer.line(f"--- to accept exactly this output: {_approval(wait)}")
 
 
 def _approval(wait: WaitView) -> str:
-    choice = "overrule" if wait.cause == "rejected" else "approve"
+    choice = "accept --note REASON" if wait.cause == "rejected" else "accept"
     return f"agentraft review {item_id(wait)} {choice}"
 
 

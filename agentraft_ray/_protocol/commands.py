@@ -71,8 +71,8 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
 def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandReceived) -> None:
     """Verify an edited output. After an invalid edit, the previous output waits again."""
     output = run.state.payload_of(command.data)
-    # The answers to disputes may all match the one candidate that stands for a disagreement.
-    if output.digest == wait.subject and wait.cause != "disagreement" and not command.problem:
+    # Otherwise, a reviewer could repeat the verification until the output passes.
+    if output.digest == wait.subject and wait.cause == "rejected" and not command.problem:
         command = replace(command, problem="the edit does not change the output")
     if command.problem:
         _take(run, command, True, wait)

@@ -425,7 +425,7 @@ class CommandReceived(_Event, frozen=True):
 
     Attributes:
         wait: The id of the wait that a decision is about.
-        value: The answer, the id of the picked candidate, or the text of an edit.
+        value: The answer, the id of the picked candidate, or an edit as JSON.
         by_parent: Whether this cancels a child run whose parent has ended.
         overrule: Whether an approval also applies to an output that has not passed.
         is_bulk: Whether the decision was made for many waits at once.

@@ -12,7 +12,17 @@ from agentraft_ray._protocol.records import Question, WaitCause
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest_of_parts
 
-DecisionKind = Literal["approve", "deny", "pick", "edit", "answer", "release"]
+CommandKind = Literal["approve", "deny", "pick", "edit", "answer", "release"]
+DecisionKind = Literal["accept", "reject", "answer", "release"]
+DECISION_OF: dict[str, DecisionKind] = {
+    "approve": "accept",
+    "pick": "accept",
+    "edit": "accept",
+    "deny": "reject",
+    "answer": "answer",
+    "release": "release",
+}
+"""The decision behind each kind of command. The log records where an accepted value came from."""
 WaitSubject = Literal["output", "running", "question", "entity"]
 
 
@@ -30,9 +40,14 @@ class OpenWait(NamedTuple):
     about: WaitSubject
     step: int
     position: int
-    decisions: tuple[DecisionKind, ...]
+    decisions: tuple[CommandKind, ...]
     subject: bytes = b""
     question: Question = Question("")
+
+    @property
+    def offered(self) -> tuple[DecisionKind, ...]:
+        """The decisions that a reviewer can make."""
+        return tuple(sorted({DECISION_OF[kind] for kind in self.decisions}))
 
     def entry(self, state: RunState) -> WaitEntry:
         # A retry revives the waits of a cancelled run, whose entries may be removed at any time.
@@ -67,7 +82,7 @@ def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
         run = (state.run_id, state.admitted_at, step)
         return digest_of_parts(*map(msgspec.msgpack.encode, (run, content))).hex()[:32]
 
-    kinds: tuple[DecisionKind, ...]
+    kinds: tuple[CommandKind, ...]
     for key, asked in state.questions.get(step, {}).items():
         at = state.opened[step][key]
         kinds = ("approve", "deny", "answer") if asked.cause == "approval" else ("answer",)
@@ -99,15 +114,15 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
     step = state.plan.name(wait.step)
     if kind == "approve" and wait.cause == "disagreement":
         return (
-            f"the voters of step {step!r} did not agree, so there is no output to approve. "
-            f"Pick a candidate: agentraft review {state.run_id}"
+            f"the voters of step {step!r} did not agree, so there is no output to accept. "
+            f"Pass a value, fields or a candidate: agentraft review {state.run_id}"
         )
     if kind not in wait.decisions:
         return f"the decision must be one of {', '.join(wait.decisions)}, got {kind!r:.100}."
     if kind == "approve" and wait.cause != "approval" and not command.overrule:
         return (
-            f"the output of step {step!r} has not passed verification. Edit or deny it, or "
-            "overrule the verifier (overrule=True, or the decision overrule)."
+            f"the output of step {step!r} has not passed verification. Correct or reject it, "
+            "or give the reason for accepting it as a note."
         )
     if kind == "approve" and command.is_bulk and wait.step in state.invalid_edits:
         return f"a reviewer has tried to correct the output of step {step!r}. Review it singly."

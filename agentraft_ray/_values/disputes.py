@@ -1,18 +1,46 @@
-"""The stored form of a merged record with disputed fields."""
+"""A record with disputed fields, and a reviewer's answers to its fields."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import datetime as dt
+import math
+from collections.abc import Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from decimal import Decimal
+from typing import Any, Literal, NamedTuple
 
 import msgspec
 
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import equality_digest
+from agentraft_ray._values.file import FILE_TYPES
+from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["Dispute", "Draft", "path_text"]
+__all__ = [
+    "Choice",
+    "Dispute",
+    "Draft",
+    "FieldKind",
+    "column",
+    "items_of",
+    "kind_of",
+    "path_text",
+    "typical",
+]
+
+FieldKind = Literal["text", "number", "boolean", "date", "record", "list", "fixed"]
+
+_KINDS: dict[type, FieldKind] = {
+    bool: "boolean",
+    dt.date: "date",
+    dict: "record",
+    **dict.fromkeys((int, float, Decimal), "number"),
+    **dict.fromkeys((list, tuple, set, frozenset), "list"),
+    **dict.fromkeys(FILE_TYPES, "fixed"),
+}
+_EXAMPLES = {"number": "1234.50", "boolean": "true", "date": "2026-01-31"}
+_REMOVED = object()
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +78,13 @@ def path_text(path: Sequence[object]) -> str:
     ).removeprefix(".")
 
 
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """An answer that selects one of `Dispute.values` by its index."""
+
+    index: int
+
+
 class Draft(NamedTuple):
     """A merged record as plain data, in which each dispute has one voter's value."""
 
@@ -64,26 +99,118 @@ class Draft(NamedTuple):
         record, disputes = decode_output(data)
         return cls(record, tuple(Dispute(**fields) for fields in disputes))
 
-    def answer(self, answers: Mapping[str, Any]) -> None:
-        """Change the record, given the answer to each dispute by its `Dispute.field`."""
-        for dispute in reversed(self.disputes):  # Removing a row moves the later rows.
-            *parents, name = dispute.path
-            parent, answer = self.record, decode_output(encode_output(answers[dispute.field]))
-            for part in parents:
-                parent = parent[part]
-            if answer is None and dispute.is_optional:
-                del parent[name]
-            else:
-                answer = _parsed(answer, dispute.values)
-                # Prefer a voter's form of the value, such as a Decimal for a float.
-                key = equality_digest(answer)
-                equal = (value for value in dispute.values if equality_digest(value) == key)
-                parent[name] = next(equal, answer)
+    def answered(self, answers: Mapping[str, Any]) -> Any:
+        """Return the record with new values for all disputed fields, and for any others.
+
+        Fields are named by `path_text`. Text is read in the type of its field. None removes an
+        item of a list, and the indexes after a list's end add items.
+
+        Raises:
+            InvalidConfig: A dispute has no answer, a field is unknown, or a text is invalid.
+        """
+        disputes = {dispute.field: dispute for dispute in self.disputes}
+        if missing := [name for name in disputes if name not in answers]:
+            raise InvalidConfig(f"Every disputed field needs a value. Missing: {missing!r:.300}.")
+        unused = dict(answers)
+        record = _Answers(unused, disputes).applied(self.record, (), None)
+        if unused:
+            raise InvalidConfig(f"The output has no fields named {list(unused)!r:.300}.")
+        return record
 
 
-def _parsed(answer: Any, values: Sequence[Any]) -> Any:
-    """Read a text as a number or boolean if the voters gave only such values."""
-    if isinstance(answer, str) and all(isinstance(value, int | float | None) for value in values):
-        with suppress(msgspec.DecodeError):
-            return msgspec.json.decode(answer.lower(), type=bool | int | float)
-    return answer
+def kind_of(value: Any) -> FieldKind:
+    """Return the kind of input for plain data."""
+    return _KINDS.get(type(value), "text")
+
+
+def typical(values: Iterable[Any]) -> Any:
+    """Return an example of the type of some values, with as few null fields as possible."""
+    known = [value for value in values if value is not None]
+    if not known or not all(isinstance(value, dict) for value in known):
+        return next((value for value in known if value != []), known[0] if known else None)
+    columns: dict[Any, list[Any]] = {}
+    for record in known:
+        for name, value in record.items():
+            columns.setdefault(name, []).append(value)
+    return {name: typical(cells) for name, cells in columns.items()}
+
+
+def column(example: Any, name: Any) -> Any:
+    """Return the example of a field, given the example of its record."""
+    return example.get(name) if isinstance(example, dict) else None
+
+
+def items_of(value: Any) -> list[Any]:
+    """Return the items of a value of the kind "list" in a stable order, or else no items."""
+    if kind_of(value) != "list":
+        return []
+    return sorted(value, key=repr) if isinstance(value, Set) else list(value)
+
+
+@dataclass(slots=True)
+class _Answers:
+    unused: dict[str, Any]
+    disputes: Mapping[str, Dispute]
+
+    def applied(
+        self, value: Any, path: tuple[Any, ...], example: Any, is_item: bool = False
+    ) -> Any:
+        """Return a part of the record with its answers. `example` gives the type of a null."""
+        if (name := path_text(path)) in self.unused:
+            dispute = self.disputes.get(name)
+            offered = dispute.values if dispute else (value,)
+            example = typical([*offered, example])
+            value = _chosen(name, self.unused.pop(name), offered, example)
+            if value is None and (is_item or (dispute and dispute.is_optional)):
+                return _REMOVED
+        if self.unused and isinstance(value, dict):
+            return self._record(value, path, example)
+        if self.unused and kind_of(value) == "list":
+            return type(value)(self._items(items_of(value), path, example))
+        return value
+
+    def _record(self, record: dict[Any, Any], path: tuple[Any, ...], example: Any) -> Any:
+        fields = {
+            name: self.applied(value, (*path, name), column(example, name))
+            for name, value in record.items()
+        }
+        return {name: value for name, value in fields.items() if value is not _REMOVED}
+
+    def _items(self, items: list[Any], path: tuple[Any, ...], example: Any) -> list[Any]:
+        example = typical(items or items_of(example))
+        while path_text((*path, len(items))) in self.unused:
+            items.append(None)
+        items = [self.applied(item, (*path, at), example, True) for at, item in enumerate(items)]
+        return [item for item in items if item is not _REMOVED]
+
+
+def _chosen(name: str, answer: Any, offered: Sequence[Any], example: Any) -> Any:
+    if isinstance(answer, Choice):
+        if answer.index not in range(len(offered)):
+            raise InvalidConfig(f"{name} has {len(offered)} choices, got index {answer.index}.")
+        return offered[answer.index]
+    answer = decode_output(encode_output(answer))
+    if isinstance(answer, str) and not any(isinstance(value, str) for value in offered):
+        answer = _parsed(name, answer, example)
+    # Prefer the offered form of the value, such as a Decimal for a float.
+    key = equality_digest(answer)
+    return next((value for value in offered if equality_digest(value) == key), answer)
+
+
+def _parsed(name: str, text: str, example: Any) -> Any:
+    """Read a text in the type of an example. A blank text is null."""
+    kind, word = kind_of(example), text.strip().lower()
+    if not word or kind not in _EXAMPLES:
+        return text if word else None
+    with suppress(msgspec.DecodeError, ValueError, ArithmeticError):
+        if kind == "date":
+            return dt.date.fromisoformat(word)
+        if kind == "boolean":
+            return msgspec.json.decode(word, type=bool)
+        if math.isfinite(number := Decimal(word)):
+            if isinstance(example, Decimal) or type(example)(number) == number:
+                return type(example)(number)
+            return float(number)
+    raise InvalidConfig(
+        f"{name or 'the value'} must be a {kind} such as {_EXAMPLES[kind]}, got {text!r:.100}."
+    )

@@ -45,7 +45,7 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._answers import Compare
-from agentraft_ray.batch._bulk import bulk_waits
+from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._display import batch_html, leftovers, notebook_progress
@@ -1217,49 +1217,48 @@ class AsyncBatch:
 
         return await self._call(cancel)
 
-    async def approve(
+    async def accept(
         self,
         step: str | None = None,
         *,
         by: str = "",
         note: str = "",
-        overrule: bool = False,
         **filters: Unpack[RowFilter],
     ) -> int:
-        """Approve the selected rows that wait for approval of an output or of starting a step.
+        """Accept the waiting outputs and step starts of the selected rows, as they are.
 
+        An output that has not passed verification needs a `note` and the filter `cause`.
         Questions, including the approval of a tool call, are not answered, and no candidate of a
         vote is picked. The rows continue automatically on a cluster or while the batch is running,
         and otherwise with the next `run`. Bulk decisions never become labels.
 
         Args:
-            step: The only step to approve. By default, any step.
+            step: The only step to accept. By default, any step.
             by: The name to record in the logs.
             note: A note to record in the logs.
-            overrule: Whether to also approve outputs that have not passed verification.
             filters: See `RowFilter`.
 
         Returns:
-            The number of rows that this call has approved, without rows that were already decided.
+            The number of rows that this call has accepted, without rows that were already decided.
         """
-        decision = Decision("", "", "approve", by=by, note=note, overrule=overrule, is_bulk=True)
+        decision = Decision("", "", "accept", by=by, note=note, is_bulk=True)
         return await self._review(decision, step, filters)
 
-    async def deny(
+    async def reject(
         self, step: str | None = None, *, by: str = "", note: str = "", **filters: Unpack[RowFilter]
     ) -> int:
-        """Deny the waiting outputs and step starts of the selected rows. See `approve`.
+        """Reject the waiting outputs and step starts of the selected rows. See `accept`.
 
         Args:
-            step: The only step to deny. By default, any step.
+            step: The only step to reject. By default, any step.
             by: The name to record in the logs.
             note: The reason, which each retry receives as its hint.
             filters: See `RowFilter`.
 
         Returns:
-            The number of rows that this call has denied.
+            The number of rows that this call has rejected.
         """
-        decision = Decision("", "", "deny", by=by, note=note, is_bulk=True)
+        decision = Decision("", "", "reject", by=by, note=note, is_bulk=True)
         return await self._review(decision, step, filters)
 
     async def _review(self, template: Decision, step: str | None, filters: RowFilter) -> int:
@@ -1269,9 +1268,8 @@ class AsyncBatch:
             cause, is_decided = entry.cause if filters.get("cause") else None, False
             for wait in await bulk_waits(self._client, table.run_id(entry), cause):
                 if step in (None, wait.step):
-                    decision = replace_field(template, run_id=wait.run_id, wait_id=wait.id)
                     try:
-                        await self._client.decide(decision)
+                        await self._client.decide(bulk_decision(template, wait, cause))
                         is_decided = True
                     except StoreError:
                         raise
@@ -1539,6 +1537,6 @@ class Batch:
     retry = _blocking(AsyncBatch.retry)
     fork = _blocking(AsyncBatch.fork)
     cancel = _blocking(AsyncBatch.cancel)
-    approve = _blocking(AsyncBatch.approve)
-    deny = _blocking(AsyncBatch.deny)
+    accept = _blocking(AsyncBatch.accept)
+    reject = _blocking(AsyncBatch.reject)
     delete = _blocking(AsyncBatch.delete)

@@ -1,10 +1,13 @@
-"""The selection of the waits of a row that a bulk approval or denial covers."""
+"""The selection of the waits of a row that a bulk decision covers."""
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from agentraft_ray._protocol.records import Wait
 from agentraft_ray.batch._outcomes import wait_text
-from agentraft_ray.client import Client, WaitView
+from agentraft_ray.client import Client, Decision, WaitView
+from agentraft_ray.errors import AgentRaftError
 
 
 async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[WaitView]:
@@ -30,3 +33,12 @@ async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[Wai
         )
 
     return list(filter(has_cause, waits))
+
+
+def bulk_decision(template: Decision, wait: WaitView, cause: str | None) -> Decision:
+    """Return the decision for one wait. A note alone must not accept findings that nobody saw."""
+    if (template.kind, wait.cause, cause) == ("accept", "rejected", None):
+        raise AgentRaftError(
+            "The output has not passed verification. Select it by its cause, and give a reason."
+        )
+    return replace(template, run_id=wait.run_id, wait_id=wait.id)

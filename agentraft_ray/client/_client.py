@@ -460,7 +460,7 @@ class Client(DecisionVerbs):
     async def decide(self, decision: Decision, *, command_id: str = "", reviewers: int = 1) -> int:
         """Store a decision, which the run's owner applies to the named wait and to no other.
 
-        The owner verifies a pick or an edit. If that fails, the step waits again, under a new id.
+        The owner verifies a changed value. If that fails, the step waits again, under a new id.
 
         Args:
             decision: The decision.
@@ -556,7 +556,7 @@ class Client(DecisionVerbs):
         return found[0]
 
     async def disputes(self, run_id: str, step: str) -> list[Dispute]:
-        """Return the disputed fields of a vote that waits for review. Answer them with `resolve`.
+        """Return the disputed fields of a vote that waits for review. Answer them with `accept`.
 
         The list is empty if the outputs were not compared by field. Use `candidates` then.
 
@@ -581,9 +581,9 @@ class Client(DecisionVerbs):
             AgentRaftError: The step has no waiting candidates.
         """
         wait = await self.wait_at(run_id, step)
-        if "pick" not in wait.decisions:
+        if not (candidates := (await self.reviews.item(run_id, wait.id)).candidates):
             raise AgentRaftError(f"run {run_id}: step {step!r} has no candidates.", step=step)
-        return list((await self.reviews.item(run_id, wait.id)).candidates)
+        return list(candidates)
 
     async def cancel(
         self,

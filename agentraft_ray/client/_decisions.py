@@ -4,16 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import uuid
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
+from typing import Any
 
-import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._engine.entities.table import release_unknown
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import CommandTaken
-from agentraft_ray._protocol.waits import DecisionKind, OpenWait, find_wait, objection, open_waits
+from agentraft_ray._protocol.waits import (
+    DECISION_OF,
+    DecisionKind,
+    OpenWait,
+    find_wait,
+    objection,
+    open_waits,
+)
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray.checkpoint._log.commands import (
     MAX_ANSWER_CHARS,
@@ -23,17 +30,16 @@ from agentraft_ray.checkpoint._log.commands import (
     stored_command,
     wake_parent,
 )
-from agentraft_ray.checkpoint._log.edits import parse_edit
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
+from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
-from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold
-from agentraft_ray.errors import AgentRaftError, StoreError, WaitEnded
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, WaitEnded
 
+_COMMANDS = {"accept": "approve", "reject": "deny"}
 _TOOL_ANSWERS = {"approve": "yes", "deny": "no"}
-_MAX_CHARS_PER_BYTE = 8  # The length of JSON, relative to the stored form of the same value.
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,11 +50,11 @@ class Decision:
         run_id: The `WaitView.run_id` of the wait.
         wait_id: The `WaitView.id` of the wait.
         kind: One of `WaitView.decisions`.
-        value: The answer, the id of the picked candidate, or the edited output. An edit is plain
-            text if the waiting output is a string, and otherwise JSON.
+        value: The answer, or the accepted value. By default, an output is accepted as it is.
+        fields: Instead of `value`, the fields to change. See `Client.accept`.
+        candidate: The `CandidateView.id` of the output to accept, or to change with `fields`.
         by: The reviewer's name, for the log.
-        note: A comment for the log. After a denial, the retry receives it as its hint.
-        overrule: Whether to approve an output that has not passed verification.
+        note: The reason for accepting against a finding, or the hint for the retry.
         is_bulk: Whether many waits are decided at once. Such a decision never becomes a label.
         needs_approval: Whether an edit that passes verification must still be approved.
     """
@@ -56,11 +62,12 @@ class Decision:
     run_id: str
     wait_id: str
     kind: DecisionKind
-    value: str = ""
+    value: Any = ...
     _: KW_ONLY
+    fields: Mapping[str, Any] | None = None
+    candidate: str = ""
     by: str = ""
     note: str = ""
-    overrule: bool = False
     is_bulk: bool = False
     needs_approval: bool = False
 
@@ -134,7 +141,10 @@ class RunDecisions:
     def ended(self, wait_id: str) -> WaitEnded:
         """Return the error for a decision that comes too late."""
         run_id, earlier = self.state.run_id, self.about(wait_id)
-        how = f" ({earlier[0].kind} by {earlier[0].by or 'a reviewer'})" if earlier else ""
+        how = "".join(
+            f" ({DECISION_OF.get(first.kind, first.kind)} by {first.by or 'a reviewer'})"
+            for first in earlier[:1]
+        )
         if reason := self._obsolete_reason():
             how += f", and {reason}"
         return WaitEnded(
@@ -145,39 +155,59 @@ class RunDecisions:
     async def command(self, decision: Decision, command_id: str = "") -> CommandReceived:
         """Return the command for a decision. See `Client.decide` for the errors."""
         wait, run_id = self.wait(decision.wait_id), self.state.run_id
+        if problem := _misfit(decision, wait):
+            raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
         command = CommandReceived(
             command_id or uuid.uuid4().hex,
-            decision.kind,
+            _COMMANDS.get(decision.kind, decision.kind),
             wait.id,
-            plain_text(decision.value),
+            plain_text(decision.value) if decision.kind == "answer" else "",
             decision.by,
             decision.note,
-            overrule=decision.overrule,
+            overrule=bool(decision.note.strip()),
             is_bulk=decision.is_bulk,
             needs_approval=decision.needs_approval,
         )
-        kind, value = command.kind, command.value
-        problem = objection(self.state, wait, command)
-        max_chars = MAX_ANSWER_CHARS
-        if kind == "edit" and (count := self.state.disputed(wait.step)) and count.output:
-            max_chars += _MAX_CHARS_PER_BYTE * count.output.size
-        if len(value) > max_chars and not wait.question.options:
-            problem = f"the {kind} must be at most {max_chars:,} characters, got {len(value):,}."
-        elif value and kind in ("approve", "deny", "release"):
-            problem = f"{kind} takes no value, got {value!r:.100}. Use edit, pick or answer."
-        elif kind == "edit" and not problem:
-            output = self.state.proposed[wait.step].output
-            data = await payload_data(self._logs, run_id, output, wait.position)
-            command = replace(command, data=data)
-            try:
-                parse_edit(data, value)
-            except (msgspec.DecodeError, RecursionError) as error:
-                problem = f"the edit must be JSON, because the output is not a string: {error}"
-        if problem:
+        if decision.kind == "accept" and _has_value(decision):
+            offer = await Offer.read(self._logs, self.state, wait)
+            command = _accepting(offer, decision, command)
+        # The state may have advanced during the read.
+        if problem := objection(self.state, self.wait(wait.id), command):
             raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
-        if wait.about == "question" and kind in _TOOL_ANSWERS:
-            return replace(command, kind="answer", value=_TOOL_ANSWERS[kind])
+        if wait.about == "question" and command.kind in _TOOL_ANSWERS:
+            return replace(command, kind="answer", value=_TOOL_ANSWERS[command.kind])
         return command
+
+
+def _has_value(decision: Decision) -> bool:
+    return decision.value is not ... or bool(decision.fields or decision.candidate)
+
+
+def _misfit(decision: Decision, wait: OpenWait) -> str:
+    """Return the reason why the kind or the arguments of a decision do not fit a wait, or ""."""
+    kind, value = decision.kind, decision.value
+    if kind not in wait.offered:
+        return f"the decision must be one of {', '.join(wait.offered)}, got {kind!r:.100}."
+    if value is not ... and (decision.fields or decision.candidate):
+        return "a value cannot be combined with fields or a candidate."
+    if kind != "answer":
+        is_unused = _has_value(decision) and (kind, wait.about) != ("accept", "output")
+        return f"{kind} takes no value here." if is_unused else ""
+    if not isinstance(value, str):
+        return f"the answer must be text, got {type(value).__name__}."
+    if len(value) > MAX_ANSWER_CHARS and not wait.question.options:
+        return f"the answer must be at most {MAX_ANSWER_CHARS:,} characters, got {len(value):,}."
+    return ""
+
+
+def _accepting(offer: Offer, decision: Decision, command: CommandReceived) -> CommandReceived:
+    if decision.value is not ...:
+        return offer.accepting(decision.value, command)
+    if decision.candidate:
+        offer = offer.narrowed(decision.candidate)
+    elif offer.is_disagreement and not offer.merged:
+        raise InvalidConfig("The vote has no disputed fields. Pass a value or a candidate.")
+    return offer.accepting(offer.draft.answered(decision.fields or {}), command)
 
 
 async def send_decision(

@@ -15,11 +15,10 @@ from agentraft_ray._protocol.waits import OpenWait
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.disputes import Dispute, Draft
-from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
-from agentraft_ray.checkpoint._log.edits import edit_text
 from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of, cursor_of
+from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import row_ids
 from agentraft_ray.client._outputs import display_text, highlights, payload_data
 from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view
@@ -39,14 +38,12 @@ class ShownValue:
         is_truncated: Whether the end of the text is missing.
         marks: The ranges of `text`, in code points, that a verifier objected to or that differ from
             the alternatives.
-        edit_text: The text from which an edit starts, or None if the value cannot be edited.
     """
 
     text: str
     is_text: bool
     is_truncated: bool
     marks: tuple[tuple[int, int], ...] = ()
-    edit_text: str | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +51,7 @@ class CandidateView:
     """One distinct answer of a vote.
 
     Attributes:
-        id: The start of the output's hex digest. Pass it to `pick`.
+        id: The start of the output's hex digest. See `Decision.candidate`.
         output: The output of one of the voters, as plain data.
         voters: The voters of all stages that gave this answer.
         is_usable: False if the vote's key returned None for the output.
@@ -106,9 +103,9 @@ class ReviewItem(ReviewEntry):
         output: The waiting output.
         original: The step's own output, if `output` is a reviewer's edit.
         candidates: The distinct answers of a vote, the most promising first.
-        merged: If there are `disputes`, the whole record as plain data, with the agreed values and
-            one voter's value for each dispute. Otherwise None.
-        disputes: The fields on which the voters did not agree. Answer them with `resolve`.
+        merged: The waiting output as plain data. If there are `disputes`, it has the agreed values
+            and one voter's value for each dispute.
+        disputes: The fields on which the voters did not agree. Answer them with `accept`.
         effects: The latest effects of the run; see `RunView.effects`.
         effects_total: The total number of effects.
     """
@@ -155,28 +152,31 @@ async def review_item(
     effects = [item for item in await outputs.actions() if not isinstance(item, BlockedAction)]
     entry = replace(await review_entry(logs, state, wait), goal=state.task.goal)
     proposal = state.proposed[wait.step] if wait.about == "output" else None
-    output = await read(proposal.output) if proposal else b""
+    offer = await Offer.read(logs, state, wait) if proposal else None
+    output = offer.output if offer else b""
     original = await read(state.edits[wait.step].original) if wait.step in state.edits else b""
     poll = state.polls[wait.step] if "pick" in wait.decisions else None
-    count = state.disputed(wait.step) if poll else None
-    drafted = await read(count.output) if count and count.output else b""
     votes = (
         [
-            (item, await read(item.output), tuple(record.name for record in poll.supporters(item)))
+            (
+                item,
+                offer.candidates[item.id],
+                tuple(record.name for record in poll.supporters(item)),
+            )
             for item in poll.candidates()
         ]
-        if poll
+        if poll and offer
         else []
     )
 
     def formatted() -> ReviewItem:
         compared = _compared([data for _, data, _ in votes], max_chars)
-        draft = Draft.decode(drafted) if drafted else Draft(None, ())
+        draft = offer.draft if offer else Draft(None, ())
         return ReviewItem(
             **vars(entry),
             inputs=_shown(state.task.inputs, max_chars),
             earlier={state.plan.name(step): _shown(parents[step], max_chars) for step in parents},
-            output=_editable(output, max_chars, proposal.certificate) if proposal else None,
+            output=_shown(output, max_chars, proposal.certificate) if proposal else None,
             original=_compared([original, output], max_chars)[0] if original else None,
             candidates=tuple(
                 CandidateView(
@@ -203,14 +203,9 @@ def _shown(data: bytes, max_chars: int | None, verdict: Certificate | None = Non
     return ShownValue(found.text, found.is_text, found.next is not None, highlights(found, verdict))
 
 
-def _editable(data: bytes, max_chars: int | None, verdict: Certificate | None = None) -> ShownValue:
-    shown, text = _shown(data, max_chars, verdict), edit_text(data)
-    return replace(shown, edit_text=text) if len(text) <= MAX_ANSWER_CHARS else shown
-
-
 def _compared(outputs: Sequence[bytes], max_chars: int | None) -> list[ShownValue]:
     """Mark where the first output differs from any other, and each other from the first."""
-    values = [_editable(data, max_chars) for data in outputs]
+    values = [_shown(data, max_chars) for data in outputs]
     texts = [value.text for value in values]
     return [
         replace(value, marks=_differences(value.text, texts[:1] if index else texts[1:]))

@@ -3,16 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from typing import Any, Protocol
 
-from agentraft_ray._values.disputes import Draft
-from agentraft_ray._values.instances import json_value
 from agentraft_ray.client._decisions import Decision
-from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.errors import AgentRaftError, WaitEnded
 
@@ -20,8 +16,6 @@ __all__ = ["DecisionVerbs", "Send"]
 
 
 class _Client(Protocol):
-    @property
-    def reviews(self) -> ReviewInbox: ...
     async def waits(self, run_id: str) -> list[WaitView]: ...
     async def wait_at(self, run_id: str, step: str, wait_id: str = "") -> WaitView: ...
     async def question(self, run_id: str, question: str = "") -> WaitView: ...
@@ -46,41 +40,46 @@ class DecisionVerbs(ABC):
 
         await self._send(decision.run_id, send)
 
-    async def approve(
+    async def accept(
         self,
         run_id: str,
         step: str,
+        value: Any = ...,
         *,
+        fields: Mapping[str, Any] | None = None,
         by: str = "",
         note: str = "",
         wait_id: str = "",
-        overrule: bool = False,
     ) -> None:
-        """Approve the output, or the start, of a step that is waiting for review.
+        """Accept a value as the output of a step that waits for review, or let the step start.
 
-        A submitted run then continues automatically. For other runs, call `Coordinator.resume`.
+        A value other than the waiting output must pass the step's type and verifier, or the step
+        waits again. A submitted run continues automatically. For other runs, call
+        `Coordinator.resume`.
 
         Args:
             run_id: The id of the run.
             step: The name of the step.
+            value: The correct output. By default, the waiting output is accepted as it is.
+            fields: Instead of `value`, the correct value of each `Dispute.field` and of any other
+                field, such as ``{"lines[2].price": 8}``. None removes a row of a list.
             by: The reviewer's name, for the log.
-            note: A comment for the log.
+            note: The reason, which is required for an output that has not passed verification.
             wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-            overrule: Whether to approve an output that has not passed verification.
 
         Raises:
-            AgentRaftError: The step is not waiting for approval, or the wait has ended.
+            AgentRaftError: The step is not waiting, or a reason or a disputed value is missing.
         """
-        decision = Decision(run_id, wait_id, "approve", by=by, note=note, overrule=overrule)
+        decision = Decision(run_id, wait_id, "accept", value, fields=fields, by=by, note=note)
         await self._decide_step(step, decision)
 
-    async def deny(
+    async def reject(
         self, run_id: str, step: str, *, by: str = "", note: str = "", wait_id: str = ""
     ) -> None:
-        """Deny the output, or the start, of a step that is waiting for review.
+        """Reject the output, or the start, of a step that is waiting for review.
 
-        A denied output is discarded and the step is retried. Denying the start of a step ends the
-        run.
+        A rejected output is discarded and the step is retried. Rejecting the start of a step ends
+        the run.
 
         Args:
             run_id: The id of the run.
@@ -92,88 +91,7 @@ class DecisionVerbs(ABC):
         Raises:
             AgentRaftError: The step is not waiting for approval, or the wait has ended.
         """
-        await self._decide_step(step, Decision(run_id, wait_id, "deny", by=by, note=note))
-
-    async def pick(
-        self,
-        run_id: str,
-        step: str,
-        candidate: str,
-        *,
-        by: str = "",
-        note: str = "",
-        wait_id: str = "",
-    ) -> None:
-        """Choose the output of a vote that waits for review.
-
-        The candidate is verified, and committed if it passes. Otherwise the step waits again, and
-        the reviewer can pick another candidate or overrule the verifier with `approve`.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            candidate: The `CandidateView.id` of the output.
-            by: The reviewer's name, for the log.
-            note: A comment for the log.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-
-        Raises:
-            AgentRaftError: The candidate does not exist, or the wait has ended.
-        """
-        decision = Decision(run_id, wait_id, "pick", candidate, by=by, note=note)
-        await self._decide_step(step, decision)
-
-    async def resolve(
-        self,
-        run_id: str,
-        step: str,
-        answers: Mapping[str, Any],
-        *,
-        by: str = "",
-        note: str = "",
-        wait_id: str = "",
-    ) -> None:
-        """Answer the disputed fields of a vote that waits for review.
-
-        The answers and the agreed fields form an edit, which is committed if it passes the step's
-        type and verifier. Otherwise the step waits again.
-
-        Args:
-            run_id: The id of the run.
-            step: The name of the step.
-            answers: The correct value for each `Dispute.field`. None removes a disputed row.
-            by: The reviewer's name, for the log.
-            note: A comment for the log.
-            wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
-
-        Raises:
-            AgentRaftError: The answers do not match the disputes, or the wait has ended.
-        """
-
-        async def send(client: _Client) -> None:
-            wait = await client.wait_at(run_id, step, wait_id)
-            item = await client.reviews.item(run_id, wait.id)
-            fields = {dispute.field for dispute in item.disputes}
-            # An edit of a picked text would be taken as text.
-            if not fields or (item.output is not None and item.output.is_text):
-                raise AgentRaftError(
-                    f"run {run_id}: step {step!r} has no disputed fields. Pick a candidate, or "
-                    "edit the output.",
-                    run_id=run_id,
-                )
-            if fields != answers.keys():
-                raise AgentRaftError(
-                    f"run {run_id}: answers must have exactly the disputed fields. Missing: "
-                    f"{sorted(fields - answers.keys())!r:.300}. Not disputed: "
-                    f"{[name for name in answers if name not in fields]!r:.300}.",
-                    run_id=run_id,
-                )
-            draft = Draft(item.merged, item.disputes)
-            draft.answer(answers)
-            text = json.dumps(json_value(draft.record))
-            await client.decide(Decision(run_id, wait.id, "edit", text, by=by, note=note))
-
-        await self._send(run_id, send)
+        await self._decide_step(step, Decision(run_id, wait_id, "reject", by=by, note=note))
 
     async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
         """Answer a question (`StepContext.ask`) from a run or one of its child runs.

@@ -47,7 +47,13 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.waits import DecisionKind, OpenWait, WaitSubject, open_waits
+from agentraft_ray._protocol.waits import (
+    DECISION_OF,
+    DecisionKind,
+    OpenWait,
+    WaitSubject,
+    open_waits,
+)
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._worker.step_journal import MAX_NAME_CHARS
@@ -544,7 +550,7 @@ def wait_view(state: RunState, wait: OpenWait) -> WaitView:
         run_id=state.run_id,
         step=state.plan.name(wait.step),
         about=wait.about,
-        decisions=wait.decisions,
+        decisions=wait.offered,
         position=wait.position,
         size_bytes=proposal.output.size if proposal else 0,
         verdict=verdict_view(proposal.certificate) if proposal and proposal.certificate else None,
@@ -846,7 +852,9 @@ def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
     note = f": {record.note}" if record.note else ""
     remark = record.draft if record.kind == "answer" else record.problem
     note += " (in bulk)" * record.is_bulk + (f" ({remark})" if remark else "")
-    return {"detail": record.kind + author + note + ("" if record.applied else " (no effect)")}
+    kind = DECISION_OF.get(record.kind, record.kind)
+    author += {"pick": " (picked)", "edit": " (edited)"}.get(record.kind, "")
+    return {"detail": kind + author + note + ("" if record.applied else " (no effect)")}
 
 
 def _parked(_: Plan, record: RunParked) -> dict[str, Any]:

@@ -449,7 +449,7 @@ class Coordinator(DecisionVerbs):
         await self.connection.changed(run_id)
 
     async def disputes(self, run_id: str, step: str) -> list[Dispute]:
-        """Return the disputed fields of a vote that waits for review. Answer them with `resolve`.
+        """Return the disputed fields of a vote that waits for review. Answer them with `accept`.
 
         The list is empty if the outputs were not compared by field. Use `candidates` then.
 
@@ -587,7 +587,7 @@ class RunHandle:
     """A handle for a run that executes in the background.
 
     Obtain it from `Coordinator.submit`, `Coordinator.recover` or `Coordinator.handle`. Its
-    `approve`, `deny` and `answer` are those of the coordinator, without the `run_id` argument.
+    `accept`, `reject` and `answer` are those of the coordinator, without the `run_id` argument.
 
     Args:
         coordinator: The coordinator that executes the run.
@@ -639,8 +639,8 @@ class RunHandle:
         """Return the current state of the run from its log."""
         return await self.coordinator.result(self.run_id)
 
-    approve = _for_run(Coordinator.approve)
-    deny = _for_run(Coordinator.deny)
+    accept = _for_run(Coordinator.accept)
+    reject = _for_run(Coordinator.reject)
     answer = _for_run(Coordinator.answer)
 
     async def cancel(self, *, by: str = "") -> None:

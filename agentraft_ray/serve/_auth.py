@@ -31,12 +31,13 @@ __all__ = [
     "Scope",
     "Tokens",
     "check_pipeline_access",
+    "check_scope",
     "decide",
     "new_token",
     "read_tokens",
 ]
 
-Scope = Literal["read", "submit", "operate"]
+Scope = Literal["read", "submit", "operate", "overrule"]
 SCOPES: tuple[Scope, ...] = get_args(Scope)
 
 _NAME = re.compile(r"[A-Za-z0-9._@+-]{1,128}")
@@ -51,7 +52,8 @@ class Principal:
     Attributes:
         name: The name of the token or user.
         scopes: "read" allows reading runs, "submit" allows starting them, and "operate" allows
-            approving, denying, cancelling and forking them.
+            deciding, cancelling and forking them. Accepting an output that has not passed
+            verification also requires "overrule".
         pipelines: The pipelines whose runs the client may start and operate. Empty means all.
     """
 
@@ -224,11 +226,14 @@ async def decide(
     run = await RunDecisions.read(client.logs, decision.run_id)
     state, needed = run.state, 1
     check_pipeline_access(principal, state.plan.spec.name)
-    # The rule must see an edit in its final form, which only the run's owner can compute.
-    needs_approval = decision.kind == "edit" and not approvers.is_default
-    decision = replace(decision, by=principal.name, needs_approval=needs_approval)
+    decision = replace(decision, by=principal.name)
     if not run.has(command_id) and (command := await run.command(decision)).kind != "deny":
         wait, output = run.wait(decision.wait_id), None
+        if (command.kind, wait.cause) == ("approve", "rejected"):
+            check_scope(principal, "overrule")
+        # The rule must see an edit in its final form, which only the run's owner can compute.
+        if command.kind == "edit" and not approvers.is_default:
+            decision = replace(decision, needs_approval=True)
         if wait.about == "output":
             picked = state.polls[wait.step].find(command.value) if command.kind == "pick" else None
             payload = (picked or state.proposed[wait.step]).output
@@ -248,8 +253,19 @@ async def decide(
             )
         )
     return await client.decide(
-        decision, command_id=command_id, reviewers=1 if needs_approval else needed
+        decision, command_id=command_id, reviewers=1 if decision.needs_approval else needed
     )
+
+
+def check_scope(principal: Principal, scope: Scope) -> None:
+    """Raise Refusal if the client's token lacks a scope."""
+    if scope not in principal.scopes:
+        raise Refusal(
+            403,
+            "scope",
+            f"This request requires the scope {scope!r}, but token {principal.name!r} "
+            f"has only: {', '.join(sorted(principal.scopes))}",
+        )
 
 
 def check_pipeline_access(principal: Principal, pipeline: str) -> None:

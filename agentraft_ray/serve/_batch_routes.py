@@ -19,7 +19,7 @@ from agentraft_ray.batch import (
     RowStatus,
     list_batches,
 )
-from agentraft_ray.batch._bulk import bulk_waits
+from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._plan import BatchPlan
 from agentraft_ray.batch._revisions import is_held
 from agentraft_ray.checkpoint._batches.table import Entry, Redo
@@ -72,7 +72,7 @@ class RowRetry(RowSelection):
 
 
 class RowDecision(RowSelection):
-    """The rows to approve or deny."""
+    """The rows to accept or reject."""
 
     digests: list[WaitId] | None = Field(
         None,
@@ -80,7 +80,6 @@ class RowDecision(RowSelection):
         description="If given, only the waits with these ids are decided.",
     )
     note: str = Field("", max_length=2_000)
-    overrule: bool = Field(False, description="Whether to approve outputs that have not passed.")
 
 
 class SkippedRow(BaseModel):
@@ -259,34 +258,34 @@ async def cancel_batch_rows(
 
 
 @batch_router.post(
-    "/{name}/approve", status_code=202, response_model=RowsChanged, responses=problems(404)
+    "/{name}/accept", status_code=202, response_model=RowsChanged, responses=problems(404)
 )
-async def approve_batch_rows(
+async def accept_batch_rows(
     principal: Operator,
     batch: NamedBatch,
     selection: RowDecision,
     services: Serving,
     idempotency_key: IdempotencyKey = None,
 ) -> RowsChanged:
-    """Approve the selected rows that are waiting for approval of an output or to start a step.
+    """Accept the selected rows that are waiting for approval of an output or to start a step.
 
     The server's `approvers` rule applies. Questions are not answered.
     """
-    return await _decide_rows(services, principal, batch, "approve", selection, idempotency_key)
+    return await _decide_rows(services, principal, batch, "accept", selection, idempotency_key)
 
 
 @batch_router.post(
-    "/{name}/deny", status_code=202, response_model=RowsChanged, responses=problems(404)
+    "/{name}/reject", status_code=202, response_model=RowsChanged, responses=problems(404)
 )
-async def deny_batch_rows(
+async def reject_batch_rows(
     principal: Operator,
     batch: NamedBatch,
     selection: RowDecision,
     services: Serving,
     idempotency_key: IdempotencyKey = None,
 ) -> RowsChanged:
-    """Deny the waiting outputs and step starts of the selected rows."""
-    return await _decide_rows(services, principal, batch, "deny", selection, idempotency_key)
+    """Reject the waiting outputs and step starts of the selected rows."""
+    return await _decide_rows(services, principal, batch, "reject", selection, idempotency_key)
 
 
 async def _decide_rows(
@@ -316,16 +315,10 @@ async def _decide_rows(
     async def decide_wait(wait: WaitView) -> str | None:
         if wait.id not in covered:
             return "The wait began after the first request with this idempotency key."
-        decision = Decision(
-            wait.run_id,
-            wait.id,
-            kind,
-            note=selection.note,
-            overrule=selection.overrule,
-            is_bulk=True,
-        )
+        template = Decision("", "", kind, note=selection.note, is_bulk=True)
         command_id = key_id(principal, key, kind, wait.id)
         try:
+            decision = bulk_decision(template, wait, selection.cause or None)
             missing = (await deliver(services, principal, decision, command_id)).missing
         except StoreError:
             raise

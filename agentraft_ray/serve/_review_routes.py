@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Annotated
+from typing import Annotated, Any
 
 from fastapi import APIRouter, Path, Query
 from pydantic import BaseModel, ConfigDict, Field
@@ -11,7 +11,6 @@ from pydantic import BaseModel, ConfigDict, Field
 from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._values.instances import json_value
-from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
 from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES
@@ -27,7 +26,7 @@ from agentraft_ray.serve._routes import (
     deliver,
     key_id,
 )
-from agentraft_ray.serve._schemas import Done, Refusal, problems
+from agentraft_ray.serve._schemas import Done, FormAnswers, problems
 
 __all__ = ["review_router"]
 
@@ -73,19 +72,13 @@ class ClaimChange(BaseModel, extra="forbid"):
     release: bool = False
 
 
-class WaitDecision(BaseModel, extra="forbid"):
-    """A decision. `value` is the answer, the id of a candidate, or the text of an edit."""
+class WaitDecision(FormAnswers):
+    """A decision. Without a value, fields or a candidate, an output is accepted as it is."""
 
     kind: DecisionKind
-    value: str = Field("", max_length=MAX_ANSWER_CHARS)
+    value: Any = Field(None, description="The answer, or the whole accepted value.")
+    candidate: str = Field("", max_length=64, description="The id of a vote's candidate.")
     note: str = Field("", max_length=2_000)
-    overrule: bool = Field(False, description="Whether to approve an output that has not passed.")
-    reviewer: str = Field(
-        "",
-        pattern=r"^[\w.@+-]*$",
-        max_length=64,
-        description="An unverified name for a shared token. The log records `REVIEWER (TOKEN)`.",
-    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,17 +156,21 @@ async def decide_wait(
     principal: Operator,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
-    """Approve, deny, pick, edit, answer or release. The server's `approvers` rule applies.
+    """Accept, reject, answer or release. The server's `approvers` rule applies.
 
-    The run's owner verifies a pick or an edit. If that fails, the step waits again, under a new id.
+    The run's owner verifies a changed value. If that fails, the step waits again, under a new id.
     """
-    command_id = key_id(principal, idempotency_key, posted.kind, wait_id, ascii(posted.value))
-    if posted.reviewer:
-        if not services.approvers.is_default:  # One person could otherwise count as several.
-            detail = "reviewer must be empty under an approvers rule. Use a personal token."
-            raise Refusal(403, "not-allowed", detail)
-        principal = replace(principal, name=f"{posted.reviewer} ({principal.name})")
-    decision = Decision(run_id, wait_id, **posted.model_dump(exclude={"reviewer"}))
+    value = posted.value if "value" in posted.model_fields_set else ...
+    decision = Decision(
+        run_id,
+        wait_id,
+        posted.kind,
+        value,
+        fields=posted.answers,
+        candidate=posted.candidate,
+        note=posted.note,
+    )
+    command_id = key_id(principal, idempotency_key, ascii(decision))
     return await deliver(services, principal, decision, command_id)
 
 

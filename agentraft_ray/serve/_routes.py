@@ -37,7 +37,7 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunStatusName
-from agentraft_ray.serve._auth import Principal, Scope, check_pipeline_access, decide
+from agentraft_ray.serve._auth import Principal, Scope, check_pipeline_access, check_scope, decide
 from agentraft_ray.serve._schemas import (
     Accepted,
     AnswerRequest,
@@ -92,13 +92,7 @@ def _measured(request: Request) -> Mapping[str, Calibration]:
 def _require_scope(scope: Scope) -> Callable[..., Principal]:
     def principal(request: Request, _: Annotated[Any, Depends(_bearer)]) -> Principal:
         client_principal: Principal = request.state.principal
-        if scope not in client_principal.scopes:
-            raise Refusal(
-                403,
-                "scope",
-                f"This request requires the scope {scope!r}, but token {client_principal.name!r} "
-                f"has only: {', '.join(sorted(client_principal.scopes))}",
-            )
+        check_scope(client_principal, scope)
         return client_principal
 
     return principal
@@ -431,38 +425,38 @@ async def audit_run(run_id: RunPath, services: Serving, _: Reader, __: HeavySlot
 
 
 @run_router.post(
-    "/{run_id}/approve", status_code=202, response_model=Done, responses=problems(404, 409, 410)
+    "/{run_id}/accept", status_code=202, response_model=Done, responses=problems(404, 409, 410)
 )
-async def approve_step(
+async def accept_step(
     run_id: RunPath,
     posted: StepDecision,
     services: Serving,
     principal: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
-    """Approve the output, or the start, of a step that is waiting for review.
+    """Accept the output, or the start, of a step that is waiting for review.
 
     If several reviewers are required, the approval takes effect once enough have approved.
     """
-    return await _decide_step(services, principal, run_id, "approve", posted, idempotency_key)
+    return await _decide_step(services, principal, run_id, "accept", posted, idempotency_key)
 
 
 @run_router.post(
-    "/{run_id}/deny", status_code=202, response_model=Done, responses=problems(404, 409, 410)
+    "/{run_id}/reject", status_code=202, response_model=Done, responses=problems(404, 409, 410)
 )
-async def deny_step(
+async def reject_step(
     run_id: RunPath,
     posted: StepDecision,
     services: Serving,
     principal: Decider,
     idempotency_key: IdempotencyKey = None,
 ) -> Done:
-    """Deny the output, or the start, of a step that is waiting for review.
+    """Reject the output, or the start, of a step that is waiting for review.
 
-    A denied output is discarded, and the step runs again if it has retries left. Denying the start
-    of a step ends the run.
+    A rejected output is discarded, and the step runs again if it has retries left. Rejecting the
+    start of a step ends the run.
     """
-    return await _decide_step(services, principal, run_id, "deny", posted, idempotency_key)
+    return await _decide_step(services, principal, run_id, "reject", posted, idempotency_key)
 
 
 async def _decide_step(
@@ -477,7 +471,7 @@ async def _decide_step(
     if await _is_repeated(services, run_id, command_id):
         return Done(run_id=run_id)
     wait = await services.client.wait_at(run_id, posted.step, posted.digest or "")
-    decision = Decision(run_id, wait.id, kind, note=posted.note, overrule=posted.overrule)
+    decision = Decision(run_id, wait.id, kind, note=posted.note)
     return await deliver(services, principal, decision, command_id)
 
 
@@ -605,13 +599,12 @@ async def list_breakers(services: Serving, _: Reader) -> list[BreakerView]:
 
 
 @store_router.get("/me", response_model=Whoami, responses=problems())
-async def who_am_i(services: Serving, principal: Reader) -> Whoami:
+async def who_am_i(principal: Reader) -> Whoami:
     """Return the name and scopes of the calling client."""
     return Whoami(
         name=principal.name,
         scopes=sorted(principal.scopes),
         version=__version__,
-        accepts_reviewer=services.approvers.is_default,
     )
 
 

@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from agentraft_ray._values.disputes import Choice
 from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
 from agentraft_ray.client import NodeView
 from agentraft_ray.errors import (
@@ -38,6 +39,7 @@ __all__ = [
     "Done",
     "Forked",
     "Forking",
+    "FormAnswers",
     "PipelineView",
     "Problem",
     "Refusal",
@@ -177,16 +179,27 @@ class Submission(_Body):
 
 
 class StepDecision(_Body):
-    """An approval or denial of a step. `digest` is the id of the wait that was reviewed."""
+    """A decision on a step. `digest` is the id of the wait that was reviewed."""
 
     step: StepName
     digest: WaitId | None = None
-    overrule: bool = Field(False, description="Whether to approve an output that has not passed.")
     note: str = Field(
         "",
         max_length=_MAX_NOTE_CHARS,
-        description="A comment. For a denial, the next attempt receives it as its hint.",
+        description="The reason for accepting against a finding, or the hint for the retry.",
     )
+
+
+class FormAnswers(_Body):
+    """The changes that a reviewer has made in a form, by the names of its fields."""
+
+    fields: dict[str, Any] = Field({}, description="New values. Text is read in the field's type.")
+    choices: dict[str, int] = Field({}, description="The index of a disputed field's value.")
+
+    @property
+    def answers(self) -> dict[str, Any]:
+        """The argument for `Draft.answered`."""
+        return {name: Choice(index) for name, index in self.choices.items()} | self.fields
 
 
 class AnswerRequest(_Body):
@@ -266,4 +279,3 @@ class Whoami(BaseModel):
     name: str
     scopes: list[str]
     version: str
-    accepts_reviewer: bool = Field(description="Whether a decision may name its `reviewer`.")

@@ -208,10 +208,10 @@ async def chains(
             while result.status == "waiting" and result.verified_count not in reviewed:
                 reviewed.add(at := result.verified_count)
                 first, *_ = await coordinator.candidates(task.id, str(at))
-                await coordinator.pick(task.id, str(at), first.id)
+                await coordinator.accept(task.id, str(at), first.output)
                 result = await coordinator.resume(task.id)
                 if result.verified_count == at:  # The rules have rejected the candidate.
-                    await coordinator.approve(task.id, str(at), overrule=True)
+                    await coordinator.accept(task.id, str(at), note="Checked")
                     result = await coordinator.resume(task.id)
             if not result.success:
                 raise RuntimeError(f"a chain must finish, got {result.error}")

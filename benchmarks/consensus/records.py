@@ -116,7 +116,7 @@ async def _review(
             value, parts = parts.get(part, (None, {}))
         answers[dispute.field] = value
         size += labels.size(value, *dispute.values)
-    await coordinator.resolve(run_id, _STEP, answers)
+    await coordinator.accept(run_id, _STEP, fields=answers)
     result = await coordinator.resume(run_id)
     if not result.success:
         raise RuntimeError(f"a reviewed record must ship, got {result.error}")

@@ -42,7 +42,7 @@ def generate_secrets(cluster: AgentRaftCluster) -> list[Manifest]:
         api_token = "art_" + secrets.token_urlsafe(32)
         values[name_of(cluster, "api")] = {
             "token": api_token,
-            "tokens": f"admin read,submit,operate sha256:{_sha256(api_token)}",
+            "tokens": f"admin read,submit,operate,overrule sha256:{_sha256(api_token)}",
         }
     return [
         manifest(cluster, "v1", "Secret", name, "secrets", immutable=True, stringData=data)

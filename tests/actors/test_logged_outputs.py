@@ -99,7 +99,7 @@ async def test_only_new_records_are_read_when_log_grows() -> None:
     assert not (await coordinator.run(Task("the goal"), run_id="run")).success
     assert outputs_of(of, runs).value(1) == ["b0"]
     parked = len(await store.read("run"))
-    await coordinator.approve("run", "c")
+    await coordinator.accept("run", "c")
     assert (await coordinator.resume("run")).success
     store.reads.clear()
     assert outputs_of(of, runs).value(3) == ["d0"]

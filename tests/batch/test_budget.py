@@ -118,7 +118,7 @@ async def test_budget_limits_rows_without_their_driver(first: Budget) -> None:
     async with coordinator_of(*steps, store=store) as other:
         batch = batch_of(other, None, budget=Budget(tokens=3_001))
         run_ids = [str(row.run_id) for row in await batch.rows()]
-        await batch.approve()
+        await batch.accept()
         results = await asyncio.gather(*map(other.resume, run_ids))
         stopped = [result.run_id for result in results if not result.success]
         assert (spender.tokens, len(stopped)) == (1_500, 8)

@@ -54,7 +54,7 @@ async def test_retry_of_waiting_rows_discards_their_output(version: str) -> None
         status = await batch.retry(status="waiting", pipeline=Pipeline(changed, "shop"))
         assert (status.waiting, shop.count("reply")) == (2, 4)
         assert [(await coordinator.result(run_id)).status for run_id in old] == ["cancelled"] * 2
-        assert await batch.approve(ids=[1], by="ann") == 1
+        assert await batch.accept(ids=[1], by="ann") == 1
         async with coordinator_of(*changed, store=coordinator.client.store) as new:
             await batch_of(new, None).run()
         assert [row.output and row.output.text for row in await batch.rows()] == [
@@ -160,7 +160,7 @@ async def test_changing_an_unknown_id_is_rejected() -> None:
         batch = batch_of(coordinator, tickets(3))
         await batch.run()
         shop.failing = set()
-        for change in (batch.retry, batch.cancel, batch.approve):
+        for change in (batch.retry, batch.cancel, batch.accept):
             with pytest.raises(InvalidConfig, match="no row with the id 11"):
                 await change(ids=[1, 11])
         assert [row.status for row in await batch.rows(ids=[1, 11])] == ["failed"]
@@ -180,10 +180,10 @@ async def test_questions_need_an_answer_per_run_and_ignore_bulk_approval() -> No
     async with coordinator_of(Step("parent", parent)) as coordinator:
         batch = batch_of(coordinator, tickets(2))
         await batch.run()
-        assert await batch.approve() == 2
+        assert await batch.accept() == 2
         await batch.run()
         assert await batch.causes() == {"answer:parent": 2}
-        assert await batch.approve() == 0
+        assert await batch.accept() == 0
         await batch.retry(status="waiting")
         await coordinator.answer(str((await batch.rows())[0].run_id), "yes")
         await batch.run()
@@ -209,11 +209,11 @@ async def test_fork_notices_the_approval_of_an_inherited_child(is_bulk: bool) ->
         await batch.retry(status="waiting")
         run_id = str((await batch.rows())[0].run_id)
         if is_bulk:
-            await batch.approve()
+            await batch.accept()
             assert await coordinator.client.store.inbox(run_id)
         else:
             [wait] = (await coordinator.client.view(run_id)).child_waits
-            await coordinator.client.approve(wait.run_id, wait.step)
+            await coordinator.client.accept(wait.run_id, wait.step)
         assert (await batch.run()).succeeded == 1
     assert shop.refunds.total() == 1
 
@@ -255,7 +255,7 @@ async def test_unfinished_rows_of_another_pipeline_wait_for_a_retry() -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps(needs_approval=True)) as old:
         await batch_of(old, tickets(1)).run()
-        await batch_of(old, None).approve()
+        await batch_of(old, None).accept()
         async with coordinator_of(*shop.steps("-v2"), store=old.client.store) as new:
             batch = batch_of(new, tickets(2))
             await batch.run(allow="mixed_versions")
@@ -306,7 +306,7 @@ async def test_shared_child_is_cancelled_with_its_last_parent(cancelled: str) ->
             await client.cancel(run_id)
         assert await client.has_ended(wait.run_id) == cancelled.startswith("both")
         if not cancelled.startswith("both"):
-            await client.approve(wait.run_id, wait.step)
+            await client.accept(wait.run_id, wait.step)
             assert (await coordinator.resume("fork" if cancelled == "origin" else "origin")).success
     assert shop.refunds.total() == 1
 

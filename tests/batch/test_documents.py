@@ -132,7 +132,7 @@ async def test_waiting_rows_follow_a_move(
         await batch_of(coordinator, old).run()
         batch = batch_of(coordinator, old.rename(tmp_path / "new"))
         assert (await batch.run()).waiting == 30
-        await batch.approve()
+        await batch.accept()
         assert (await batch.run()).succeeded == len(calls) == 30
 
 

@@ -82,7 +82,7 @@ async def test_rows_that_fail_after_an_approval_count() -> None:
     async with coordinator_of(step_of("raised", range(80), approve_before=True)) as coordinator:
         batch = batch_of(coordinator, tickets(400), max_concurrency=5)
         await batch.run()
-        await batch.approve(positions=range(80))
+        await batch.accept(positions=range(80))
         assert (await batch.run()).pause_kind == "failure_rate"
 
 

@@ -92,7 +92,7 @@ async def test_released_row_continues_while_other_rows_run(
         await until(lambda: run_ids)
         [row] = await batch.rows(limit=1)
         await until(lambda: not coordinator.connection.follows(str(row.run_id)))
-        await coordinator.client.approve(run_ids[0], "draft", by="ann")
+        await coordinator.client.accept(run_ids[0], "draft", by="ann")
         await until(running.done)
         assert (running.result().succeeded, running.result().waiting) == (1, 1)
 

@@ -171,7 +171,7 @@ async def test_correction_needs_a_new_approval(bank: Bank) -> None:
     async with coordinator_of(Step("pay", bank.step, approve_before=True)) as coordinator:
         await batch_of(coordinator, amounts(400)).run()
         batch = batch_of(coordinator, amounts(40))
-        await batch.approve()
+        await batch.accept()
         assert ((await batch.run()).waiting, bank.paid) == (1, [])
 
 
@@ -196,7 +196,7 @@ async def test_edited_prompts_of_parallel_steps_run_again() -> None:
 async def test_run_resumes_under_an_edited_prompt() -> None:
     async with coordinator_of(writer("old", needs_approval=True)) as old:
         await batch_of(old, tickets(1)).run()
-        await batch_of(old, None).approve()
+        await batch_of(old, None).accept()
         async with coordinator_of(
             writer("new", needs_approval=True), store=old.client.store
         ) as new:
@@ -278,7 +278,7 @@ async def test_class_may_change_until_an_output_is_stored(family: str) -> None:
         batch = batch_of(coordinator, tickets(1))
         await batch.run()
         await batch.retry(pipeline=Pipeline([step("amount")], "shop"))
-        await batch.approve()
+        await batch.accept()
         async with coordinator_of(step("euros"), store=coordinator.client.store) as renamed:
             with pytest.raises(FingerprintMismatch, match="cannot read"):
                 await renamed.resume(str((await batch.rows())[0].run_id))
@@ -319,7 +319,7 @@ async def test_row_names_the_version_of_another_process(prompt: str, command: st
         step = writer(prompt, approve_before=True)
         async with coordinator_of(step, store=old.client.store) as other:
             await getattr(other, command)(run_id)
-            await other.approve(run_id, "write")
+            await other.accept(run_id, "write")
             await other.resume(run_id)
         [row] = await batch.rows()
     assert (row.output, row.pipeline_version == first) == (prompt, prompt == "old")
@@ -337,7 +337,7 @@ async def test_block_withdraws_the_approval_of_a_corrected_row(bank: Bank) -> No
     async with coordinator_of(Step("pay", bank.step, approve_before=True)) as coordinator:
         batch = batch_of(coordinator, None)
         [run_id] = (await batch.process(amounts(400), bookkeeping=True))["run_id"].to_pylist()
-        await batch.approve()
+        await batch.accept()
         await batch.process(amounts(40))
         await coordinator.resume(run_id)
     assert bank.paid == []

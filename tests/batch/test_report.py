@@ -85,8 +85,9 @@ async def test_retries_are_reported_without_logs(monkeypatch: pytest.MonkeyPatch
         lenient = await batch.report(compare=lambda output, _: output.isdigit())
         assert await batch.report() == report
         monkeypatch.undo()
-        await batch.approve(
-            overrule=True,
+        await batch.accept(
+            cause="rejected:reply",
+            note="Checked",
         )
         await batch.run()
         reviewed = await batch.report()
@@ -169,7 +170,7 @@ async def test_corrected_input_still_counts_the_earlier_effect(end: str) -> None
     first = Step("look_up", lambda ctx: 1 / ctx.task.inputs["parts"], needs_approval=True)
     async with coordinator_of(first, Shop().steps()[1], max_retries=0) as coordinator:
         await (batch := batch_of(coordinator, tickets(1, parts=1))).run()
-        await batch.approve()
+        await batch.accept()
         await batch.run()
         await (batch := batch_of(coordinator, tickets(1, parts=0 if end == "failed" else 2))).run()
         await batch.retry(ids=[0])
@@ -186,7 +187,7 @@ async def test_outcomes_include_the_verification_of_child_runs() -> None:
     async with coordinator_of(Step("delegate", delegate)) as coordinator:
         batch = batch_of(coordinator, rows("7", "bad 7", "bad bad bad"), answer_column="expected")
         await batch.run()
-        assert await batch.approve(overrule=True) == 1
+        assert await batch.accept(cause="rejected:delegate", note="Checked") == 1
         await batch.run()
         expected = {"passed_at_once": 1, "corrected": 1, "accepted_by_human": 1}
         assert await checked_counts(batch) == expected

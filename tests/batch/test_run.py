@@ -288,9 +288,9 @@ async def test_rows_can_be_approved_after_batch_run_returns() -> None:
         assert (status.state, status.waiting) == ("waiting", 3)
         first, second, _ = await batch.rows()
         assert first.cause == "approval:reply"
-        await coordinator.approve(str(first.run_id), "reply")
+        await coordinator.accept(str(first.run_id), "reply")
         await coordinator.resume(str(first.run_id))
-        await coordinator.approve(str(second.run_id), "reply")
+        await coordinator.accept(str(second.run_id), "reply")
         assert [row.status for row in await batch.rows()] == ["succeeded", "waiting", "waiting"]
         status = await coordinator.batch(name="tickets").aio.run()
     assert (status.succeeded, status.waiting) == (2, 1)

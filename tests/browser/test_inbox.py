@@ -178,8 +178,8 @@ def test_typed_text_survives_errors(page: Page, serve: Callable[..., Threaded]) 
     page.screenshot("inbox-invalid-edit")
 
     wait = threaded.run(client.reviews.page()).entries[0].wait
-    threaded.run(client.decide(Decision(wait.run_id, wait.id, "approve", by="bob", overrule=True)))
-    page.wait_for_text("approve by bob")  # The renewal of the claim finds this.
+    threaded.run(client.decide(Decision(wait.run_id, wait.id, "accept", by="bob", note="Checked")))
+    page.wait_for_text("accept by bob")  # The renewal of the claim finds this.
     assert page.js(EDITOR) == edit + "?"
     press(page, Keys.ESCAPE, "s")
     page.click(".draft button")

@@ -53,12 +53,12 @@ def test_monitor_shows_live_runs_and_accepts_decisions(
     page.wait_for_text("published 0")
     page.until("return document.querySelector('.node.is-waiting')?.dataset.step === 'publish'")
     page.screenshot("run-waiting")
-    page.review(".approve")
+    page.review(".accept")
     page.until(
         "return document.querySelector('.badge.is-succeeded') && !document.querySelector('.wait')"
     )
     page.until("return document.querySelectorAll('.node.is-committed').length === 3")
-    page.wait_for_text("approve by local")
+    page.wait_for_text("accept by local")
     page.screenshot("run-succeeded")
 
     page.driver.get(f"{server.url}/#/run/slow-1")
@@ -189,14 +189,14 @@ def test_output_is_shown_in_full_and_escaped_for_approval(
     page.click(".wait .review")
     page.wait_for_text('"total": "\\u202e19"')
     page.wait_for_text("Pay [U+202E]19")
-    assert page.js("return document.querySelector('.approve').disabled")
+    assert page.js("return document.querySelector('.accept').disabled")
     page.click(f"{READY} .more")
     page.until("return !document.querySelector('.more')")
     assert (
         page.js("return document.querySelector('.proposed').textContent.split('a line').length")
         == 8_001
     )
-    page.click(f"{READY} .approve")
+    page.click(f"{READY} .accept")
     page.until("return document.querySelector('.badge.is-succeeded')")
 
 
@@ -247,9 +247,9 @@ def test_monitor_requires_token_and_respects_scopes(
     page.driver.switch_to.active_element.send_keys(f"{READER}\ue007")
     page.click("a[data-run='memo-1']")
     page.wait_for_text("publish is waiting for your approval")
-    assert page.js("return document.querySelectorAll('#cancel, #fork, .approve').length") == 0
+    assert page.js("return document.querySelectorAll('#cancel, #fork, .accept').length") == 0
     page.js("sessionStorage.setItem('agentraft-token', arguments[0]); location.reload()", BOSS)
-    page.review(".deny")
+    page.review(".reject")
     page.wait_for_text("published 1")
 
 

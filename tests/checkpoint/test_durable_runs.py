@@ -188,9 +188,9 @@ async def test_encrypted_run_leaves_no_plain_text_on_server(own_server: TestServ
     async with wrap(pipeline, store=store, limits=QUICK, encryption_key=KEY) as first:
         assert (await first.run(Task(SECRET, more, id="r"))).waiting_for == (f"approval:{SECRET}",)
         client = Client(store, EncryptingCipher(KEY))
-        await client.deny("r", SECRET, by=SECRET, note=SECRET)
+        await client.reject("r", SECRET, by=SECRET, note=SECRET)
         assert (await first.resume("r")).status == "waiting"
-        await first.approve("r", SECRET)
+        await first.accept("r", SECRET)
         assert (await first.resume("r")).success
         await store.save(Checkpoint("by-hand", 0, SECRET, SECRET, 1))
         plan = await client.logs.admitted_plan("r")
@@ -431,7 +431,7 @@ async def test_waiting_run_can_be_resumed_by_another_coordinator(
             lambda: "busy" in calls, "the other run keeps the lease of the first coordinator"
         )
         assert (await first.run(Task("t", id="r"))).status == "waiting"
-        await second.approve("r", "asked")
+        await second.accept("r", "asked")
         assert (await second.resume("r")).success
         assert (await first.run(Task("t", id="r2"))).status == "waiting"
         await second.cancel("r2")
@@ -526,7 +526,7 @@ async def test_coordinator_with_expired_lease_cannot_write(
 async def test_approving_unknown_run_raises_run_not_found(server: TestServer) -> None:
     async with coordinator(server, chain([])) as runner:
         with pytest.raises(RunNotFound):
-            await runner.approve("nobody", "a")
+            await runner.accept("nobody", "a")
 
 
 @pytest.mark.slow

@@ -81,7 +81,7 @@ async def test_audit_detects_tampered_status_or_outcome(
 ) -> None:
     store = await waiting()
     runner = coordinator(store)
-    await runner.approve("memo-1", "publish")
+    await runner.accept("memo-1", "publish")
     assert (await runner.resume("memo-1")).success
     client = Client(store, EncryptingCipher(KEY))
     assert (await client.audit("memo-1")).is_sound

@@ -163,7 +163,7 @@ def test_exit_code_reflects_run_outcome(agentraft: Agentraft) -> None:
         in agentraft("run", "more:broken", "--goal", "g", "--id", "broken", code=1).err
     )
     waiting = agentraft("run", "more:gated", "--goal", "g", "--id", "gated", code=3)
-    assert "agentraft review gated approve" in waiting.err
+    assert "agentraft review gated accept" in waiting.err
     assert (
         "BudgetExhausted"
         in agentraft(
@@ -184,24 +184,24 @@ def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
         ]
     ] == ["asks"]
     wait_id = agentraft("show", "asks", "--json").document["waits"][0]["id"]
-    assert "has ended" in agentraft("review", f"asks:{'0' * 32}", "approve", code=1).err
-    denied = agentraft("review", "asks", "deny", "--note", "too long", "--by", "ann")
+    assert "has ended" in agentraft("review", f"asks:{'0' * 32}", "accept", code=1).err
+    denied = agentraft("review", "asks", "reject", "--note", "too long", "--by", "ann")
     assert "agentraft resume asks" in denied.err
     assert "decision  recorded; to resume: agentraft resume asks" in agentraft("show", "asks").out
     agentraft("resume", "asks", "--quiet", code=3)
     assert "decided" not in agentraft("show", "asks").out
-    assert "takes no VALUE" in agentraft("review", "asks", "approve", "publish", code=2).err
-    assert "'draft' of" in agentraft("review", "asks", "approve", "--step", "draft", code=2).err
-    assert "has ended" in agentraft("review", f"asks:{wait_id}", "approve", code=1).err
-    approved = agentraft("review", "asks", "approve", "--step", "publish", "--json", "--by", "ann")
+    assert "takes no VALUE" in agentraft("review", "asks", "reject", "publish", code=2).err
+    assert "'draft' of" in agentraft("review", "asks", "accept", "--step", "draft", code=2).err
+    assert "has ended" in agentraft("review", f"asks:{wait_id}", "accept", code=1).err
+    approved = agentraft("review", "asks", "accept", "--step", "publish", "--json", "--by", "ann")
     assert [item.partition(":")[0] for item in approved.document["decided"]] == ["asks"]
     assert agentraft("resume", "asks").out == "out 1\n"
     log = agentraft("show", "asks", "--json").document["log"]
     assert [entry["detail"] for entry in log if entry["kind"] == "command"] == [
-        "deny by ann: too long",
-        "approve by ann",
+        "reject by ann: too long",
+        "accept by ann",
     ]
-    assert "is not waiting for a decision" in agentraft("review", "asks", "approve", code=2).err
+    assert "is not waiting for a decision" in agentraft("review", "asks", "accept", code=2).err
 
 
 def test_answer_command_answers_question(agentraft: Agentraft) -> None:
@@ -216,7 +216,7 @@ def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     assert re.search(r"waits for .*, for \d", agentraft("show", "question").out), (
         "the output must show how long the run has been waiting"
     )
-    assert "must be one of answer" in agentraft("review", "question", "approve", code=1).err
+    assert "must be one of answer" in agentraft("review", "question", "accept", code=1).err
     assert "one of 'yes', 'no'" in agentraft("review", "question", "answer", "maybe", code=1).err
     assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
         "the suggested command must work exactly as printed"
@@ -364,7 +364,7 @@ def test_resume_finds_the_pipeline_of_a_script(
     run_script(project, name, arguments)
     agentraft("cancel", name)
     agentraft("retry", name, code=3)
-    agentraft("review", name, "approve")
+    agentraft("review", name, "accept")
     assert agentraft("resume", name).out == "out 0\n"
 
 
@@ -378,7 +378,7 @@ def test_resume_falls_back_to_served_pipeline(
         "'old_module:pipeline' cannot be imported" in agentraft("resume", "old_module", code=2).err
     )
     monkeypatch.setenv("AGENTRAFT_SERVE_PIPELINES", '{"moved": "new_module:pipeline"}')
-    agentraft("review", "old_module", "approve")
+    agentraft("review", "old_module", "accept")
     assert agentraft("resume", "old_module").out == "out 0\n"
 
 
@@ -410,7 +410,7 @@ def test_script_pipeline_without_import_path_must_be_named(
     agentraft("cancel", "moved")
     agentraft("retry", "moved", "--pipeline", "own:own", code=3)
     monkeypatch.setenv("AGENTRAFT_SERVE_PIPELINES", '{"away": "no_such:module", "own": "own:own"}')
-    agentraft("review", "scripted", "approve")
+    agentraft("review", "scripted", "accept")
     assert agentraft("resume", "scripted").out == "out 0\n"
     agentraft("cancel", "cancelled")
     agentraft("retry", "cancelled", code=3)
@@ -481,7 +481,7 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         (("show", "some", "--limit", "3"), "--limit does not apply to one run"),
         (("show", "--outputs"), "--outputs does not apply to a list"),
         (("batch", "cancel", "some", "--all", "--stale"), "Pass either --all or filters"),
-        (("review", "--all", "approve"), "--all requires --batch"),
+        (("review", "--all", "accept"), "--all requires --batch"),
         (("review", "--cause", "late"), "--cause must be one of"),
         (("nothing",), "No such command"),
         (("resume",), "Missing argument"),

@@ -87,7 +87,7 @@ def test_commands_in_calibration_guide_run(
             await coordinator.run(
                 Task("Reply", {"number": number, "ticket": f"Order {number} is late"}, f"r{number}")
             )
-            await Client(store).approve(f"r{number}", "reply")
+            await Client(store).accept(f"r{number}", "reply")
             await coordinator.resume(f"r{number}")
         await wrap(
             names["replies"].Pipeline([names["replies"].reply]),

@@ -1,4 +1,4 @@
-"""Tests of `agentraft review RUN pick`."""
+"""Tests of `agentraft review RUN accept` for a vote."""
 
 from __future__ import annotations
 
@@ -26,8 +26,8 @@ def test_pick_continues_a_disagreement(
     (project / "cities.py").write_text(CITIES)
     agentraft("run", "cities:pipeline", "--goal", "Find it", "--id", "city", code=3)
     assert "agentraft review city" in agentraft("show", "city").out
-    assert "agentraft review city" in agentraft("review", "city", "approve", code=None).err
+    assert "agentraft review city" in agentraft("review", "city", "accept", code=None).err
     assert "Bergen" in agentraft("review", "city").out
     _, second = json.loads(agentraft("review", "city", "--json").out)["candidates"]
-    agentraft("review", "city", "pick", second["id"])
+    agentraft("review", "city", "accept", second["id"])
     assert "Bergen" in agentraft("resume", "city").out

@@ -99,9 +99,9 @@ def test_answering_child_run_question_lets_parent_resume(agentraft: Command, thr
 def test_approving_child_run_output_lets_parent_resume(agentraft: Command) -> None:
     agentraft("run", "journaled:gated_parent", "--goal", "g", "--id", "gated-parent", code=3)
     [wait] = agentraft("show", "gated-parent", "--json").document["child_waits"]
-    assert f"review {wait['run_id']}:{wait['id']} approve" in agentraft("show", "gated-parent").out
-    assert wait["run_id"] in agentraft("review", "gated-parent", "approve", code=2).err
-    assert agentraft("review", wait["run_id"], "approve").err.endswith(
+    assert f"review {wait['run_id']}:{wait['id']} accept" in agentraft("show", "gated-parent").out
+    assert wait["run_id"] in agentraft("review", "gated-parent", "accept", code=2).err
+    assert agentraft("review", wait["run_id"], "accept").err.endswith(
         "agentraft resume gated-parent\n"
     )
     assert agentraft("resume", "gated-parent").out == "out 0\n"

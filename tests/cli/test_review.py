@@ -4,12 +4,6 @@ from __future__ import annotations
 
 import csv
 import json
-import os
-import pty
-import subprocess
-import sys
-import termios
-import time
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -54,62 +48,37 @@ def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
     assert path.stat().st_mode & 0o077 == 0
     with path.open(encoding="utf-8-sig", newline="") as file:
         rows = sorted(csv.DictReader(file), key=lambda row: row["row_id"])
-    assert rows[0]["output"] == rows[0]["value"] == "'=1+1"
+    assert rows[0]["output"] == "'=1+1"
 
     def imported(*decisions: str, code: int | None = 0) -> CommandResult:
         with path.open("w", encoding="utf-8", newline="") as file:
-            writer = csv.DictWriter(file, rows[0])
+            writer = csv.DictWriter(file, rows[2])
             writer.writeheader()
             writer.writerows(
                 row | {"decision": kind} for row, kind in zip(rows, decisions, strict=True)
             )
         return agentraft("review", "--import", path.name, "--by", "ann", code=code)
 
-    rows[1]["value"] += "!"
-    rows[2] |= {"value": rows[2]["value"] + "!", "by": "bob"}
-    error = imported("approve", "approve", "shrug", "edit", code=None).err
+    rows[1]["value"] = f"'{TEXTS[1]}!"
+    rows[2] |= {"value": TEXTS[2] + "!", "by": "bob"}
+    error = imported("accept", "answer", "shrug", "edit", code=None).err
     assert [f"row {number}:" in error for number in (2, 3, 4, 5)] == [False, True, True, True]
     assert "approval: 4" in agentraft("review", "--batch", name).err
     assert "| plain" in agentraft("review", rows[3]["id"]).out
-    assert "run the batch b" in agentraft("review", rows[3]["id"], "deny").err
-    decisions = ("approve", "edit", "Edit", "approve")
+    assert "run the batch b" in agentraft("review", rows[3]["id"], "reject").err
+    decisions = ("accept", "accept", "Accept", "accept")
     assert f"3 decided, 0 repeated, 1 stale\nstale: {rows[3]['id']}" in imported(*decisions).out
     assert results(agentraft, project, name) == [
         (TEXTS[0], None),
         (TEXTS[1] + "!", "reply: ann"),
-        (TEXTS[2] + "!", "reply: bob"),
+        (TEXTS[2] + "!", "reply: ann"),
     ]
     assert "0 decided, 3 repeated, 1 stale" in imported(*decisions).out
-    assert "reply: edited by bob" in agentraft("show", rows[2]["id"].split(":")[0]).out
+    assert "reply: edited by ann" in agentraft("show", rows[2]["id"].split(":")[0]).out
 
 
-def test_single_keys_decide_in_a_terminal(agentraft: Agentraft, project: Path, name: str) -> None:
-    keyboard, terminal = pty.openpty()
-    (project / "editor.sh").write_text('echo Better > "$1"')
-    with subprocess.Popen(
-        [sys.executable, "-m", "agentraft_ray", "review", "--batch", name, "--by", "ann"],
-        stdin=terminal,
-        stdout=terminal,
-        cwd=project,
-        env=os.environ | {"VISUAL": "sh editor.sh"},
-    ) as process:
-        os.close(terminal)
-        try:
-            for key in (b"a", b"s", b"e", b"q"):
-                screen = b""
-                while b"[q] quit" not in screen:
-                    screen += os.read(keyboard, 4096)
-                while termios.tcgetattr(keyboard)[3] & termios.ICANON:  # Earlier keys are dropped.
-                    time.sleep(0.01)
-                os.write(keyboard, key)
-            assert process.wait(60) == 0
-        finally:
-            process.kill()
-            os.close(keyboard)
-    found = results(agentraft, project, name)
-    assert len(found) == 2
-    assert ("Better", "reply: ann") in found
-    assert "Denied 2" in agentraft("review", "--batch", name, "--all", "deny").out
+def test_bulk_rejection(agentraft: Agentraft, name: str) -> None:
+    assert "Rejected 4" in agentraft("review", "--batch", name, "--all", "reject").out
 
 
 def test_misspelled_batch_is_not_reported_as_reviewed(agentraft: Agentraft, name: str) -> None:

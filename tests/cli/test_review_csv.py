@@ -51,34 +51,34 @@ class Sheet:
 async def test_edit_has_no_traces_of_the_file(
     tmp_path: Path, output: str, cell: str, expected: str
 ) -> None:
-    assert await Sheet(tmp_path, output).decide("edit", value=cell) == expected
+    assert await Sheet(tmp_path, output).decide("accept", value=cell) == expected
 
 
 async def test_reformatted_value_does_not_replace_an_edit_in_the_wrong_cell(tmp_path: Path) -> None:
     with pytest.raises(InvalidConfig, match="'output' cell"):
-        await Sheet(tmp_path, "00123").decide("edit", output="A-124", value="123")
+        await Sheet(tmp_path, "00123").decide("accept", output="A-124", value="123")
 
 
 async def test_output_that_exceeds_a_cell_can_only_be_denied(tmp_path: Path) -> None:
     sheet = Sheet(tmp_path, "\U0001f600" * 17_000)
     row = await sheet.row()
     assert max(len(text.encode("utf-16-le")) // 2 for text in row.values()) <= 32_767
-    assert row["choices"] == "deny"
-    for choice, value in (("approve", ""), ("edit", "Hello")):
+    assert row["choices"] == "reject"
+    for choice, value in (("accept", ""), ("accept", "Hello")):
         with pytest.raises(InvalidConfig, match="too long"):
             await sheet.decide(choice, output="", value=value)
-    await sheet.decide("deny")
+    await sheet.decide("reject")
 
 
 @pytest.mark.parametrize("delimiter", ";\t")
 async def test_regional_delimiters(tmp_path: Path, delimiter: str) -> None:
-    assert await Sheet(tmp_path, "a, b; c").decide("approve", delimiter) == "a, b; c"
+    assert await Sheet(tmp_path, "a, b; c").decide("accept", delimiter) == "a, b; c"
 
 
 async def test_repeated_column_is_invalid(tmp_path: Path) -> None:
     sheet = Sheet(tmp_path, "Hello")
     row = await sheet.row()
-    sheet.path.write_text(f"id,decision,value,decision\n{row['id']},deny,,approve")
+    sheet.path.write_text(f"id,decision,value,decision\n{row['id']},reject,,accept")
     with pytest.raises(InvalidConfig, match="decision"):
         await import_decisions(sheet.coordinator.client, sheet.path, "ann")
 
@@ -89,10 +89,10 @@ def count(_: object) -> int:
 
 async def test_invalid_edit_returns_with_its_text(tmp_path: Path) -> None:
     sheet = Sheet(tmp_path, Step("count", count, needs_approval=True))
-    await sheet.decide("edit", value="2.5")
+    await sheet.decide("accept", value="2.5")
     assert (await sheet.row())["value"] == "2.5"
     with pytest.raises(InvalidConfig, match="'value' cell"):
-        await sheet.decide("approve")
+        await sheet.decide("accept")
 
 
 async def test_row_says_that_approval_starts_the_step(tmp_path: Path) -> None:

@@ -176,7 +176,7 @@ async def test_unknown_and_expired_runs_raise_different_errors(
         client.export,
         client.cancel,
         lambda run_id: client.output(run_id, "s0"),
-        lambda run_id: client.approve(run_id, "s0"),
+        lambda run_id: client.accept(run_id, "s0"),
         lambda run_id: client.fork(run_id, "s0"),
         lambda run_id: anext(client.events(run_id)),
         lambda run_id: anext(client.follow(run_id)),
@@ -295,7 +295,7 @@ async def test_follow_yields_each_event_once_from_any_position(
                 break
         rest = asyncio.create_task(listen(seen[-1]))
         whole = asyncio.create_task(listen(None))
-        await client.approve("r", "publish", by="ann")
+        await client.accept("r", "publish", by="ann")
         await coordinator.resume("r")
         expected = [event.id async for event in coordinator.events("r")]
         assert seen + await rest == expected
@@ -333,13 +333,13 @@ async def test_approval_with_wrong_wait_id_is_rejected(
 ) -> None:
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
-    decision = Decision("r", (await client.wait_at("r", "publish")).id, "approve", by="ann")
+    decision = Decision("r", (await client.wait_at("r", "publish")).id, "accept", by="ann")
     with pytest.raises(AgentRaftError, match="has ended"):
-        await client.approve("r", "publish", wait_id="00" * 16)
+        await client.accept("r", "publish", wait_id="00" * 16)
     with pytest.raises(AgentRaftError, match="is not waiting for approval"):
-        await client.approve("r", "read")
+        await client.accept("r", "read")
     with pytest.raises(AgentRaftError, match=r"no step 'nothing'\. Its steps are: read, "):
-        await client.deny("r", "nothing")
+        await client.reject("r", "nothing")
     assert await store.inbox("r") == []
     for _ in range(2):  # Repeating the request with the same id has no further effect.
         await client.decide(decision, command_id="decision-1")
@@ -347,9 +347,9 @@ async def test_approval_with_wrong_wait_id_is_rejected(
     assert (await coordinator.resume("r")).success
     await client.decide(decision, command_id="decision-1")
     with pytest.raises(AgentRaftError, match="nothing left to decide"):
-        await client.deny("r", "publish")
+        await client.reject("r", "publish")
     [taken] = [entry for entry in (await client.timeline("r")).entries if entry.kind == "command"]
-    assert taken.detail == "approve by ann"
+    assert taken.detail == "accept by ann"
 
 
 async def test_cancel_ends_ownerless_run_or_notifies_owner(
@@ -459,7 +459,7 @@ async def test_audit_counts_records_and_detects_tampering(
 ) -> None:
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
-    await client.approve("r", "publish", by="ann")
+    await client.accept("r", "publish", by="ann")
     await coordinator.resume("r")
     sound = await client.audit("r")
     assert sound.is_sound
@@ -485,7 +485,7 @@ async def test_approved_abstention_is_not_counted_as_pass(
     judge = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), name="unsure")
     coordinator, client, scores = chain(store, steps=1, verifier=judge), Client(store), Scoreboard()
     await coordinator.run(Task("t", id="r"))
-    await client.approve("r", "s0", by="ann", overrule=True)
+    await client.accept("r", "s0", by="ann", note="Checked")
     assert (await coordinator.resume("r")).success
     report = await client.audit("r")
     assert (report.commits, report.approvals, report.verdicts) == (1, 1, {})
@@ -693,7 +693,7 @@ async def test_verdict_counts_once_across_resume_and_fork(
     coordinator, client = graph(store), Client(store)
     await coordinator.run(Task("t", id="r"))
     assert sum((await judged(client)).values()) == 3
-    await client.approve("r", "publish")
+    await client.accept("r", "publish")
     assert (await coordinator.resume("r")).success
     assert sum((await judged(client)).values()) == 4
     await coordinator.resume(await coordinator.fork("r", "publish"))
@@ -719,7 +719,7 @@ async def test_verdicts_of_retried_run_count_once(
     )
     await coordinator.run(Task("t", id="r"))
     assert await judged(client) == {"judge": 1}, "the same output is not verified again"
-    await client.approve("r", "a", overrule=True)
+    await client.accept("r", "a", note="Checked")
     assert await judged(client) == {"judge": 1}
     assert (await coordinator.resume("r")).success
     assert await judged(client) == await judged(client) == {"judge": 1}

@@ -34,6 +34,6 @@ async def test_run_is_undecided_until_inbox_has_decision() -> None:
             (await coordinator.run(Task("pay", id=name))).run_id for name in ("one", "two", "three")
         ]
         assert await undecided(store, ids) == {"one", "two", "three"}
-        await coordinator.approve("one", "pay")
+        await coordinator.accept("one", "pay")
         await coordinator.cancel("two")
         assert await undecided(store, ids) == {"three"}

@@ -14,12 +14,14 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel
 
-from agentraft_ray import Coordinator, Pipeline, Step, StepContext, Task, Vote, wrap
+from agentraft_ray import Coordinator, File, Pipeline, Step, StepContext, Task, Vote, wrap
 from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._log.commands import push, stored_command
-from agentraft_ray.checkpoint._log.edits import edit_text, typed_edit
+from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
@@ -54,8 +56,7 @@ async def only_item(coordinator: Coordinator) -> ReviewItem:
 
 async def edit(coordinator: Coordinator, value: object) -> Any:
     wait = (await only_item(coordinator)).wait
-    text = value if isinstance(value, str) else json.dumps(value)
-    await Client(coordinator.client.store).decide(Decision("r", wait.id, "edit", text, by="ann"))
+    await Client(coordinator.client.store).decide(Decision("r", wait.id, "accept", value, by="ann"))
     return await coordinator.resume("r")
 
 
@@ -66,8 +67,8 @@ async def test_bad_edits_wait_again_and_a_good_edit_commits(on_undecided: str) -
     )
     await coordinator.run(Task("t", {"text": "A voucher"}, id="r"))
     first = await only_item(coordinator)
-    with pytest.raises(AgentRaftError, match="must be JSON"):
-        await edit(coordinator, "{")
+    with pytest.raises(AgentRaftError, match="give the reason"):
+        await edit(coordinator, first.merged)
     await edit(coordinator, {"amount": "lots", "text": "Hi"})
     item = await only_item(coordinator)
     assert (item.output, item.wait.cause) == (first.output, "rejected")
@@ -77,7 +78,7 @@ async def test_bad_edits_wait_again_and_a_good_edit_commits(on_undecided: str) -
     await edit(coordinator, {"amount": 15, "text": "No voucher"})
     item = await only_item(coordinator)
     assert (item.wait.edited_by, item.original.text) == ("ann", first.output.text)
-    assert not (await edit(coordinator, item.original.edit_text)).success
+    assert not (await edit(coordinator, first.merged)).success
     assert (await edit(coordinator, {"amount": 15, "text": "Hi"})).output == 15
     client = coordinator.client
     assert {
@@ -94,7 +95,7 @@ async def test_retry_after_a_denied_edit_needs_its_own_approval() -> None:
     coordinator = shop()
     await coordinator.run(Task("t", id="r"))
     await edit(coordinator, {"amount": 1, "text": "voucher"})
-    await coordinator.deny("r", "refund")
+    await coordinator.reject("r", "refund")
     await coordinator.resume("r")
     wait = (await only_item(coordinator)).wait
     assert (wait.cause, wait.edited_by) == ("approval", None)
@@ -118,6 +119,10 @@ class Parcel:
 
 
 DAY = date(2026, 1, 2)
+
+
+def edit_text(data: bytes) -> str:
+    return json.dumps(json_value(decode_output(data)))
 
 
 @pytest.mark.parametrize(
@@ -201,8 +206,8 @@ def test_no_part_of_an_edit_is_dropped(value: object, text: str, problem: str) -
     [
         (str | None, "Oslo", "null", None),
         (str | Refund, "No", '{"amount": 1, "text": ""}', Refund(1, "")),
-        (str | None, "Oslo", "[1]", "[1]"),
-        (Any, "Oslo", "null", "null"),
+        (str | None, "Oslo", '"[1]"', "[1]"),
+        (Any, "Oslo", '"null"', "null"),
         (Taxed, Taxed(1), '{"net": 2, "gross": 2}', Taxed(2)),
         (set[str], {"b", "x"}, '["z", "b"]', {"b", "z"}),
         (Sourced, Sourced(), "{}", Sourced()),
@@ -239,7 +244,7 @@ async def test_protocol_ignores_stale_decisions_and_implicit_overruling() -> Non
 
     await coordinator.run(Task("t", {"text": "A voucher"}, id="r"))
     denied = (await only_item(coordinator)).wait.id
-    await coordinator.deny("r", "refund")
+    await coordinator.reject("r", "refund")
     await coordinator.resume("r")
     await coordinator.retry("r")
     start = (await only_item(coordinator)).wait.id
@@ -260,7 +265,7 @@ async def test_start_after_a_rollback_is_a_new_wait() -> None:
     coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(blame), store="memory")
     await coordinator.run(Task("t", id="r"))
     first = (await only_item(coordinator)).wait
-    await coordinator.approve("r", "refund")
+    await coordinator.accept("r", "refund")
     assert (await coordinator.resume("r")).waiting_for == ("approval:refund before it runs",)
     assert (await only_item(coordinator)).wait.id != first.id
 
@@ -277,7 +282,7 @@ async def test_only_the_first_of_two_concurrent_decisions_succeeds() -> None:
     await coordinator.run(Task("t", id="r"))
     client = coordinator.client
     outcomes = await asyncio.gather(
-        client.approve("r", "refund"), client.deny("r", "refund"), return_exceptions=True
+        client.accept("r", "refund"), client.reject("r", "refund"), return_exceptions=True
     )
     assert set(map(type, outcomes)) == {type(None), WaitEnded}
     assert "agentraft resume r" in await client.next_step("r")
@@ -297,10 +302,10 @@ async def test_bulk_decisions_count_truly_and_give_no_labels(in_child: bool) -> 
     await batch.run()
     [entry] = (await coordinator.client.reviews.page(ReviewFilter(["rejected"], "b"))).entries
     assert (entry.batch, entry.row_id) == ("b", "voucher")
-    assert await batch.deny(ids=["a"]) == 1
-    assert await batch.approve(cause="approval:refund", overrule=True) == 2
-    assert await batch.approve() == 0
-    assert await batch.approve(cause="rejected:refund", overrule=True) == 1
+    assert await batch.reject(ids=["a"]) == 1
+    assert await batch.accept(cause="approval:refund", note="Checked") == 2
+    assert await batch.accept(note="Checked") == await batch.accept(cause="rejected:refund") == 0
+    assert await batch.accept(cause="rejected:refund", note="Checked") == 1
     assert (await batch.run()).succeeded == 3
     assert await coordinator.client.labelled_cases() == []
     cases = await coordinator.client.labelled_cases(trust_verifiers=True)
@@ -313,7 +318,7 @@ async def test_repeat_of_an_output_that_was_denied_in_bulk_gives_no_label() -> N
     coordinator = shop()
     batch = coordinator.batch([{"text": "a"}], name="b", goal="Reply").aio
     await batch.run()
-    await batch.deny()
+    await batch.reject()
     await batch.run()
     assert await coordinator.client.labelled_cases(trust_verifiers=True) == []
 
@@ -327,9 +332,9 @@ async def test_repeat_of_a_decision_that_came_second_fails_again(is_taken: bool)
         await push(client.logs, "r", stored_command(CommandReceived(kind, kind, wait.id)))
     if is_taken:
         await coordinator.resume("r")
-    assert await client.decide(Decision("r", wait.id, "approve"), command_id="approve") == 0
+    assert await client.decide(Decision("r", wait.id, "accept"), command_id="approve") == 0
     with pytest.raises(WaitEnded):
-        await client.decide(Decision("r", wait.id, "deny"), command_id="deny")
+        await client.decide(Decision("r", wait.id, "reject"), command_id="deny")
 
 
 async def test_changed_row_ends_the_wait_of_its_failed_run() -> None:
@@ -339,7 +344,7 @@ async def test_changed_row_ends_the_wait_of_its_failed_run() -> None:
         await coordinator.batch(rows, name="b", id_column="id", goal="Reply").aio.run()
         waits.append((await only_item(coordinator)).wait)
     with pytest.raises(WaitEnded):
-        await coordinator.decide(Decision(waits[0].run_id, waits[0].id, "approve", overrule=True))
+        await coordinator.decide(Decision(waits[0].run_id, waits[0].id, "accept", note="Checked"))
 
 
 async def test_child_of_a_failed_run_cannot_be_decided() -> None:
@@ -351,14 +356,14 @@ async def test_child_of_a_failed_run_cannot_be_decided() -> None:
     assert (await coordinator.client.reviews.page()).entries == ()
     [child] = (await coordinator.client.logs.fold("r")).children
     with pytest.raises(WaitEnded, match="cancel"):
-        await coordinator.client.approve(child, "refund", overrule=True)
+        await coordinator.client.accept(child, "refund", note="Checked")
 
 
 async def test_audit_shows_an_output_that_was_overruled_in_bulk() -> None:
     coordinator = shop()
     batch = coordinator.batch([{"text": "voucher"}], name="b", goal="Reply").aio
     await batch.run()
-    await batch.approve(overrule=True)
+    await batch.accept(cause="rejected:refund", note="Checked")
     await batch.run()
     audit = BatchAudit(coordinator.client, "b")
     await audit.draw()
@@ -375,7 +380,7 @@ async def test_retried_row_leaves_one_item() -> None:
     await batch.run()
     assert (await only_item(coordinator)).wait.id != old.id
     with pytest.raises(WaitEnded):
-        await coordinator.decide(Decision(old.run_id, old.id, "approve"))
+        await coordinator.decide(Decision(old.run_id, old.id, "accept"))
 
 
 async def test_bulk_approval_of_a_cause_leaves_other_waits_of_the_row() -> None:
@@ -383,7 +388,7 @@ async def test_bulk_approval_of_a_cause_leaves_other_waits_of_the_row() -> None:
     coordinator = shop(APPROVED, pay, Step("end", refund, after=["refund", "send"]))
     batch = coordinator.batch([{"text": "a"}], name="b", goal="Reply").aio
     await batch.run()
-    assert await batch.approve(cause="approval:refund") == 1
+    assert await batch.accept(cause="approval:refund") == 1
     assert (await only_item(coordinator)).wait.step == "send"
 
 
@@ -436,7 +441,7 @@ async def test_index_claims_and_edits_are_encrypted() -> None:
     client = Client(store, EncryptingCipher(key))
     item = await client.reviews.claim_next("secret")
     index = list(store.table.waits)
-    await client.decide(Decision("r", item.wait.id, "edit", '"secret"', by="secret"))
+    await client.decide(Decision("r", item.wait.id, "accept", "secret", by="secret"))
     assert "secret" not in repr((index, store._tables, store.table.runs))
 
 
@@ -450,3 +455,29 @@ async def test_note_on_an_answer_is_logged() -> None:
     await coordinator.decide(Decision("r", wait.id, "answer", "Bob", note="I called him"))
     assert (await coordinator.resume("r")).output == "Bob"
     assert "Bob (I called him)" in str(await coordinator.client.timeline("r"))
+
+
+async def test_unchanged_value_is_accepted_as_it_is() -> None:
+    coordinator = shop()
+    await coordinator.run(Task("t", id="r"))
+    assert (await edit(coordinator, Refund(20, "Sorry"))).success
+    assert (await coordinator.client.view("r")).steps_shown[0].edited_by is None
+
+
+async def test_long_output_can_be_edited() -> None:
+    coordinator = shop()
+    await coordinator.run(Task("t", {"text": "a " * 100_000}, id="r"))
+    assert (await edit(coordinator, Refund(1, "a " * 100_000))).output.amount == 1
+
+
+@dataclass
+class Attached:
+    file: Any
+
+    def __post_init__(self) -> None:
+        self.file = File(self.file) if isinstance(self.file, str) else self.file
+
+
+def test_edit_never_creates_a_file_reference() -> None:
+    assert "another file" in converted(Attached, Attached(None), json.dumps({"file": __file__}))
+    assert isinstance(converted(File | None, None, json.dumps(__file__)), str)

@@ -196,7 +196,7 @@ async def test_large_output_is_read_in_parts_before_approval() -> None:
     assert read_back(found, is_text=part.is_text) == rows
     [wait] = (await client.view("r")).waits
     assert digest(encode_output(read_back(found, is_text=False))).hex() == part.digest
-    await client.approve("r", "pay", wait_id=wait.id)
+    await client.accept("r", "pay", wait_id=wait.id)
     assert (await coordinator.resume("r")).output == rows
 
 

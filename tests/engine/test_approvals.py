@@ -69,7 +69,7 @@ async def test_run_waits_until_output_is_approved() -> None:
     assert waiting.steps[1].status == "waiting"
     with pytest.raises(RunWaiting):
         waiting.raise_for_error()
-    await setup.elsewhere.approve("r", "asked", by="ann")
+    await setup.elsewhere.accept("r", "asked", by="ann")
     done = await setup.elsewhere.resume("r")
     assert (done.success, done.output) == (True, "last 0")
     assert setup.calls == ["first", "asked", "last"], "the approved step did not run again"
@@ -84,7 +84,7 @@ async def test_large_output_can_be_approved_after_key_rotation() -> None:
 
     assert (await coordinator(old).run(Task("t", id="r"))).waiting_for == ("approval:long",)
     later = coordinator(new, old)
-    await later.approve("r", "long")
+    await later.accept("r", "long")
     result = await later.resume("r")
     assert (result.success, result.output) == (True, "x" * 70_000), result.error
     assert await store.outputs("r") == {"long": "x" * 70_000}
@@ -93,12 +93,12 @@ async def test_large_output_can_be_approved_after_key_rotation() -> None:
 async def test_denial_discards_output_and_uses_note_as_hint() -> None:
     setup = ApprovalSetup(needs_approval=True)
     await setup.here.run(Task("t", id="r"))
-    await setup.elsewhere.deny("r", "asked", by="ann", note="Say it shorter.")
+    await setup.elsewhere.reject("r", "asked", by="ann", note="Say it shorter.")
     again = await setup.here.resume("r")
     assert (again.status, again.rollbacks) == ("waiting", 1)
     assert setup.calls == ["first", "asked", "asked"]
     assert setup.hints[-1] == "Say it shorter."
-    await setup.here.approve("r", "asked")
+    await setup.here.accept("r", "asked")
     assert (await setup.here.resume("r")).success
 
 
@@ -107,7 +107,7 @@ async def test_approve_before_delays_step_until_approved() -> None:
     waiting = await setup.here.run(Task("t", id="r"))
     assert waiting.status == "waiting"
     assert setup.calls == ["first"]
-    await setup.elsewhere.approve("r", "asked")
+    await setup.elsewhere.accept("r", "asked")
     assert (await setup.here.resume("r")).success
     assert setup.calls == ["first", "asked", "last"]
 
@@ -115,7 +115,7 @@ async def test_approve_before_delays_step_until_approved() -> None:
 async def test_run_fails_when_step_is_denied_before_running() -> None:
     setup = ApprovalSetup(approve_before=True)
     await setup.here.run(Task("t", id="r"))
-    await setup.elsewhere.deny("r", "asked", note="too dear")
+    await setup.elsewhere.reject("r", "asked", note="too dear")
     result = await setup.here.resume("r")
     assert result.status == "failed"
     with pytest.raises(ApprovalDenied, match="too dear"):
@@ -126,9 +126,9 @@ async def test_run_fails_when_step_is_denied_before_running() -> None:
 async def test_step_can_need_approval_before_and_after_running() -> None:
     setup = ApprovalSetup(approve_before=True, needs_approval=True)
     await setup.here.run(Task("t", id="r"))
-    await setup.here.approve("r", "asked")
+    await setup.here.accept("r", "asked")
     assert (await setup.here.resume("r")).waiting_for == ("approval:asked",)
-    await setup.here.approve("r", "asked")
+    await setup.here.accept("r", "asked")
     assert (await setup.here.resume("r")).success
 
 
@@ -138,7 +138,7 @@ async def test_approval_of_outdated_output_has_no_effect() -> None:
     await setup.here.run(Task("t", id="r"))
     manager = await setup.elsewhere.connection.manager()
     stale = decision_command(await manager.logs.fold("r"), "approve", "asked", "ann", "")
-    await setup.here.deny("r", "asked")
+    await setup.here.reject("r", "asked")
     await setup.here.resume("r")
     await setup.store.push_command("r", stale)
     still = await setup.here.resume("r")
@@ -152,12 +152,12 @@ async def test_approval_of_outdated_output_has_no_effect() -> None:
 async def test_approve_raises_when_step_is_not_waiting() -> None:
     setup = ApprovalSetup(needs_approval=True)
     with pytest.raises(RunNotFound):
-        await setup.here.approve("r", "asked")
+        await setup.here.accept("r", "asked")
     await setup.here.run(Task("t", id="r"))
     with pytest.raises(AgentRaftError, match="is not waiting for approval"):
-        await setup.here.approve("r", "first")
+        await setup.here.accept("r", "first")
     with pytest.raises(AgentRaftError, match="no step"):
-        await setup.here.approve("r", "nobody")
+        await setup.here.accept("r", "nobody")
 
 
 async def test_resume_without_decision_keeps_waiting() -> None:
@@ -175,7 +175,7 @@ async def test_submitted_run_continues_after_approval_elsewhere() -> None:
         while (status := await handle.status()).status != "waiting":
             assert (status.status, status.error) == ("running", None)
             await asyncio.sleep(0.005)
-        await setup.elsewhere.approve("r", "asked")
+        await setup.elsewhere.accept("r", "asked")
         assert (await handle.result()).success
         assert handle.run_id == "r"
 
@@ -188,7 +188,7 @@ async def test_waiting_run_can_be_taken_over_while_its_owner_is_alive() -> None:
         await setup.here.run(Task("t", id="r"))
         holding = asyncio.create_task(_hold(setup.here, release))
         await asyncio.sleep(0)
-        await setup.elsewhere.approve("r", "asked")
+        await setup.elsewhere.accept("r", "asked")
         assert (await setup.elsewhere.resume("r")).success
         release.set()
         await holding
@@ -281,7 +281,7 @@ async def test_approval_emits_command_event() -> None:
     here = setup.coordinator(on_event=events.append)
     await here.run(Task("t", id="r"))
     assert events[-1].type is EventType.RUN_PARKED
-    await here.approve("r", "asked", by="ann")
+    await here.accept("r", "asked", by="ann")
     await here.resume("r")
     assert EventType.COMMAND_TAKEN in [event.type for event in events]
     assert events[-1].type is EventType.RUN_SUCCESS
@@ -297,7 +297,7 @@ async def test_rejected_output_is_not_sent_for_approval() -> None:
     )
     waiting = await coordinator.run(Task("t", id="r"))
     assert (waiting.status, waiting.rollbacks) == ("waiting", 1)
-    await coordinator.approve("r", "asked")
+    await coordinator.accept("r", "asked")
     assert (await coordinator.resume("r")).output == 1
 
 
@@ -314,7 +314,7 @@ async def test_outputs_waiting_for_approval_keep_breaker_closed() -> None:
     for run_id in ("r1", "r2", "r3", "r4"):
         waiting = await coordinator.run(Task("t", id=run_id))
         assert waiting.waiting_for == ("approval:asked",), waiting.error
-        await coordinator.approve(run_id, "asked")
+        await coordinator.accept(run_id, "asked")
         assert (await coordinator.resume(run_id)).success
 
 
@@ -331,9 +331,9 @@ async def test_parallel_steps_are_approved_independently() -> None:
     )
     first = await coordinator.run(Task("t", id="r"))
     assert first.waiting_for == ("approval:left", "approval:right")
-    await coordinator.approve("r", "right")
+    await coordinator.accept("r", "right")
     assert (await coordinator.resume("r")).waiting_for == ("approval:left",)
-    await coordinator.approve("r", "left")
+    await coordinator.accept("r", "left")
     assert (await coordinator.resume("r")).success
 
 
@@ -356,7 +356,7 @@ async def test_branch_continues_while_another_waits_for_approval() -> None:
         await begun.wait()
         while True:
             try:
-                await coordinator.approve("r", "asked")
+                await coordinator.accept("r", "asked")
                 break
             except AgentRaftError:
                 await asyncio.sleep(0.005)
@@ -388,10 +388,10 @@ async def test_rollback_requires_new_approval() -> None:
     )
     coordinator = wrap(pipeline, store=store, verifier=MockVerifier(fn=judge), limits=QUICK)
     await coordinator.run(Task("t", id="r"))
-    await coordinator.approve("r", "asked")
+    await coordinator.accept("r", "asked")
     again = await coordinator.resume("r")
     assert again.waiting_for == ("approval:asked",)
-    await coordinator.approve("r", "asked")
+    await coordinator.accept("r", "asked")
     assert (await coordinator.resume("r")).output == "try 1"
 
 
@@ -399,7 +399,7 @@ async def test_denials_count_against_max_retries() -> None:
     setup = ApprovalSetup(needs_approval=True, max_retries=1)
     result = await setup.here.run(Task("t", id="r"))
     for _ in range(2):
-        await setup.here.deny("r", "asked", by="ann")
+        await setup.here.reject("r", "asked", by="ann")
         result = await setup.here.resume("r")
     assert (result.error_kind, result.error_fields["attempts"]) == ("MaxRetriesExceeded", 2)
 
@@ -435,7 +435,7 @@ async def test_cancel_interrupts_backoff_and_breaker_waits() -> None:
 async def test_long_denial_note_is_truncated() -> None:
     setup = ApprovalSetup(needs_approval=True)
     await setup.here.run(Task("t", id="r"))
-    await setup.here.deny("r", "asked", note="x" * 100_000)
+    await setup.here.reject("r", "asked", note="x" * 100_000)
     await setup.here.resume("r")
     assert len(setup.hints[-1] or "") <= 2_000
     assert max(len(record) for record in await setup.store.read("r")) < 10_000

@@ -57,7 +57,7 @@ async def test_many_waiting_runs_continue_when_approved() -> None:
         for handle in handles:
             await gated.waiting(handle.run_id)
         for handle in handles:
-            await gated.client.approve(handle.run_id, "publish")
+            await gated.client.accept(handle.run_id, "publish")
         assert all([(await handle.result()).success for handle in handles])
     assert len(gated.calls) == 2 * len(handles)
     assert asyncio.all_tasks() == {asyncio.current_task()}
@@ -72,7 +72,7 @@ async def test_duplicate_submit_does_not_start_run_again() -> None:
         )
         assert (first.created, second.created) == (True, False)
         await gated.waiting("r")
-        await gated.client.approve("r", "publish")
+        await gated.client.accept("r", "publish")
         assert (await first.result()).success
         assert (await second.result()).success
         assert not coordinator.connection.follows("r")
@@ -88,7 +88,7 @@ async def test_recovered_run_keeps_waiting_until_approved() -> None:
         handle = await other.recover("r")
         assert (await gated.store.read("r"))[: len(before)] == before
         await gated.waiting("r")
-        await gated.client.approve("r", "publish")
+        await gated.client.accept("r", "publish")
         assert (await handle.result()).success
     assert gated.calls == [("r", "draft"), ("r", "publish")]
 
@@ -116,7 +116,7 @@ async def test_recover_does_not_continue_run_waiting_for_operator(
         await asked.wait()
         assert await gated.store.read("r") == before
         assert (await coordinator.resume("r")).waiting_for == ("approval:publish",)
-        await gated.client.approve("r", "publish")
+        await gated.client.accept("r", "publish")
         assert (await handle.result()).success
 
 
@@ -171,7 +171,7 @@ def test_handle_outlives_the_event_loop_that_submitted_its_run() -> None:
 
     async def finish() -> bool:
         async with asyncio.timeout(20), gated.coordinator:
-            await handle.approve("publish")
+            await handle.accept("publish")
             return (await handle.result()).success
 
     handle = asyncio.run(submit())
@@ -186,7 +186,7 @@ async def test_run_handle_can_be_awaited_on_another_event_loop() -> None:
         async with asyncio.timeout(20), gated.coordinator:
             result = asyncio.create_task(handle.result())
             await asyncio.sleep(0)
-            await handle.approve("publish")
+            await handle.accept("publish")
             return (await result).success
 
     async with asyncio.timeout(20), gated.coordinator as coordinator:

@@ -221,7 +221,7 @@ async def test_notes_with_invalid_unicode_are_recorded() -> None:
         Pipeline([Step("a", lambda ctx: ctx.attempt, needs_approval=True)]), limits=QUICK
     )
     await coordinator.run(Task("t", id="r"))
-    await coordinator.deny("r", "a", by="\udcff", note="bad \ud800")
+    await coordinator.reject("r", "a", by="\udcff", note="bad \ud800")
     assert (await coordinator.resume("r")).waiting_for == ("approval:a",)
     await coordinator.cancel("r", by="\udcff")
     assert (await coordinator.result("r")).status == "cancelled"
@@ -425,7 +425,7 @@ async def test_waiting_run_survives_store_outage() -> None:
         store.down = True
         await until(lambda: store.refused > 3)
         store.down = False
-        await handle.approve("a")
+        await handle.accept("a")
         async with asyncio.timeout(5):
             assert (await handle.result()).success
 
@@ -703,7 +703,7 @@ async def test_run_emits_one_start_event_and_takeover_events_name_the_checkpoint
         handle = await coordinator.submit(Task("t", id="r"))
         await until(lambda: store.table.runs["r"].status == "parked")
         assert (await wrap(pipeline, store=store, limits=QUICK).resume("r")).is_parked
-        await handle.approve("b")
+        await handle.accept("b")
         await handle.result()
     told = [
         (event.type.value, event.id, event.detail)
@@ -721,7 +721,7 @@ async def test_start_event_of_resumed_run_has_no_id() -> None:
     task = Task("t", id="r")
     coordinator = wrap(pipeline, store=store, limits=QUICK, on_event=seen.append)
     await coordinator.run(task)
-    await coordinator.approve("r", "b")
+    await coordinator.accept("r", "b")
     await coordinator.run(task)
     ids = [event.id for event in seen if event.id]
     assert len(ids) == len(set(ids))
@@ -756,7 +756,7 @@ async def test_approve_and_deny_raise_for_finished_run() -> None:
     coordinator = wrap(Pipeline([Step("a", lambda ctx: 1, needs_approval=True)]), limits=QUICK)
     await coordinator.run(Task("t", id="r"))
     await coordinator.cancel("r")
-    for decide in (coordinator.approve, coordinator.deny):
+    for decide in (coordinator.accept, coordinator.reject):
         with pytest.raises(AgentRaftError, match="has finished"):
             await decide("r", "a")
     await coordinator.cancel("r")

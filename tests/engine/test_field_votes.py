@@ -81,7 +81,7 @@ async def disputed(coordinator: Any) -> dict[str, Any]:
 
 
 async def resolved(coordinator: Any, answers: dict[str, Any]) -> Any:
-    await coordinator.resolve("run", "read", answers, by="ann")
+    await coordinator.accept("run", "read", fields=answers, by="ann")
     result = await coordinator.resume("run")
     assert not (await coordinator.client.audit("run")).problems
     return result.output
@@ -125,8 +125,8 @@ async def test_fields_that_lead_by_the_margin_are_merged() -> None:
 async def test_plain_majority_never_ships() -> None:
     coordinator = voting({"x": 1, "y": 1}, {"x": 2, "y": 1}, {"x": 2, "y": 1})
     assert await disputed(coordinator) == {"x": (2, 1)}
-    with pytest.raises(AgentRaftError, match=r"Missing: \['x'\]. Not disputed: \['y'\]"):
-        await coordinator.resolve("run", "read", {"y": 1})
+    with pytest.raises(AgentRaftError, match=r"Missing: \['x'\]"):
+        await coordinator.accept("run", "read", fields={"y": 1})
     assert await resolved(coordinator, {"x": 2}) == {"x": 2, "y": 1}
 
 
@@ -161,7 +161,7 @@ async def test_merged_record_is_verified() -> None:
     outputs = xyz("111", "112", "523", "533")
     coordinator = voting(*outputs, stages=STAGES, check=lambda it: it.output in outputs)
     assert await disputed(coordinator) == {}
-    await coordinator.approve("run", "read", overrule=True)
+    await coordinator.accept("run", "read", note="Checked")
     assert [(await coordinator.resume("run")).output] == xyz("513")
 
 
@@ -240,7 +240,7 @@ async def test_other_keys_compare_whole_outputs() -> None:
     coordinator = voting(*xyz("111", "112"), key=keys.exact)
     assert await disputed(coordinator) == {}
     with pytest.raises(AgentRaftError, match="no disputed fields"):
-        await coordinator.resolve("run", "read", {})
+        await coordinator.accept("run", "read", fields={"z": "1"})
 
 
 async def test_count_leaves_the_loop_free_and_survives_its_coordinator() -> None:
@@ -316,5 +316,35 @@ async def test_answer_as_text_has_the_voters_type(values: Any, text: str, wanted
 async def test_wait_names_an_invalid_answer() -> None:
     coordinator = voting({"x": 1}, {"x": 2}, kind=dict[str, int])
     await disputed(coordinator)
-    await coordinator.resolve("run", "read", {"x": "1,5"})
+    await coordinator.accept("run", "read", fields={"x": "1.5"})
     assert "invalid edit" in str((await coordinator.resume("run")).error)
+
+
+@pytest.mark.parametrize("text", ["nan", "inf", "1e999", "1,5", "true"])
+async def test_answer_for_a_number_must_be_a_finite_number(text: str) -> None:
+    coordinator = voting({"x": 1.5}, {"x": 2.5}, kind=dict[str, float])
+    await disputed(coordinator)
+    with pytest.raises(AgentRaftError, match="x must be a number"):
+        await coordinator.accept("run", "read", fields={"x": text})
+    await coordinator.accept("run", "read", {"x": text})
+    assert "invalid edit" in str((await coordinator.resume("run")).error)
+
+
+async def test_agreed_fields_and_rows_can_be_corrected_too() -> None:
+    coordinator = voting({"x": 1, "lines": lines(1, 2)}, {"x": 2, "lines": lines(1, 2)})
+    await disputed(coordinator)
+    with pytest.raises(AgentRaftError, match=r"no fields named \['y'\]"):
+        await resolved(coordinator, {"x": 1, "y": 1})
+    answers = {"x": 1, "lines[0]": None, "lines[1].price": "4.5", "lines[2]": lines(3)[0]}
+    wanted = [{**lines(2)[0], "price": 4.5}, *lines(3)]
+    assert await resolved(coordinator, answers) == {"x": 1, "lines": wanted}
+
+
+async def test_accepted_value_keeps_its_class() -> None:
+    coordinator = voting(Approve("Fine"), Deny("Fine"), kind=Approve | Deny)
+    await disputed(coordinator)
+    for unclear in ({"note": "Fine"}, Deny("Other")):
+        with pytest.raises(AgentRaftError, match="class"):
+            await coordinator.accept("run", "read", unclear)
+    await coordinator.accept("run", "read", Deny("Fine"))
+    assert (await coordinator.resume("run")).output == Deny("Fine")

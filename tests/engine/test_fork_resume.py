@@ -729,7 +729,7 @@ async def test_run_waiting_for_approval_survives_store_outage() -> None:
         done, _ = await asyncio.wait([waiting], timeout=0.25)
         assert not done
         store.broken = set()
-        await coordinator.approve("r", "asked")
+        await coordinator.accept("r", "asked")
         assert (await waiting).success
 
 

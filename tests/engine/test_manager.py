@@ -138,7 +138,7 @@ async def test_command_for_dead_owner_is_applied_when_run_is_taken_over() -> Non
     store = InMemoryCheckpointStore()
     async with asyncio.timeout(WAIT_S), coordinator_for(store) as coordinator:
         await coordinator.run(Task("quick", id="r"))
-        await Client(store).approve("r", "work")
+        await Client(store).accept("r", "work")
         assert not store.table.queues
         assert (await coordinator_for(store).resume("r")).success
 
@@ -159,7 +159,7 @@ async def test_submitter_gets_result_after_another_coordinator_takes_over_run() 
         await until(lambda: "r" in manager.pending and manager.pending["r"].watch)
         assert (await Client(store).audit("r")).owners == 2
         # Queued for the second owner, which no longer holds the run.
-        await Client(store).approve("r", "work")
+        await Client(store).accept("r", "work")
         assert (await handle.result()).success
 
 
@@ -204,8 +204,8 @@ async def test_coordinator_approves_only_the_reviewed_output() -> None:
         await coordinator.run(Task("quick", id="r"))
         [wait] = await coordinator.client.waits("r")
         with pytest.raises(AgentRaftError, match="has ended"):
-            await coordinator.approve("r", "work", wait_id="00" * 16)
-        await coordinator.handle("r").approve("work", wait_id=wait.id)
+            await coordinator.accept("r", "work", wait_id="00" * 16)
+        await coordinator.handle("r").accept("work", wait_id=wait.id)
         assert (await coordinator.handle("r").result()).success
 
 
@@ -242,7 +242,7 @@ async def test_map_continues_approved_runs_and_yields_waiting_runs_last(
 
     async def approve_first(ctx: StepContext) -> str:
         if ctx.run_id == "second":
-            await coordinator.approve("first", "work")
+            await coordinator.accept("first", "work")
         return "The work is done."
 
     async with (
@@ -264,7 +264,7 @@ async def test_map_continues_approved_runs_and_yields_waiting_runs_last(
 async def test_map_continues_a_decided_run_while_others_are_running() -> None:
     async def wait_for_first(ctx: StepContext) -> str:
         if ctx.run_id == "second":
-            await coordinator.approve("first", "work")
+            await coordinator.accept("first", "work")
             await until(lambda: store.table.runs["first"].status == "finished")
         return "The work is done."
 

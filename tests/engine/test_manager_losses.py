@@ -118,10 +118,10 @@ async def test_waiting_run_detects_records_lost_in_failover(service: Service) ->
 async def test_run_whose_approval_and_end_were_lost_can_be_approved_again(service: Service) -> None:
     await service.wait_for_approval()
     replica = copy.deepcopy(service.row)
-    await service.client.approve("r", "work")
+    await service.client.accept("r", "work")
     await until(lambda: not service.manager.held)
     service.fail_over(replica)
-    await service.client.approve("r", "work")
+    await service.client.accept("r", "work")
     await service.manager.resume_lost()
     assert service.manager.holds("r")
     await until(lambda: service.row.outcome == "succeeded")

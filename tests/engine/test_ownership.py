@@ -74,7 +74,7 @@ async def test_run_claimed_during_restore_stays_with_new_owner(
 
     here, there = coordinator("here"), coordinator("there")
     await here.run(Task("t", id="r"))
-    await here.approve("r", "ask")
+    await here.accept("r", "ask")
     taken = list[asyncio.Task[Any]]()
 
     async def taken_over() -> None:
@@ -97,7 +97,7 @@ async def test_cancel_defers_to_owner_that_claims_run_concurrently() -> None:
         Pipeline([Step("ask", lambda ctx: "x", needs_approval=True)]), store=store, limits=LIMITS
     )
     await coordinator.run(Task("t", id="r"))
-    await coordinator.approve("r", "ask")
+    await coordinator.accept("r", "ask")
     logs = RunLogs(store, NoCipher())
 
     async def taken_over() -> None:

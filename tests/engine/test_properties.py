@@ -217,7 +217,7 @@ def test_random_verdicts_end_or_pause_run_with_valid_log(
                 break
             for wait in result.waits:
                 if wait.kind == "approval":
-                    await coordinator.approve("r", wait.detail.split(" ")[0], overrule=True)
+                    await coordinator.accept("r", wait.detail.split(" ")[0], note="Checked")
             async with asyncio.timeout(20):
                 result = await coordinator.resume("r")
         state = await RunLogs(store, NoCipher()).fold("r")

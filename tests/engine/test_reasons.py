@@ -187,7 +187,7 @@ async def test_pass_reasoning_is_shown_to_approver_and_kept_in_commit() -> None:
     ) as coordinator:
         waiting = await coordinator.run(Task("t", id="r"))
         assert waiting.steps[0].verification == VERDICTS["pass"].by("judge")
-        await coordinator.approve("r", "pay")
+        await coordinator.accept("r", "pay")
         done = await coordinator.resume("r")
     assert done.steps[0].verification == VERDICTS["pass"].by("judge")
 
@@ -257,7 +257,7 @@ async def test_denied_step_is_reported_as_failed_step() -> None:
     ) as coordinator:
         waiting = await coordinator.run(Task("t", id="r"))
         assert waiting.failed_step is None
-        await coordinator.deny("r", "this", note="not today")
+        await coordinator.reject("r", "this", note="not today")
         result = await coordinator.resume("r")
     assert result.failed_step is not None
     assert (result.failed_step.name, result.failed_step.status) == ("this", "failed")

@@ -83,7 +83,7 @@ async def test_repeated_output_waits_for_approval_after_the_last_attempt() -> No
         (WAIT_REASON,),
         [*range(6)],
     )
-    await coordinator.approve("r", "date", by="ann", overrule=True)
+    await coordinator.accept("r", "date", by="ann", note="Checked")
     result = await coordinator.resume("r")
     assert (result.output, attempts) == ("See you on 2 May.", [*range(6)])
     verdict = result.steps[0].verification
@@ -94,7 +94,7 @@ async def test_repeated_output_waits_for_approval_after_the_last_attempt() -> No
 async def test_denied_output_is_not_sent_for_approval_again() -> None:
     coordinator, attempts = dates(editor(), max_retries=3)
     await coordinator.run(Task("t", id="r"))
-    await coordinator.deny("r", "date", by="ann", note="which year?")
+    await coordinator.reject("r", "date", by="ann", note="which year?")
     result = await coordinator.resume("r")
     assert (result.status, result.error_kind, attempts) == (
         "failed",
@@ -122,7 +122,7 @@ async def test_background_run_continues_after_repeated_output_is_approved() -> N
         async with asyncio.timeout(10):
             while (await coordinator.result("r")).status != "waiting":
                 await asyncio.sleep(0.01)
-        await coordinator.approve("r", "date", overrule=True)
+        await coordinator.accept("r", "date", note="Checked")
         assert (await handle.result()).success
 
 

@@ -100,7 +100,7 @@ async def test_retry_raises_for_run_that_has_not_failed() -> None:
         AgentRaftError, match="is waiting for approval:ask before it runs. Resume it instead"
     ):
         await coordinator.retry("waits")
-    await coordinator.approve("waits", "ask", overrule=True)
+    await coordinator.accept("waits", "ask", note="Checked")
     assert (await coordinator.resume("waits")).success
     with pytest.raises(AgentRaftError, match="has succeeded and cannot be retried. Fork it"):
         await coordinator.retry("waits")
@@ -183,12 +183,12 @@ async def test_undecided_output_of_failed_run_can_be_approved_or_denied() -> Non
     assert (await coordinator.run(Task("t", id="r"))).error_kind == "OutputUndecided"
     client = Client(store)
     assert [wait.step for wait in (await client.view("r")).waits] == ["letter"]
-    await client.deny("r", "letter", by="ann", note="make it final")
+    await client.reject("r", "letter", by="ann", note="make it final")
     assert (await coordinator.resume("r")).error_kind == "OutputUndecided"
-    await coordinator.approve("r", "letter", by="ann", overrule=True)
+    await coordinator.accept("r", "letter", by="ann", note="Checked")
     result = await coordinator.resume("r")
     assert (result.error_kind, result.steps[0].output) == ("OutputUndecided", "final")
-    await coordinator.approve("r", "send", overrule=True)
+    await coordinator.accept("r", "send", note="Checked")
     assert (await coordinator.resume("r")).output == "sent"
 
 

@@ -66,7 +66,7 @@ async def test_run_resumes_with_different_retry_and_timeout_settings(
     assert (await coordinator(store).run(TASK)).status == "waiting"
     other = coordinator(store, **options)
     assert (await other.run(TASK)).status == "waiting"
-    await other.approve("r", "send")
+    await other.accept("r", "send")
     assert (await other.resume("r")).output == "sent"
 
 
@@ -77,7 +77,7 @@ async def test_resumed_run_keeps_its_original_settings() -> None:
     )
     await coordinator(store, pipeline, max_retries=1).run(TASK)
     patient = coordinator(store, pipeline, max_retries=9)
-    await patient.approve("r", "go")
+    await patient.accept("r", "go")
     assert (await patient.resume("r")).error_fields["attempts"] == 2
 
 
@@ -160,7 +160,7 @@ async def test_resume_with_incompatible_output_type_leaves_run_unchanged() -> No
         coordinator(store, release(is_new=True)),
     )
     await before.run(TASK)
-    await before.approve("r", "mail")
+    await before.accept("r", "mail")
     meta = await store.meta("r")
     for call in (after.resume("r"), after.run(TASK), after.recover("r")):
         with pytest.raises(FingerprintMismatch, match=r"'quote'.*Quote.*currency"):

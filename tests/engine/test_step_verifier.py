@@ -360,7 +360,7 @@ async def test_failing_needs_approval_function_requires_approval(
     # This coordinator knows the run only from its log.
     later = wrap(pipeline, verifier=RulesVerifier(), store=store)
     assert (await later.resume("r")).waiting_for == first.waiting_for
-    await later.approve("r", "pay")
+    await later.accept("r", "pay")
     assert (await later.resume("r")).output == Invoice("17", 1)
 
 
@@ -393,5 +393,5 @@ async def test_needs_approval_function_runs_again_after_denial() -> None:
         budget=Budget(usd=1, reserve=Cost(usd=0.1)),
     ) as coordinator:
         assert (await coordinator.run(Task("Pay", id="r"))).status == "waiting"
-        await coordinator.deny("r", "pay", note="too much")
+        await coordinator.reject("r", "pay", note="too much")
         assert (await coordinator.resume("r")).output == 120

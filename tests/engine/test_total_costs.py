@@ -55,7 +55,7 @@ async def totals(coordinator: Coordinator, run_id: str = TASK.id) -> tuple[int, 
 
 async def approve(coordinator: Coordinator, run_id: str) -> None:
     [wait] = await coordinator.client.waits(run_id)
-    await coordinator.client.approve(wait.run_id, "draft")
+    await coordinator.client.accept(wait.run_id, "draft")
 
 
 @pytest.mark.parametrize("depth", [1, 2])
@@ -182,7 +182,7 @@ async def test_waiting_child_uses_up_the_budget_of_its_siblings() -> None:
     async with coordinator_for(*steps, store=store, budget=Budget(tokens=600)) as coordinator:
         await coordinator.run(TASK)
     async with coordinator_for(*steps, store=store, budget=Budget(tokens=600)) as coordinator:
-        await coordinator.approve(TASK.id, "gate")
+        await coordinator.accept(TASK.id, "gate")
         result = await coordinator.resume(TASK.id)
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 600)
 

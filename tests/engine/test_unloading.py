@@ -70,7 +70,7 @@ async def test_approval_through_the_store_reaches_the_handle_and_the_hook() -> N
         handle, manager = await unloaded(coordinator)
         await manager.deliver(["r"])
         assert "r" in manager.unloaded
-        await coordinator.client.approve("r", "draft", by="ann")
+        await coordinator.client.accept("r", "draft", by="ann")
         assert (await handle.result()).output == "The draft is ready."
         assert not manager.held
     kinds = [event.type.value for event in events]
@@ -104,7 +104,7 @@ async def test_approval_of_a_child_continues_its_parent() -> None:
     async with wrapped(Pipeline([parent])) as coordinator:
         handle, _ = await unloaded(coordinator)
         (child,) = set(await coordinator.client.store.open_runs()) - {"r"}
-        await coordinator.client.approve(child, "draft", by="ann")
+        await coordinator.client.accept(child, "draft", by="ann")
         assert (await handle.result()).success
 
 
@@ -113,7 +113,7 @@ async def test_handle_gets_the_result_from_another_owner() -> None:
     async with wrapped(store=store) as first, wrapped(store=store) as second:
         handle, _ = await unloaded(first)
         await second.resume("r")
-        await second.approve("r", "draft", by="ann")
+        await second.accept("r", "draft", by="ann")
         assert (await handle.result()).success
 
 
@@ -144,7 +144,7 @@ def test_handle_outlives_its_event_loop(closes: bool) -> None:
 
     async def finish() -> Any:
         async with coordinator:
-            await coordinator.client.approve("r", "draft", by="ann")
+            await coordinator.client.accept("r", "draft", by="ann")
             return await handle.result()
 
     handle = asyncio.run(begin())

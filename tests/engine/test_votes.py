@@ -25,6 +25,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._protocol.votes import standing
+from agentraft_ray.client import Decision
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline
 from agentraft_ray.verifier import CallableVerifier
 
@@ -77,8 +78,7 @@ async def tally_of(coordinator: Any) -> Any:
 
 
 async def pick(coordinator: Any, output: str) -> Any:
-    found = {item.output: item.id for item in await coordinator.candidates("run", "count")}
-    await coordinator.pick("run", "count", found[output], by="ann")
+    await coordinator.accept("run", "count", output, by="ann")
     return await coordinator.resume("run")
 
 
@@ -134,9 +134,9 @@ async def test_reviewer_picks_a_candidate(on_undecided: str, padding: str) -> No
     found = await coordinator.candidates("run", "count")
     assert [item.voters for item in found] == [("b", "x"), ("y",), ("a",)]
     with pytest.raises(AgentRaftError, match="agentraft review run"):
-        await coordinator.approve("run", "count")
+        await coordinator.accept("run", "count")
     with pytest.raises(AgentRaftError, match="must be one of"):
-        await coordinator.pick("run", "count", "1")
+        await coordinator.decide(Decision("run", wait.id, "accept", candidate="1"))
     assert (await coordinator.result("run")).status == result.status
     result = await pick(coordinator, "1" + padding)
     assert (result.output, voters.called, result.cost.tokens) == ("1" + padding, "abxy", 40)
@@ -152,7 +152,7 @@ async def test_picked_candidate_is_verified() -> None:
     good, bad = await coordinator.candidates("run", "count")
     assert (second.cause, bad.finding) == ("rejected", "judge: Not that.")
     with pytest.raises(AgentRaftError, match="has ended"):
-        await coordinator.pick("run", "count", good.id, wait_id=first.id)
+        await coordinator.accept("run", "count", good.output, wait_id=first.id)
     assert (await pick(coordinator, "2")).output == "2"
 
 
@@ -184,7 +184,7 @@ async def test_denial_ends_the_run_and_a_retry_starts_at_the_first_stage() -> No
     voters = Voters(**SPLIT)
     coordinator = voters.wrap()
     await coordinator.run(TASK)
-    await coordinator.deny("run", "count")
+    await coordinator.reject("run", "count")
     assert (await coordinator.resume("run")).status == "failed"
     voters.answers = dict.fromkeys("abc", "5")
     await coordinator.client.retry("run")

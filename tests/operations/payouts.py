@@ -249,7 +249,7 @@ class Payouts:
                             await self.client.output(row.run_id, position=wait.position)
                         ).value
                         self._approved[row.id].add(int(output["text"].split()[-1]))
-        await self.batch.approve()
+        await self.batch.accept()
 
     async def check(self) -> None:
         for claim in self._claims:

@@ -226,7 +226,7 @@ class World:
         self._decided.add((wait.run_id, wait.id))
         if kind == "approval":
             answer = "no" if reply == "no" else "yes"
-            await (coordinator.deny if reply == "no" else coordinator.approve)(run.id, wait.step)
+            await (coordinator.reject if reply == "no" else coordinator.accept)(run.id, wait.step)
         else:
             refund = next(iter(refunds_in(wait.question)), None)
             if kind == "unknown effect":

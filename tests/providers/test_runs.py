@@ -187,7 +187,7 @@ async def test_model_refusal_waits_for_a_reviewer(server: ModelServer) -> None:
                 "rather not.)"
             ),
         )
-        await coordinator.approve("run", "draft", by="ann", overrule=True)
+        await coordinator.accept("run", "draft", by="ann", note="Checked")
         assert (await coordinator.resume("run")).success
 
 

@@ -167,7 +167,7 @@ def visit(name: str, run_id: str, asking_id: str) -> None:
     own = Pipeline([Step("shout", lambda ctx: ctx.task.goal.upper())], name="of the program")
     with Cluster.connect(name=name) as cluster:
         emit(output=result_of(cluster, run_id).output)
-        asyncio.run(cluster.coordinator_of(asking_id).approve(asking_id, "s01", by="the visitor"))
+        asyncio.run(cluster.coordinator_of(asking_id).accept(asking_id, "s01", by="the visitor"))
         emit(approved=result_of(cluster, asking_id).output)
         emit(
             mapped=sorted(

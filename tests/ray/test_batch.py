@@ -60,7 +60,7 @@ def test_batch_is_approved_retried_and_exported(cluster: Cluster, tmp_path: Path
         1,
         40,
     )
-    assert batch.approve(ids=[0]) == 1
+    assert batch.accept(ids=[0]) == 1
     assert batch.run().succeeded == 1
     assert batch.cancel(ids=[3]) == 1
     assert (

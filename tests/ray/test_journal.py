@@ -185,7 +185,7 @@ async def test_run_is_erased_on_a_live_cluster(cluster: Cluster) -> None:
             task = Task("Erasable", id=f"erasable-{is_finished}")
             run_id = (await coordinator.run(task)).run_id
             if is_finished:
-                await coordinator.client.approve(run_id, "reply")
+                await coordinator.client.accept(run_id, "reply")
                 assert (await coordinator.resume(run_id)).success
             assert is_stored()
             await coordinator.client.erase(run_id)

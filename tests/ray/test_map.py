@@ -142,7 +142,7 @@ async def test_run_approved_during_map_yields_final_result(
         for run_id in ("decided-2000", "decided-3000"):
             while not await is_waiting(run_id):
                 await asyncio.sleep(0.02)
-        await coordinator.approve("decided-2000", "pay", by="ann", overrule=True)
+        await coordinator.accept("decided-2000", "pay", by="ann", note="Checked")
 
     async def is_waiting(run_id: str) -> bool:
         with contextlib.suppress(RunNotFound):

@@ -202,7 +202,7 @@ async def test_stages_end_with_a_pick(cluster: Cluster) -> None:
     assert (await coordinator.run(Task("vote", id="staged"))).status == "waiting"
     best, *others = await coordinator.candidates("staged", "vote")
     assert (set(best.voters), len(others)) == ({"one", "ONE"}, 3)
-    await coordinator.pick("staged", "vote", best.id)
+    await coordinator.accept("staged", "vote", best.output)
     assert (await coordinator.resume("staged")).output.strip() == "one"
 
 
@@ -211,7 +211,7 @@ async def test_disputed_field_is_resolved(cluster: Cluster) -> None:
     assert (await coordinator.run(Task("read", id="fields"))).status == "waiting"
     (dispute,) = await coordinator.disputes("fields", "read")
     assert (dispute.field, dispute.values) == ("total", ("$0", "$1"))
-    await coordinator.resolve("fields", "read", {"total": "$2"})
+    await coordinator.accept("fields", "read", fields={"total": "$2"})
     output = (await coordinator.resume("fields")).output
     assert (output["total"], output["summary"]) == ("$2", "By a")
 
@@ -278,7 +278,7 @@ async def test_waiting_run_continues_after_approval(cluster: Cluster, tmp_path: 
     waiting = await coordinator.run(task)
     assert (waiting.status, waiting.waiting_for) == ("waiting", ("approval:s01",)), waiting
     assert (await coordinator.resume(task.id)).status == "waiting"
-    await coordinator.approve(task.id, "s01", by="ann")
+    await coordinator.accept(task.id, "s01", by="ann")
     done = await coordinator.resume(task.id)
     assert (done.status, done.output) == ("succeeded", {"n": 3})
     assert executions_of(tmp_path / "tally") == {"s00": 1, "s01": 1, "s02": 1}
@@ -288,7 +288,7 @@ async def test_denied_run_fails_without_retries(cluster: Cluster, tmp_path: Path
     task = counting(tmp_path / "tally")
     handle = await wrap(COUNT_3_ASKING, cluster=cluster, max_retries=0).submit(task)
     await eventually(lambda: asyncio.run(handle.status()).status == "waiting")
-    await handle.deny("s01", by="ann", note="no")
+    await handle.reject("s01", by="ann", note="no")
     assert (await handle.result()).status == "failed"
 
 
@@ -362,7 +362,7 @@ async def test_repeated_rejected_output_waits_for_human(cluster: Cluster) -> Non
             "failed the check 'editor'.)"
         ),
     )
-    await coordinator.approve(task.id, "date", overrule=True)
+    await coordinator.accept(task.id, "date", note="Checked")
     assert (await coordinator.resume(task.id)).output == "See you on 2 May."
 
 

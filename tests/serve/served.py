@@ -169,7 +169,7 @@ PIPELINES: dict[str, Any] = {
 SECRETS, _LINES = zip(
     new_token("reader", ["read"]),
     new_token("sender", ["submit"]),
-    new_token("boss", ["read", "submit", "operate"]),
+    new_token("boss", ["read", "submit", "operate", "overrule"]),
     strict=True,
 )
 READER, SENDER, BOSS = SECRETS

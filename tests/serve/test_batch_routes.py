@@ -143,7 +143,7 @@ async def test_row_approval_requires_enough_reviewers_and_matching_output_digest
         selection = {"positions": [0, 1, 2, 3], "digests": [rows[0]["digest"], rows[2]["digest"]]}
         for _ in range(2):  # The same reviewer never counts twice.
             reasons = [
-                item["reason"] for item in (await post(server, "approve", **selection))["skipped"]
+                item["reason"] for item in (await post(server, "accept", **selection))["skipped"]
             ]
             for reason, expected in zip(
                 reasons,
@@ -156,7 +156,7 @@ async def test_row_approval_requires_enough_reviewers_and_matching_output_digest
                 strict=True,
             ):
                 assert expected in reason
-        assert (await post(server, "approve", second, **selection))["rows"] == 1
+        assert (await post(server, "accept", second, **selection))["rows"] == 1
         assert (await post(server, "cancel", positions=[3]))["rows"] == 1
         batch = await run_orders(server.services.client, reviewed, 5)
         assert [row.status for row in await batch.rows(limit=4)] == [
@@ -182,16 +182,16 @@ async def test_batch_actions_respect_token_permissions() -> None:
             assert (
                 await server.client.get(PATH + path, headers={"Authorization": f"Bearer {SENDER}"})
             ).status_code == 403
-        for action in ("retry", "cancel", "approve"):
+        for action in ("retry", "cancel", "accept"):
             for token, code in (("wrong", 401), (READER, 403), (other, 403)):
                 await post(server, action, token, code, positions=[0])
-        [skipped] = (await post(server, "approve", own, positions=[0]))["skipped"]
+        [skipped] = (await post(server, "accept", own, positions=[0]))["skipped"]
         assert "got 'big'" in skipped["reason"]  # The child run has its own pipeline.
         assert (await get(server, refresh=True))["waiting"] == 1
-        assert (await post(server, "approve", BOSS, status=["waiting"]))["rows"] == 1
+        assert (await post(server, "accept", BOSS, status=["waiting"]))["rows"] == 1
 
 
-@pytest.mark.parametrize("action", ["approve", "deny"])
+@pytest.mark.parametrize("action", ["accept", "reject"])
 @pytest.mark.parametrize("later_rows", [0, 1])
 async def test_repeated_bulk_decision_leaves_later_waits(action: str, later_rows: int) -> None:
     steps = [Step(name, lambda ctx: f"Try {ctx.attempt}", needs_approval=True) for name in "ab"]

@@ -102,10 +102,10 @@ async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
         following = asyncio.create_task(server.events("memo-1"))
         wrong = {"step": "publish", "digest": "0" * 32}
         assert "has ended" in refused(
-            await client.post("/v1/runs/memo-1/approve", json=wrong), 409, "wait-ended"
+            await client.post("/v1/runs/memo-1/accept", json=wrong), 409, "wait-ended"
         )
         right = {"step": "publish", "digest": wait["id"], "note": "good"}
-        assert (await client.post("/v1/runs/memo-1/approve", json=right)).status_code == 202
+        assert (await client.post("/v1/runs/memo-1/accept", json=right)).status_code == 202
         run = await server.status("memo-1", "succeeded")
         assert (run["committed"], run["steps"]) == (3, 3)
         events = await following
@@ -127,7 +127,7 @@ async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
             for entry in (await client.get("/v1/runs/memo-1/timeline")).json()["entries"]
             if entry["kind"] == "command"
         )
-        assert taken["detail"] == "approve by local: good"
+        assert taken["detail"] == "accept by local: good"
         audit = (await client.get("/v1/runs/memo-1/audit")).json()
         assert (audit["commits"], audit["problems"]) == (3, [])
 
@@ -268,16 +268,16 @@ async def test_runs_are_cancelled_denied_and_forked() -> None:
         await server.submit("memo", run_id="memo")
         await server.status("memo", "waiting")
         assert (
-            await client.post("/v1/runs/memo/deny", json={"step": "publish", "note": "shorter"})
+            await client.post("/v1/runs/memo/reject", json={"step": "publish", "note": "shorter"})
         ).status_code == 202
         run = await server.until(
             "memo", lambda run: run["status"] == "waiting" and run["attempts"] > 3
         )
         assert run["steps_shown"][2]["attempts"] == 2
         for path, body, kind in (
-            ("memo/approve", {"step": "draft"}, "conflict"),
+            ("memo/accept", {"step": "draft"}, "conflict"),
             ("memo/fork", {"step": "nothing"}, "conflict"),
-            ("slow/approve", {"step": "wait"}, "conflict"),
+            ("slow/accept", {"step": "wait"}, "conflict"),
         ):
             refused(await client.post(f"/v1/runs/{path}", json=body), 409, kind)
 
@@ -315,7 +315,7 @@ async def test_undecided_output_can_be_approved_after_failure() -> None:
         assert (await coordinator.run(Task("t", id="r"))).status == "failed"
         [wait] = (await server.client.get("/v1/runs/r")).json()["waits"]
         answer = await server.client.post(
-            "/v1/runs/r/approve", json={"step": "say", "overrule": True, "digest": wait["id"]}
+            "/v1/runs/r/accept", json={"step": "say", "note": "Checked", "digest": wait["id"]}
         )
         assert answer.status_code == 202, answer.text
         assert (await coordinator.resume("r")).output == "hello"
@@ -327,9 +327,7 @@ async def test_decision_with_same_key_is_applied_once() -> None:
         key = {"Idempotency-Key": "d1"}
         for _ in range(3):
             assert (
-                await server.client.post(
-                    "/v1/runs/r/approve", json={"step": "publish"}, headers=key
-                )
+                await server.client.post("/v1/runs/r/accept", json={"step": "publish"}, headers=key)
             ).status_code == 202
         assert len(await server.services.client.store.inbox("r")) == 1
 
@@ -358,7 +356,7 @@ async def test_unknown_runs_and_pipelines_return_clear_errors() -> None:
             assert "no run 'nowhere'" in refused(
                 await client.get(f"/v1/runs/{path}"), 404, "run-not-found"
             )
-        for path in ("cancel", "approve", "deny", "fork"):
+        for path in ("cancel", "accept", "reject", "fork"):
             body = None if path == "cancel" else {"step": "s"}
             refused(await client.post(f"/v1/runs/nowhere/{path}", json=body), 404, "run-not-found")
         body = {"pipeline": "os:system", "goal": "rm"}
@@ -410,7 +408,7 @@ async def test_read_only_server_forwards_decisions_to_owner() -> None:
         handle = await driver.submit(Task("t", id="r"))
         await server.status("r", "waiting")
         assert (
-            await server.client.post("/v1/runs/r/approve", json={"step": "publish"})
+            await server.client.post("/v1/runs/r/accept", json={"step": "publish"})
         ).status_code == 202
         assert (await handle.result()).success
         forked = await server.client.post("/v1/runs/r/fork", json={"step": "draft"})
@@ -452,9 +450,7 @@ async def test_server_resumes_approved_run_started_by_script(
     await wrap(other, store=store).run(Task("the budget", id="other"))
     async with served(store) as server:
         for run_id in ("scripted", "other"):
-            answer = await server.client.post(
-                f"/v1/runs/{run_id}/approve", json={"step": "publish"}
-            )
+            answer = await server.client.post(f"/v1/runs/{run_id}/accept", json={"step": "publish"})
             assert answer.status_code == 202, answer.text
         await server.status("scripted", "succeeded")
         await asyncio.sleep(0.2)  # Give the server time to resume it by mistake.
@@ -477,7 +473,7 @@ async def test_server_adopts_ownerless_runs() -> None:
     )
     async with served(store) as server:
         await server.status("drained", "succeeded")
-        await server.client.post("/v1/runs/waits/approve", json={"step": "publish"})
+        await server.client.post("/v1/runs/waits/accept", json={"step": "publish"})
         await server.status("waits", "succeeded")
         assert (await server.client.get("/v1/runs/other")).json()["status"] == "waiting"
 
@@ -690,16 +686,16 @@ async def test_token_scopes_are_enforced() -> None:
         ] == [403, 201, 201]
         decision = {"step": "publish"}
         assert [
-            await request_as(token, "POST", "/v1/runs/r/approve", json=decision)
+            await request_as(token, "POST", "/v1/runs/r/accept", json=decision)
             for token in (READER, SENDER, BOSS)
         ] == [403, 403, 202]
         await server.status("r", "succeeded")
         entries = (await server.client.get("/v1/runs/r/timeline")).json()["entries"]
         assert [entry["detail"] for entry in entries if entry["kind"] == "command"] == [
-            "approve by boss"
+            "accept by boss"
         ]
         me = (await server.client.get("/v1/me")).json()
-        assert (me["name"], me["scopes"]) == ("boss", ["operate", "read", "submit"])
+        assert (me["name"], me["scopes"]) == ("boss", ["operate", "overrule", "read", "submit"])
         key = {"Idempotency-Key": "same"}
         made = [
             (
@@ -747,7 +743,7 @@ async def test_loopback_server_requires_generated_token() -> None:
             for _ in range(30):
                 refused(
                     await anonymous.post(
-                        "/v1/runs/r/approve", json={"step": "publish"}, headers=headers
+                        "/v1/runs/r/accept", json={"step": "publish"}, headers=headers
                     ),
                     401,
                     "no-token",
@@ -818,7 +814,7 @@ async def test_approvers_rule_can_require_two_reviewers() -> None:
         async def request_as(name: str, run_id: str, **kwargs: Any) -> httpx.Response:
             headers = {"Authorization": f"Bearer {secrets[name]}"}
             return await server.client.post(
-                f"/v1/runs/{run_id}/approve", json={"step": "write", **kwargs}, headers=headers
+                f"/v1/runs/{run_id}/accept", json={"step": "write", **kwargs}, headers=headers
             )
 
         await server.submit("big", run_id="small", goal="short")
@@ -844,7 +840,7 @@ async def test_approvers_rule_can_require_two_reviewers() -> None:
         assert {
             "endorse by ann (no effect)",
             "endorse by bob (no effect)",
-            "approve by bob",
+            "accept by bob",
         } <= set(verdict_data)
 
 
@@ -854,16 +850,16 @@ async def test_approvals_do_not_carry_over_to_next_output() -> None:
     async with served(tokens=lines, token=secrets["ann"], approvers=2) as server:
         await server.submit("memo", run_id="r")
         await server.status("r", "waiting")
-        assert (await server.client.post("/v1/runs/r/approve", json={"step": "publish"})).json()[
+        assert (await server.client.post("/v1/runs/r/accept", json={"step": "publish"})).json()[
             "missing"
         ] == 1
-        await server.client.post("/v1/runs/r/deny", json={"step": "publish"})
+        await server.client.post("/v1/runs/r/reject", json={"step": "publish"})
         await server.until(
             "r", lambda run: run["status"] == "waiting" and run["steps_shown"][2]["attempts"] == 2
         )
         bob = {"Authorization": f"Bearer {secrets['bob']}"}
         assert (
-            await server.client.post("/v1/runs/r/approve", json={"step": "publish"}, headers=bob)
+            await server.client.post("/v1/runs/r/accept", json={"step": "publish"}, headers=bob)
         ).json()["missing"] == 1
 
 
@@ -884,12 +880,12 @@ async def test_approval_is_rejected_if_output_changes_while_approvers_rule_runs(
     class SmallSums(Approvers):
         async def needed(self, approval: Approval) -> int:
             assert approval.output in {None, 10}
-            await (client.approve if asked_to_run else client.deny)("r", "pay", by="ann")
+            await (client.accept if asked_to_run else client.reject)("r", "pay", by="ann")
             assert (await coordinator.resume("r")).status == "waiting"
             return 1
 
     assert (await coordinator.run(Task("pay them", id="r"))).status == "waiting"
-    decision = Decision("r", (await client.wait_at("r", "pay")).id, "approve")
+    decision = Decision("r", (await client.wait_at("r", "pay")).id, "accept")
     with pytest.raises(AgentRaftError, match="has ended"):
         await decide(client, SmallSums(1), VISITOR, decision, "")
     assert (await coordinator.resume("r")).status == "waiting"
@@ -909,8 +905,8 @@ async def test_token_can_be_restricted_to_pipelines() -> None:
             "/v1/runs", json={"pipeline": "big", "goal": "g", "run_id": "big"}, headers=boss
         )
         await server.status("big", "waiting")
-        for path in ("approve", "deny", "cancel", "retry", "fork"):
-            body = {"step": "write"} if path in {"approve", "deny", "fork"} else None
+        for path in ("accept", "reject", "cancel", "retry", "fork"):
+            body = {"step": "write"} if path in {"accept", "reject", "fork"} else None
             refused(await server.client.post(f"/v1/runs/big/{path}", json=body), 403, "pipeline")
         assert (await server.client.post("/v1/runs/memo/cancel")).status_code == 202
 

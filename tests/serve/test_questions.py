@@ -122,7 +122,7 @@ async def test_approval_of_child_resumes_parent() -> None:
         [wait] = await waiting(server, "letters")
         decision = {"step": wait["step"], "digest": wait["id"]}
         assert (
-            await server.client.post(f"/v1/runs/{wait['run_id']}/approve", json=decision)
+            await server.client.post(f"/v1/runs/{wait['run_id']}/accept", json=decision)
         ).status_code == 202
         assert await output(server, "send") == "a letter"
 

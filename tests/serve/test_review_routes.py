@@ -43,11 +43,13 @@ async def test_reviewers_claim_and_decide_within_their_permissions() -> None:
         assert item == (await server.client.get(vote)).json()
         assert (await post(ann, f"{vote}/claim")).json() == {"is_held": False}
         for token in (bob, eve):
-            assert (await post(token, big, kind="approve")).status_code == 403
+            assert (await post(token, big, kind="accept")).status_code == 403
             assert (await post(token, f"{big}/claim")).status_code == 403
-        assert (await post(bob, vote, kind="pick", value=item["candidates"][1]["id"])).is_success
-        assert (await post(ann, vote, kind="deny")).json()["type"] == "urn:agentraft:wait-ended"
-        assert (await post(ann, big, kind="edit", value="Better")).json()["next_step"] == ""
+        assert (
+            await post(bob, vote, kind="accept", candidate=item["candidates"][1]["id"])
+        ).is_success
+        assert (await post(ann, vote, kind="reject")).json()["type"] == "urn:agentraft:wait-ended"
+        assert (await post(ann, big, kind="accept", value="Better")).json()["next_step"] == ""
         for name, editor in (("big", "ann"), ("votes", None)):
             run = await server.until(name, lambda run: run["status"] == "succeeded")
             assert run["steps_shown"][0]["edited_by"] == editor
@@ -56,11 +58,11 @@ async def test_reviewers_claim_and_decide_within_their_permissions() -> None:
 async def test_edit_cannot_bypass_the_approvers_rule() -> None:
     async with served(pipelines=PIPELINES, approvers=2) as server:
         first = await waiting(server, await server.submit("votes", run_id="r"))
-        await server.client.post(first, json={"kind": "edit", "value": "Bern"})
+        await server.client.post(first, json={"kind": "accept", "value": "Bern"})
         second = await waiting(server, "r", other_than=first)
-        assert (await server.client.post(second, json={"kind": "approve"})).json()["missing"] == 1
-        alias = await server.client.post(second, json={"kind": "approve", "reviewer": "bob"})
-        assert alias.status_code == 403
+        assert (await server.client.post(second, json={"kind": "accept"})).json()["missing"] == 1
+        alias = await server.client.post(second, json={"kind": "accept", "reviewer": "bob"})
+        assert alias.status_code == 422
 
 
 async def test_reused_idempotency_key_does_not_confirm_another_edit() -> None:
@@ -68,7 +70,7 @@ async def test_reused_idempotency_key_does_not_confirm_another_edit() -> None:
         path = await waiting(server, await server.submit("votes", run_id="r"))
         for value, status in (("Bern", 202), ("Bern", 202), ("Riga", 409)):
             response = await server.client.post(
-                path, json={"kind": "edit", "value": value}, headers={"Idempotency-Key": "k"}
+                path, json={"kind": "accept", "value": value}, headers={"Idempotency-Key": "k"}
             )
             assert response.status_code == status
 

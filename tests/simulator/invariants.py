@@ -6,6 +6,7 @@ or a store.
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any, get_args
@@ -315,7 +316,7 @@ def decision_fits_its_wait(log: LogModel, record: Record, tally: Tally) -> str |
     if (
         record.kind == "edit"
         and not record.problem
-        and record.output != digest(encode_output(given.value))
+        and record.output != digest(encode_output(json.loads(given.value)))
     ):
         return f"command {record.id} proposes an output that its sender has not written"
     is_overruled = record.kind == "approve" and subject and not proposal.certificate.passed

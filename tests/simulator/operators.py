@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -12,7 +13,7 @@ import msgspec
 from agentraft_ray._engine.managed_run import RunRequest
 from agentraft_ray._protocol.plan import BudgetSpec, plan_of
 from agentraft_ray._protocol.records import needs_operator
-from agentraft_ray._protocol.waits import DecisionKind, open_waits
+from agentraft_ray._protocol.waits import DECISION_OF, CommandKind, open_waits
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint._log.commands import command_event, push, wake_command
 from agentraft_ray.checkpoint._run_store import Command, RunStore
@@ -215,7 +216,7 @@ class Operators:
     def _send(
         self,
         run: str,
-        kind: DecisionKind,
+        kind: CommandKind,
         step: int,
         subject: bytes,
         value: str = "",
@@ -232,19 +233,25 @@ class Operators:
                     continue
                 self.world.tally.shown[wait.id] = (run, step, subject)
                 if is_checked:
-                    text = (
-                        rng.choice(state.polls[step].candidates()).id if kind == "pick" else value
+                    picked = rng.choice(state.polls[step].candidates()).id if kind == "pick" else ""
+                    decision = Decision(
+                        run,
+                        wait.id,
+                        DECISION_OF[kind],
+                        value or ...,
+                        candidate=picked,
+                        by=_BY,
+                        note="" if kind in ("deny", "answer") else "Checked",
                     )
-                    decision = Decision(run, wait.id, kind, text, by=_BY, overrule=True)
                     await self._client.decide(decision, command_id=self._new_id())
                 else:  # An edit of a number is invalid, because its text is not JSON.
-                    data = encode_output(rng.choice(("text", "text", 0)))
+                    old = rng.choice(("text", "text", 0))
                     self._push(
                         run,
                         kind=kind,
                         wait=wait.id,
-                        value=value,
-                        data=data,
+                        value=json.dumps(value) if old and kind == "edit" else value,
+                        data=encode_output(old),
                         overrule=rng.random() < 0.5,
                     )
 

@@ -141,7 +141,7 @@ async def reviews(world: World) -> str:
             Decision(
                 "vote",
                 wait.id,
-                "edit",
+                "accept",
                 text,
                 by="MARKER_reviewer",
                 note="MARKER_note",

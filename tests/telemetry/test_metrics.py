@@ -119,7 +119,7 @@ async def test_costs_waits_and_rollbacks_are_counted_once(meter: Meter) -> None:
     coordinator = wrap(Pipeline(steps, "p"), store="memory", verifier=CallableVerifier(judge))
     result = await coordinator.run(Task("goal", id="r"))
     assert result.is_parked
-    await coordinator.approve("r", "c")
+    await coordinator.accept("r", "c")
     assert (await coordinator.resume("r")).success
     found = series(meter)
     assert found["agentraft_rollbacks_total", "pipeline=p"] == 1

@@ -203,7 +203,7 @@ async def test_wait_ends_spans_and_resume_links_to_them(
     parked = await coordinator.run(Task("goal", id="r"))
     assert parked.is_parked
     waited_from = max(span.end_time or 0 for span in spans.all())
-    await coordinator.approve("r", "b")
+    await coordinator.accept("r", "b")
     assert (await coordinator.resume("r")).success
     spans.check_one_trace()
     before, after = spans.named("invoke_workflow p")

@@ -484,7 +484,7 @@ async def test_abstention_waits_for_approval() -> None:
     first = await coordinator.run(Task("t", id="r"))
     assert first.status == "waiting"
     assert any("abstained" in reason for reason in first.waiting_for)
-    await coordinator.approve("r", "a", by="ann", overrule=True)
+    await coordinator.accept("r", "a", by="ann", note="Checked")
     second = await coordinator.resume("r")
     assert second.success
     assert second.steps[0].verification is not None

@@ -1,7 +1,4 @@
-"""The conversion between outputs and the text in which reviewers edit them.
-
-A string is edited as it is, and any other output as JSON.
-"""
+"""The conversion of a reviewer's edit, which is JSON, to the type of its step."""
 
 from __future__ import annotations
 
@@ -10,7 +7,6 @@ import json
 from collections import Counter
 from collections.abc import Iterator
 from decimal import Decimal
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +14,8 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._values.codec import Kept, decode_output, decode_raw
+from agentraft_ray._values.content import files_in, leaves
+from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.sanitize import described, plain_text
@@ -26,20 +24,9 @@ from agentraft_ray.errors import OutputMismatch
 _MAX_PROBLEM_CHARS = 2_000
 
 
-def edit_text(output: bytes) -> str:
-    """Return the text from which an edit of an encoded output starts."""
-    value = decode_output(output)
-    if isinstance(value, str):
-        return value
-    return json.dumps(json_value(value), ensure_ascii=False, indent=2)
+def exact_json(text: str) -> object:
+    """Parse JSON, or raise `msgspec.DecodeError` if it is invalid or a part would be lost."""
 
-
-def parse_edit(output: bytes, text: str) -> object:
-    """Return an edit of an encoded output as plain data, or raise `msgspec.DecodeError`."""
-    return text if isinstance(decode_output(output), str) else _exact_json(text)
-
-
-def _exact_json(text: str) -> object:
     def check_keys(pairs: list[tuple[str, object]]) -> None:
         for key, count in Counter(key for key, _ in pairs).items():
             if count > 1:
@@ -56,30 +43,26 @@ def _exact_json(text: str) -> object:
     return value
 
 
-def _parse_as(declared: OutputType, output: bytes, text: str) -> object:
-    """Parse an edit. A string may become null, a list or an object if the step declares that."""
-    if isinstance(decode_output(output), str) and declared.annotation not in (Any, object):
-        with contextlib.suppress(msgspec.DecodeError, RecursionError, OutputMismatch):
-            if isinstance(value := msgspec.json.decode(text), dict | list | None):
-                declared.validate(value, "the edit")
-                output = declared.encode(value)
-    return parse_edit(output, text)
-
-
 def typed_edit(command: CommandReceived, declared: OutputType, max_bytes: int) -> CommandReceived:
     """Return an edit with its new output in the step's type, or with the problem that it has."""
     try:
-        written = _parse_as(declared, command.data, command.value)
-        data = declared.encode(declared.validate(written, "the edit"))
+        written = exact_json(command.value)
+        value = declared.validate(written, "the edit")
+        # Encoding would read the file.
+        if _locations(value) - _locations(decode_output(command.data)):
+            return replace(command, problem="an edit cannot refer to another file")
+        data = declared.encode(value)
         old, new = (json_value(decode_output(one)) for one in (command.data, data))
         declared.check_schema(new)
         if len(data) > max_bytes:
             problem = f"the edit must be at most {max_bytes:,} bytes, got {len(data):,}"
+        elif invalid := _not_finite(data) - _not_finite(command.data):
+            problem = f"{min(invalid) or 'the edit'} must be a finite number"
         elif not _survives_editing(command.data, declared):
             problem = (
                 "an edit would lose or change other parts of the output, because the step's return "
-                "type does not rebuild the output from JSON. Deny the output, or declare a type "
-                "that does."
+                "type does not rebuild the output from JSON. Reject the output, or declare a "
+                "type that does."
             )
         elif ignored := [path.lstrip(".") for path in _ignored(written, old, new)]:
             problem = (
@@ -95,10 +78,22 @@ def typed_edit(command: CommandReceived, declared: OutputType, max_bytes: int) -
     return replace(command, problem=abbreviated(plain_text(problem), _MAX_PROBLEM_CHARS))
 
 
+def _locations(value: object) -> set[str]:
+    return {file.location for file in files_in(value, (File,)) if file.location}
+
+
+def _not_finite(output: bytes) -> set[str]:
+    return {
+        path
+        for path, leaf in leaves(decode_output(output))
+        if isinstance(leaf, float | Decimal) and not Decimal(leaf).is_finite()
+    }
+
+
 def _survives_editing(output: bytes, declared: OutputType) -> bool:
     """Return True if an edit without changes reproduces an encoded output."""
     try:
-        written = _parse_as(declared, output, edit_text(output))
+        written = json_value(decode_output(output))
         again = declared.encode(declared.validate(written, "the output"))
     except OutputMismatch:
         return False

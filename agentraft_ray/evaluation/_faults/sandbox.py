@@ -193,7 +193,7 @@ class Sandbox:
         for wait in (*view.waits, *view.child_waits):
             if wait.about != "question":
                 if _is_routine(wait, interceptor):
-                    await coordinator.approve(wait.run_id, wait.step, by="evaluation")
+                    await coordinator.accept(wait.run_id, wait.step, by="evaluation")
                     return True
                 continue
             answer = None if clean is None else clean.answers.get(wait.question)

@@ -28,7 +28,7 @@ const OUTCOMES = {
 const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
-  approve: { label: "Approve", done: "Approved", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are approved. This page may show only the beginning of an output. Rejected outputs, disagreements and questions are skipped." },
+  accept: { label: "Accept", done: "Accepted", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are approved. This page may show only the beginning of an output. Rejected outputs, disagreements and questions are skipped." },
   cancel: { label: "Cancel", done: "Cancelled", statuses: ["pending", "running", "waiting"], about: "Effects that have happened are not undone. A cancelled row can be retried." },
 };
 
@@ -273,7 +273,7 @@ class BatchPage {
 
   // The selected rows to which an action applies.
   targets(action) {
-    const isUndecided = (row) => action === "approve" && row.digest !== null;
+    const isUndecided = (row) => action === "accept" && row.digest !== null;
     return [...this.selected.values()].filter((row) => ACTIONS[action].statuses.includes(row.status) || isUndecided(row));
   }
 
@@ -302,10 +302,10 @@ class BatchPage {
     const amount = count(this.amount(action), "row");
     const values = await ask(`${label} ${amount}?`, [
       h("p", {}, about), this.selectsAll && h("p", {}, "This includes the matching rows on other pages, and rows that match by the time they are reached."),
-      action === "approve" && field("Note", h("input", { type: "text", name: "note", maxlength: 2000 })),
+      action === "accept" && field("Note", h("input", { type: "text", name: "note", maxlength: 2000 })),
     ].filter(Boolean), { yes: `${label} ${amount}`, no: "Back", danger: action === "cancel" });
     if (!values) return;
-    if (action === "approve") Object.assign(body, values, this.selectsAll ? {} : { digests: targets.map((row) => row.digest).filter(Boolean) });
+    if (action === "accept") Object.assign(body, values, this.selectsAll ? {} : { digests: targets.map((row) => row.digest).filter(Boolean) });
     this.isActing = true;
     this.drawTools();
     try {

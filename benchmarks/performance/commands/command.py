@@ -125,7 +125,7 @@ async def measure(host: str, runs: int, samples: int) -> dict[str, list[float]]:
                 ],
                 "approve": [
                     await _latency(
-                        client, run_id, lambda waiting_id: client.approve(waiting_id, "work")
+                        client, run_id, lambda waiting_id: client.accept(waiting_id, "work")
                     )
                     for run_id in waiting[::stride]
                 ],

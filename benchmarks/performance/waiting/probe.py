@@ -70,7 +70,7 @@ async def _slowest_approval_s(client: Client, run_ids: Sequence[str]) -> float:
     slowest_s = 0.0
     for run_id in run_ids or [str(_task(number).id) for number in range(_APPROVALS)]:
         started = time.monotonic()
-        await client.approve(run_id, "draft", by="benchmark")
+        await client.accept(run_id, "draft", by="benchmark")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_GIVE_UP_S):
                 await _until_status(client, run_id, "finished")

@@ -123,7 +123,7 @@ async def test_waiting_submitted_run_survives_server_outage(
                 lambda: "cannot read the command queue" in caplog.text, "reading the queue fails"
             )
             server.start()
-            await handle.approve("asked")
+            await handle.accept("asked")
             assert (await handle.result()).success
         assert scene.calls == ["first"]
 
@@ -138,7 +138,7 @@ async def test_another_process_continues_events_from_last_id(
         await runner.run(Task("t", id="r"))
         last = next(event.id for event in reversed(scene.events) if event.id)
     async with wrap(scene.pipeline, store=server.url, limits=QUICK) as two:
-        await two.approve("r", "asked")
+        await two.accept("r", "asked")
         await two.resume("r")
         rest = [event async for event in two.events("r", last)]
         everything = [event async for event in two.events("r")]

@@ -147,7 +147,7 @@ async def test_only_a_new_wait_is_reported() -> None:
         await shop.close()
         await shop.resume("run")
         assert not await changes.next()
-        await shop.client.deny("run", "reply")
+        await shop.client.reject("run", "reply")
         await shop.resume("run")
         assert "1 new" in await changes.next()
 
@@ -183,7 +183,7 @@ async def test_pause_and_end_are_reported_once() -> None:
             "Run: agentraft review"
         )
         [row] = await batch.rows(status="waiting")
-        await batch.approve()
+        await batch.accept()
         await shop.resume(str(row.run_id))
         assert "has ended: 1 succeeded, 1 failed" in await changes.next()
         await batch.run()
@@ -243,14 +243,16 @@ async def test_deciding_one_of_two_waits_is_no_news() -> None:
         changes = Changes(shop)
         await shop.run(Task("Answer", id="run"))
         assert "1 new" in await changes.next()
-        await shop.approve("run", "b")
+        await shop.accept("run", "b")
         await shop.resume("run")
         assert not await changes.next()
 
 
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
-@pytest.mark.parametrize("edit", ['"many"', "99"], ids=["invalid", "rejected"])
-async def test_item_that_returns_after_a_bad_edit_is_reported(edit: str, on_undecided: str) -> None:
+@pytest.mark.parametrize("edit", ["many", 99], ids=["invalid", "rejected"])
+async def test_item_that_returns_after_a_bad_edit_is_reported(
+    edit: object, on_undecided: str
+) -> None:
     async def count(_: StepContext) -> int:
         return 50
 
@@ -263,7 +265,7 @@ async def test_item_that_returns_after_a_bad_edit_is_reported(edit: str, on_unde
             assert "1 waiting for review (1 new)" in await changes.next()
             assert not await changes.next()
             [entry] = (await shop.client.reviews.page()).entries
-            await shop.client.decide(Decision("run", entry.wait.id, "edit", edit))
+            await shop.client.decide(Decision("run", entry.wait.id, "accept", edit))
             await shop.resume("run")
 
 

@@ -233,7 +233,7 @@ async def test_threshold_is_certified() -> None:
 async def test_only_audit_labels_count() -> None:
     step = replace(STEP, needs_approval=True)
     async with audited(range(4), step, answer_column=None) as (coordinator, audit):
-        await coordinator.batch(name="rows").aio.approve(status="waiting", overrule=True)
+        await coordinator.batch(name="rows").aio.accept(status="waiting", note="Checked")
         with pytest.raises(InvalidConfig, match="--all-voters"):
             await audit.calibrate(0.9)
         await audit.draw(coordinator)

@@ -22,10 +22,10 @@ WRONG, RIGHT = "The parcel is in Rome.", "The parcel is in Oslo."
 STEPS = [Step("reply", lambda _: WRONG, needs_approval=True), Step("send", lambda _: "Sent.")]
 
 
-async def decide(shop: Coordinator, run_id: str, kind: str = "edit") -> None:
+async def decide(shop: Coordinator, run_id: str) -> None:
     await shop.run(Task("Reply", {"tracking": f"Parcel {run_id} is in Oslo."}, id=run_id))
     [wait] = await shop.client.waits(run_id)
-    await shop.client.decide(Decision(run_id, wait.id, kind, RIGHT if kind == "edit" else ""))
+    await shop.client.decide(Decision(run_id, wait.id, "accept", RIGHT))
     await shop.resume(run_id)
 
 
@@ -86,7 +86,7 @@ async def test_forks_do_not_repeat_copied_cases() -> None:
         assert await runs_of_cases() == await runs_of_cases(second, "r") == ["r", "r"]
         assert await runs_of_cases(apart, second, first) == [first, first]
         await shop.resume(again := await client.fork(second, "reply"))
-        await client.approve(again, "reply")
+        await client.accept(again, "reply")
         await shop.resume(again)
         assert await runs_of_cases("r", again) == ["r", "r", again]
 

@@ -106,10 +106,10 @@ async def test_rollback_does_not_override_human_approval_label() -> None:
     coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge), store=store)
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
     is_known = True
-    await coordinator.approve("r", "draft", by="ann")
+    await coordinator.accept("r", "draft", by="ann")
     # Waits for approval of the second draft.
     assert (await coordinator.resume("r")).status == "waiting"
-    await coordinator.approve("r", "draft", by="ann")
+    await coordinator.accept("r", "draft", by="ann")
     assert (await coordinator.resume("r")).success
     assert ("in Rome", "NONE", "log:approved") in await cases_in(store)
 
@@ -131,7 +131,7 @@ async def test_unsure_or_conflicting_verdicts_flag_case_for_review() -> None:
     ]
     coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge, name="known"), store=store)
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
-    await coordinator.deny("r", "send", by="ann")
+    await coordinator.reject("r", "send", by="ann")
     assert (await coordinator.resume("r")).status == "failed"  # the step repeats the same output
     doubts = {case.request.output: case.doubt for case in await all_cases(store)}
     assert doubts == {

@@ -384,7 +384,7 @@ class Process:
                 for wait in state.parked or ()
             ):
                 with contextlib.suppress(AgentRaftError):
-                    await self._coordinator.approve(run, "work", overrule=True)
+                    await self._coordinator.accept(run, "work", note="Checked")
         if any(wait.kind != "answer" and wait.cause != "rejected" for wait in result.waits):
             await asyncio.sleep(20.0)
 

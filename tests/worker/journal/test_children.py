@@ -87,7 +87,7 @@ async def test_approval_of_the_child_wakes_the_parent() -> None:
         lambda ctx: ctx.run(child, Task("Write")), store=store
     ) as coordinator:
         handle = await coordinator.submit(TASK)
-        await Client(store).approve(await waiting_child(coordinator), "write")
+        await Client(store).accept(await waiting_child(coordinator), "write")
         assert (await asyncio.wait_for(handle.result(), 60)).output == "the letter"
 
 

@@ -1,0 +1,121 @@
+"""The conversion of an accepted value to the command that the log records for it."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.records import Payload
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import OpenWait
+from agentraft_ray._values.codec import Kept, decode_output, decode_raw, encode_output
+from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.disputes import Draft
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.client._outputs import payload_data
+from agentraft_ray.errors import InvalidConfig
+
+_MAX_ADDED_CHARS = 1_000_000
+_MAX_CHARS_PER_BYTE = 8  # The length of JSON, relative to the stored form of the same value.
+
+
+@dataclass(frozen=True, slots=True)
+class Offer:
+    """The encoded values from which a reviewer starts.
+
+    Attributes:
+        output: The waiting output. In a disagreement, it is one of the candidates.
+        candidates: The distinct answers of a vote, by id.
+        merged: The `Draft` of a disagreement about fields, or b"".
+    """
+
+    output: bytes
+    candidates: dict[str, bytes]
+    merged: bytes
+    is_disagreement: bool
+
+    @classmethod
+    async def read(cls, logs: RunLogs, state: RunState, wait: OpenWait) -> Offer:
+        """Read the values of a wait for an output."""
+
+        async def data(payload: Payload | None) -> bytes:
+            return (
+                await payload_data(logs, state.run_id, payload, wait.position) if payload else b""
+            )
+
+        is_disagreement, poll = wait.cause == "disagreement", state.polls.get(wait.step)
+        count = state.disputed(wait.step) if is_disagreement else None
+        candidates = poll.candidates() if poll else []
+        return cls(
+            await data(state.proposed[wait.step].output),
+            {one.id: await data(one.output) for one in candidates},
+            await data(count.output if count else None),
+            is_disagreement,
+        )
+
+    @property
+    def draft(self) -> Draft:
+        """The merged record with its disputes, or else the waiting output."""
+        return Draft.decode(self.merged) if self.merged else Draft(decode_output(self.output), ())
+
+    def narrowed(self, candidate: str) -> Offer:
+        """Return the offer of one candidate, or raise InvalidConfig."""
+        if (data := self.candidates.get(candidate)) is None:
+            raise InvalidConfig(
+                f"the candidate must be one of {list(self.candidates)}, got {candidate!r:.100}."
+            )
+        return Offer(data, {candidate: data}, b"", self.is_disagreement or data != self.output)
+
+    def accepting(self, value: Any, command: CommandReceived) -> CommandReceived:
+        """Return an approval if `value` is the waiting output, and otherwise a pick or an edit."""
+        text = _as_json(encode_output(value))
+        wanted = _sorted(text)
+
+        def is_same(data: bytes) -> bool:
+            return _sorted(_as_json(data)) == wanted and _has_classes_of(value, decode_raw(data))
+
+        if not self.is_disagreement and is_same(self.output):
+            return command
+        picked = [name for name, data in self.candidates.items() if is_same(data)]
+        if len(picked) == 1:
+            return replace(command, kind="pick", value=picked[0])
+        if picked or not _has_classes_of(value, decode_raw(self.output)):
+            raise InvalidConfig(
+                "An edit cannot select the class of a value. Accept a candidate by its id, or "
+                "reject the output."
+            )
+        limit = _MAX_ADDED_CHARS + _MAX_CHARS_PER_BYTE * len(self.merged or self.output)
+        if len(text) > limit:
+            raise InvalidConfig(
+                f"the value must be at most {limit:,} characters, got {len(text):,}."
+            )
+        return replace(command, kind="edit", value=text, data=self.output)
+
+
+def _as_json(data: bytes) -> str:
+    return json.dumps(json_value(decode_output(data)))
+
+
+def _sorted(text: str) -> str:
+    return json.dumps(json.loads(text), sort_keys=True)
+
+
+def _has_classes_of(value: Any, raw: Any) -> bool:
+    """Return False if a value and a stored output have different classes in the same place."""
+    fields = fields_of(value)
+    match raw:
+        case Kept(kind="instance", content=[name, stored, *_]) if fields is not None:
+            is_same = isinstance(value, Mapping) or name.rstrip("'").endswith(type(value).__name__)
+            return is_same and _has_classes_of(fields, stored)
+        case dict() if fields is not None:
+            return all(_has_classes_of(item, raw.get(key)) for key, item in fields.items())
+        case list() if isinstance(value, list):
+            return all(map(_has_classes_of, value, raw))
+        case _:
+            return True
