@@ -11,7 +11,7 @@ from typing import Any
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._values.file import File
-from agentraft_ray._values.media_types import EXTENSIONS, PDF
+from agentraft_ray._values.media_types import EXTENSIONS, PDF, has_pages
 from agentraft_ray.errors import InvalidFile
 
 _PDFIUM = threading.Lock()  # PDFium is not thread-safe, even for separate documents.
@@ -40,11 +40,41 @@ def attachments_of(file: File, max_pages: int, *, accepts_pdf: bool) -> list[Att
     """
     require_extra("Sending a PDF or an image to a model", "files")
     data = file.read()
-    try:
+    with _decoding(file):
         if file.media_type != PDF:
             return list(_frames(file, data, max_pages))
         with _PDFIUM:
             return _pdf(file, data, max_pages, accepts_pdf=accepts_pdf)
+
+
+def page_image(file: File, number: int) -> tuple[bytes, int]:
+    """Return a page of a PDF or an image as a new JPEG, and the number of pages.
+
+    Raises:
+        InvalidFile: The file has another type, is corrupt or encrypted, or lacks the page.
+    """
+    require_extra("Showing a PDF or an image", "files")
+    import pypdfium2  # noqa: PLC0415 - optional dependency
+    from PIL import Image, ImageOps  # noqa: PLC0415
+
+    if not has_pages(file.media_type):
+        raise InvalidFile(f"{file!r} must be a PDF, an image or text, got {file.media_type}.")
+    data = file.read()
+    with _decoding(file):
+        if file.media_type == PDF:
+            with _PDFIUM, contextlib.closing(pypdfium2.PdfDocument(data)) as document:
+                document.init_forms()
+                with contextlib.closing(document[number]) as page:
+                    return _rendered(page).data, len(document)
+        with Image.open(io.BytesIO(data), formats=[EXTENSIONS[file.media_type]]) as image:
+            image.seek(number)
+            return _encoded(ImageOps.exif_transpose(image)).data, _frame_count(image)
+
+
+@contextlib.contextmanager
+def _decoding(file: File) -> Iterator[None]:
+    try:
+        yield
     except InvalidFile:
         raise
     except Exception as error:  # Pillow's decoders raise many types.
@@ -95,8 +125,7 @@ def _frames(file: File, data: bytes, max_pages: int) -> Iterator[Attachment]:
     from PIL import Image, ImageOps  # noqa: PLC0415 - optional dependency
 
     with Image.open(io.BytesIO(data), formats=[EXTENSIONS[file.media_type]]) as image:
-        # The further frames of a camera's JPEG are previews and depth maps.
-        count = 1 if image.format == "MPO" else getattr(image, "n_frames", 1)
+        count = _frame_count(image)
         _check_pages(file, count, max_pages)
         for number in range(count):
             image.seek(number)
@@ -108,6 +137,11 @@ def _frames(file: File, data: bytes, max_pages: int) -> Iterator[Attachment]:
                 yield Attachment(data, file.media_type, side_pixels=max(image.size))
             else:
                 yield _encoded(ImageOps.exif_transpose(image))
+
+
+def _frame_count(image: Any) -> int:
+    # The further frames of a camera's JPEG are previews and depth maps.
+    return 1 if image.format == "MPO" else getattr(image, "n_frames", 1)
 
 
 def _needs_flattening(image: Any) -> bool:

@@ -22,6 +22,7 @@ __all__ = [
     "Dispute",
     "Draft",
     "FieldKind",
+    "blank",
     "column",
     "items_of",
     "kind_of",
@@ -135,6 +136,13 @@ def typical(values: Iterable[Any]) -> Any:
     return {name: typical(cells) for name, cells in columns.items()}
 
 
+def blank(example: Any) -> Any:
+    """Return an empty value with the fields of an example."""
+    if isinstance(example, dict):
+        return {name: blank(value) for name, value in example.items()}
+    return [] if isinstance(example, list) else "" if isinstance(example, str) else None
+
+
 def column(example: Any, name: Any) -> Any:
     """Return the example of a field, given the example of its record."""
     return example.get(name) if isinstance(example, dict) else None
@@ -179,7 +187,7 @@ class _Answers:
     def _items(self, items: list[Any], path: tuple[Any, ...], example: Any) -> list[Any]:
         example = typical(items or items_of(example))
         while path_text((*path, len(items))) in self.unused:
-            items.append(None)
+            items.append(blank(example))
         items = [self.applied(item, (*path, at), example, True) for at, item in enumerate(items)]
         return [item for item in items if item is not _REMOVED]
 

@@ -10,19 +10,17 @@ from typing import TypeVar
 
 import msgspec
 
+from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint._batches.fields import BatchFields
+from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.client._views import RunSummary
 from agentraft_ray.errors import ForeignKey, LogCorrupted
 
 S = TypeVar("S", bound=RunSummary)
-
-
-class _Row(msgspec.Struct):
-    id: str | None
-    generation: int = 0
 
 
 async def with_rows(logs: RunLogs, runs: Sequence[S]) -> list[S]:
@@ -43,6 +41,12 @@ async def row_ids(logs: RunLogs, run_ids: Sequence[str]) -> dict[str, str | None
     return {run_id: row.id for run_id, row in rows.items()}
 
 
+async def located_task(logs: RunLogs, state: RunState) -> TaskRecord:
+    """Return the task of a run, with the latest locations of its files."""
+    row = (await _rows(logs, [state.run_id], LogCorrupted, ForeignKey)).get(state.run_id)
+    return state.task if row is None else row.located(state.task)
+
+
 async def is_replaced(logs: RunLogs, run_id: str) -> bool:
     """Return True if a run is a generation of a batch row that has a later generation."""
     generation = ".".join(run_id.split(".")[2:]) or "0"
@@ -52,8 +56,8 @@ async def is_replaced(logs: RunLogs, run_id: str) -> bool:
 
 async def _rows(
     logs: RunLogs, run_ids: Sequence[str], *ignored: type[Exception]
-) -> dict[str, _Row]:
-    found: dict[str, _Row] = {}
+) -> dict[str, Entry]:
+    found: dict[str, Entry] = {}
     batches = defaultdict[str, dict[str, str]](dict)
     for run_id in filter(is_batch_run, run_ids):
         name, key, *_ = run_id.split(".")
@@ -66,5 +70,5 @@ async def _rows(
             rows = await fields.rows(list(positions.values()))
             for run_id, key in keys.items():
                 if key in positions and (row := rows.get(f"r{positions[key]}")):
-                    found[run_id] = msgspec.msgpack.decode(row, type=_Row)
+                    found[run_id] = msgspec.msgpack.decode(row, type=Entry)
     return found

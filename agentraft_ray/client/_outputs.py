@@ -2,7 +2,7 @@
 
 The terminal, the HTTP API and the monitor all display a string verbatim, and other values in Python
 notation. Nothing is hidden: two values that look the same have the same bytes, so a reviewer
-approves exactly what was displayed.
+approves exactly what was displayed. Only a file is described instead of shown.
 """
 
 from __future__ import annotations
@@ -128,7 +128,9 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
                 line,
             )
         case "file":
-            yield from _items("File(", content, ")", line)
+            source, _, size, media_type = content
+            location = f"{_quoted(source, line)}, " if isinstance(source, str) else ""
+            yield f"File({location}{media_type}, {size:,} bytes)"
         case "duration":
             yield from _items("timedelta(", content, ")", line)
         case "instance":

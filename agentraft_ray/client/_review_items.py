@@ -19,7 +19,7 @@ from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of, cursor_of
 from agentraft_ray.client._accepted import Offer
-from agentraft_ray.client._batch_rows import row_ids
+from agentraft_ray.client._batch_rows import located_task, row_ids
 from agentraft_ray.client._outputs import display_text, highlights, payload_data
 from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view
 from agentraft_ray.trace import Action, BlockedAction
@@ -80,6 +80,7 @@ class ReviewEntry:
         row_id: The id of the row in that batch.
         started_at: When the run was submitted, in seconds since the epoch.
         finding: The reason why the output or its latest edit has not passed, or "".
+        disputed: The names of up to 100 fields on which the voters did not agree.
         cursor: The `after` value that selects the following entries.
     """
 
@@ -90,6 +91,7 @@ class ReviewEntry:
     row_id: str | None
     started_at: float
     finding: str
+    disputed: tuple[str, ...]
     cursor: str
 
 
@@ -127,6 +129,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
     findings = [f"invalid edit: {view.invalid_edit.problem}"] if view.invalid_edit else []
     if (verdict := view.verdict) is not None and verdict.kind != "pass":
         findings.append(f"{verdict.verifier}: {verdict.reasoning or verdict.hint or verdict.kind}")
+    count = state.disputed(wait.step) if wait.cause == "disagreement" else None
     return ReviewEntry(
         wait=view,
         pipeline=state.plan.spec.name,
@@ -135,6 +138,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
         row_id=(await row_ids(logs, [state.run_id])).get(state.run_id),
         started_at=state.admitted_at,
         finding="; ".join(findings),
+        disputed=tuple(one.field for one in count.fields if not one.is_agreed) if count else (),
         cursor=cursor_of(state.run_id, wait.entry(state)),
     )
 
@@ -151,6 +155,7 @@ async def review_item(
     parents = await outputs.fetch(state.plan.parents(wait.step))
     effects = [item for item in await outputs.actions() if not isinstance(item, BlockedAction)]
     entry = replace(await review_entry(logs, state, wait), goal=state.task.goal)
+    task = await located_task(logs, state)
     proposal = state.proposed[wait.step] if wait.about == "output" else None
     offer = await Offer.read(logs, state, wait) if proposal else None
     output = offer.output if offer else b""
@@ -174,7 +179,7 @@ async def review_item(
         draft = offer.draft if offer else Draft(None, ())
         return ReviewItem(
             **vars(entry),
-            inputs=_shown(state.task.inputs, max_chars),
+            inputs=_shown(task.inputs, max_chars),
             earlier={state.plan.name(step): _shown(parents[step], max_chars) for step in parents},
             output=_shown(output, max_chars, proposal.certificate) if proposal else None,
             original=_compared([original, output], max_chars)[0] if original else None,

@@ -10,12 +10,18 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._protocol.waits import DecisionKind
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._values.comparison import equality_digest
+from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage
+from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES
 from agentraft_ray.client._views import wait_view
 from agentraft_ray.serve._auth import Principal, check_pipeline_access
+from agentraft_ray.serve._form import Form, FormChoice, field_of, form_of
 from agentraft_ray.serve._routes import (
     HeavySlot,
     IdempotencyKey,
@@ -81,11 +87,18 @@ class WaitDecision(FormAnswers):
     note: str = Field("", max_length=2_000)
 
 
+@dataclass(frozen=True, kw_only=True)
+class FormItem(ReviewItem):
+    """An item with its form, which is never truncated."""
+
+    form: Form
+
+
 @dataclass(frozen=True, slots=True)
 class ClaimedItem:
     """The claimed item, or null if none is free, and the seconds until the claim expires."""
 
-    item: ReviewItem | None
+    item: FormItem | None
     expires_s: int = CLAIM_S
 
 
@@ -116,10 +129,10 @@ async def claim_next_wait(
         after=posted.after,
         max_chars=_TEXT_CHARS,
     )
-    return ClaimedItem(item and _as_json(item))
+    return ClaimedItem(item and await _with_form(services.client.logs, item))
 
 
-@review_router.get("/{run_id}/{wait_id}", response_model=ReviewItem)
+@review_router.get("/{run_id}/{wait_id}", response_model=FormItem)
 async def get_wait(
     run_id: RunPath,
     wait_id: _WaitPath,
@@ -127,13 +140,13 @@ async def get_wait(
     principal: Reader,
     _: HeavySlot,
     full: Annotated[bool, Query(description="Whether to return long values in full.")] = False,
-) -> ReviewItem:
+) -> FormItem:
     """Return a wait with its inputs, output, candidates and effects."""
     item = await services.client.reviews.item(
         run_id, wait_id, max_chars=None if full else _TEXT_CHARS
     )
     check_pipeline_access(principal, item.pipeline)
-    return _as_json(item)
+    return await _with_form(services.client.logs, item)
 
 
 @review_router.post("/{run_id}/{wait_id}/claim", response_model=ClaimState)
@@ -172,6 +185,35 @@ async def decide_wait(
     )
     command_id = key_id(principal, idempotency_key, ascii(decision))
     return await deliver(services, principal, decision, command_id)
+
+
+async def _with_form(logs: RunLogs, item: ReviewItem) -> FormItem:
+    run_id = item.wait.run_id
+    if item.wait.about != "output":
+        form = await form_of(logs, run_id, None)
+    # Values that differ only in their class can be told apart only as whole candidates.
+    elif item.disputes and all(
+        len({*map(equality_digest, one.values)}) == len(one.values) for one in item.disputes
+    ):
+        form = await form_of(logs, run_id, Draft(item.merged, item.disputes))
+    else:
+        run = await RunDecisions.read(logs, run_id)
+        offer = await Offer.read(logs, run.state, run.wait(item.wait.id))
+        form = await form_of(logs, run_id, Draft(item.merged, ()), offer.output)
+        form = await runtime_threads.run(_with_candidates, form, item, offer)
+    return FormItem(**vars(_as_json(item)), form=form)
+
+
+def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
+    assert form.value is not None
+    if not offer.is_disagreement and (item.original or len(item.candidates) < 2):
+        return form
+    choices = tuple(
+        FormChoice(one.voters, field_of(Draft(one.output, ()), offer.candidates[one.id]), one.id)
+        for one in item.candidates
+    )
+    value = replace(form.value, choices=choices, is_disputed=offer.is_disagreement)
+    return replace(form, value=value)
 
 
 def _as_json(item: ReviewItem) -> ReviewItem:

@@ -1,4 +1,4 @@
-// Lists that survive a reload of the tab: a reviewer's unsent text, and the edits and picks that are still being verified.
+// Lists that survive a reload of the tab: a reviewer's unsent text, and the changed values that are still being verified.
 
 class TabMap extends Map {
   constructor(name) {
@@ -19,7 +19,7 @@ class TabMap extends Map {
   }
 }
 
-export const drafts = new TabMap("agentraft-drafts"); // wait id -> {title, run_id, note, edit, answer}
-export const submitted = new TabMap("agentraft-submitted"); // wait id -> {title, run_id, step, kind, checkedAt, returned, why}
+export const drafts = new TabMap("agentraft-drafts"); // wait id -> {title, run_id, note, record, answer}
+export const submitted = new TabMap("agentraft-submitted"); // wait id -> {title, run_id, step, text, draft, checkedAt, returned, why}
 
 window.addEventListener("beforeunload", (event) => { if (drafts.isUnsaved) event.preventDefault(); });

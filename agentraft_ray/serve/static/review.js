@@ -1,8 +1,9 @@
 // The review inbox: the queue, claims and keys. Only the reviewer's own action replaces the item on the screen.
 
 import { get, pathOf, pause, post, session } from "./api.js";
-import { ask, count, field, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
+import { ask, count, h, keepingFocus, notice, number, replace, reviewLink, runLink, toast } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
+import { FORM_KEYS, labelOf } from "./record-form.js";
 import { causeBadge, CAUSES, ItemCard, keyButton, titleOf } from "./review-item.js";
 
 const POLL_MS = 4000;
@@ -10,12 +11,11 @@ const SETTLE_MS = 300; // A new item accepts input after it has been visible for
 const IDLE_MS = 15 * 60_000; // An unattended tab stops claiming.
 const CHECKS_PER_POLL = 3;
 const SKIPPED_SHOWN = 8;
-const NAME = "agentraft-reviewer";
 const ARROWS = { ArrowRight: "s", ArrowLeft: "p" };
-const DONE = { approve: "approved", deny: "denied", pick: "pick submitted", edit: "edit submitted", answer: "answered", release: "released" };
+const DONE = { accept: "accepted", reject: "rejected", answer: "answered", release: "released" };
 
-export const REVIEW_KEYS = [["a", "approve"], ["d", "deny"], ["1 to 9", "pick a candidate or an answer"], ["e", "edit the output, or type an answer"], ["Ctrl+Enter", "submit the edit or answer"],
-  ["n", "add a note"], ["Esc", "leave the field, and keep its text"], ["Shift+O", "overrule the verifier, with a reason"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
+export const REVIEW_KEYS = [["a", "accept"], ["d", "reject"], ["u", "undo the last decision"], ...FORM_KEYS, ["Ctrl+Enter", "accept or answer while typing"],
+  ["n", "add a note"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
 
 // The holder of this tab's claims. It is stored only during a reload, so a duplicated tab gets its own.
 const TAB = sessionStorage.getItem("agentraft-tab") ?? crypto.getRandomValues(new Uint32Array(2)).join("-");
@@ -26,7 +26,6 @@ const waitPath = (wait) => `/v1/review/~${encodeURIComponent(wait.run_id)}/${enc
 const isGone = (error) => error.kind === "urn:agentraft:wait-ended" || error.status === 404 || error.status === 410;
 const totalOf = (counts) => Object.values(counts).reduce((sum, one) => sum + one, 0);
 const list = (query) => get(`/v1/review?${new URLSearchParams(Object.entries(query).filter(([, value]) => value))}`);
-const signature = () => (session.me.accepts_reviewer && localStorage.getItem(NAME)) || "";
 
 // Claims and decisions are sent in order, so that a late renewal or release cannot undo a later request.
 let lastRequest = Promise.resolve();
@@ -63,7 +62,7 @@ class Inbox {
   constructor(main, signal, filter, fromRun) {
     Object.assign(this, { main, signal, filter, fromRun, card: null, skipped: [], decided: 0, usedAt: performance.now() });
     this.chips = h("div", { class: "chips", role: "group", "aria-label": "Cause" });
-    this.author = h("span", { class: "dim meta" });
+    this.author = session.may("operate") && h("span", { class: "dim meta" }, "Signed in as ", h("strong", {}, session.me.name));
     this.status = h("span", { class: "dim meta grow", role: "status" });
     this.problem = h("p", { class: "notice", role: "alert", hidden: true });
     this.nextStep = h("p", { class: "notice", hidden: true });
@@ -72,11 +71,10 @@ class Inbox {
     this.stage = h("div", { class: "stage" });
     const search = (name) => h("input", { type: "search", id: name === "batch" ? "search" : null, placeholder: name, "aria-label": `Name of a ${name}`, value: filter[name], onchange: (event) => this.select({ [name]: event.target.value.trim() }) });
     replace(main, h("div", { class: "filters inbox-filters" }, h("h1", {}, "Review"), this.chips, search("batch"), search("pipeline")),
-      h("div", { class: "row" }, fromRun && h("a", { href: runLink(fromRun) }, `← ${fromRun}`), this.status, this.author),
+      h("div", { class: "row last-decision" }, fromRun && h("a", { href: runLink(fromRun) }, `← ${fromRun}`), this.status, this.author),
       this.problem, this.nextStep, this.reminders, h("div", { class: "inbox" }, this.stage, this.queue));
     document.title = "Review · AgentRaft";
-    this.drawAuthor();
-    this.stage.addEventListener("click", (event) => { if (event.target.closest("button") && !this.accepts(event)) event.stopPropagation(); }, { capture: true });
+    this.stage.addEventListener("click", (event) => { if (event.target.closest("footer button") && !this.accepts(event)) event.stopPropagation(); }, { capture: true });
     document.addEventListener("keydown", (event) => this.press(event), { capture: true, signal });
     for (const name of ["keydown", "pointermove", "pointerdown"]) window.addEventListener(name, () => { this.usedAt = performance.now(); }, { capture: true, signal });
     window.addEventListener("pagehide", () => this.release(), { signal });
@@ -95,15 +93,21 @@ class Inbox {
     if (event.altKey || event.isComposing || document.querySelector("dialog")) return;
     const key = event.ctrlKey || event.metaKey ? `Ctrl+${event.key}` : ARROWS[event.key] ?? event.key;
     if (key === "Escape") return this.card?.leaveField();
+    const action = this.card?.record.actionOf(event);
+    if (action) {
+      event.preventDefault();
+      this.heldKey = event.key;
+      return this.accepts(event) && action();
+    }
     if (key !== "Ctrl+Enter" && event.target.closest("input, textarea, select")) return;
-    const button = [...this.main.querySelectorAll("[data-press]")].find((one) => one.dataset.press === key);
+    const button = [...this.main.querySelectorAll("[data-press]")].find((one) => one.dataset.press === key || (key === "Ctrl+Enter" && one.matches(".accept")));
     if (!this.isReady) this.accepts(event);
     if (!button && key !== "n" && key !== "r") return;
     event.preventDefault();
     event.stopPropagation();
     this.heldKey = event.key;
     if (key === "n") this.card?.note.focus();
-    else if (this.accepts(event)) button?.click();
+    else if (key === "u" || this.accepts(event)) button?.click();
   }
 
   get isReady() {
@@ -168,15 +172,11 @@ class Inbox {
     else await this.next();
   }
 
-  async open(wait, query = "") {
-    const item = await get(waitPath(wait) + query);
+  async open(wait) {
+    const item = await get(waitPath(wait));
     if (wait.id !== this.card?.wait.id) this.release();
     this.show(item);
     await this.renew();
-  }
-
-  showInFull() {
-    this.work(() => this.open(this.card.wait, "?full=true"));
   }
 
   show(item) {
@@ -227,23 +227,43 @@ class Inbox {
     this.work(async () => {
       let done;
       try {
-        done = await send(waitPath(wait), { ...body, reviewer: signature() });
+        done = await send(waitPath(wait), { ...body, undoable: !this.fromRun });
       } catch (error) {
         if (!isGone(error)) throw error;
         return card.end(error.message);
       }
+      const draft = drafts.get(wait.id);
       drafts.put(wait.id, null);
       for (const [id, one] of submitted) if (one.returned === wait.id) submitted.put(id, null);
-      if (kind === "edit" || kind === "pick") submitted.put(wait.id, { title, kind, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
-      const result = `${title}: ${body.overrule ? "verifier overruled" : DONE[kind]}.${done.missing ? ` It needs ${count(done.missing, "more reviewer")}.` : ""}`;
+      if (kind === "accept" && card.record.isChanged) submitted.put(wait.id, { title, draft, text: card.item.output.text, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
+      const result = `${title}: ${DONE[kind]}.${done.missing ? ` It needs ${count(done.missing, "more reviewer")}.` : ""}`;
       this.decided += 1;
-      replace(this.status, h("span", {}, `${number(this.decided)} decided. `), h("a", { href: runLink(wait.run_id) }, result));
+      replace(this.status, h("span", {}, `${number(this.decided)} decided. `), h("a", { href: runLink(wait.run_id) }, result), done.undo_s > 0 && this.undoButton(card, draft, done.undo_s));
       notice(this.nextStep, done.next_step);
       if (this.fromRun) toast(`${result} ${done.next_step}`);
       card.hasEnded = !done.missing;
       this.setAside();
       await this.advance();
     });
+  }
+
+  undoButton({ item, wait }, draft, seconds) {
+    const undo = async () => {
+      await send(`${waitPath(wait)}/undo`);
+      this.decided -= 1;
+      submitted.put(wait.id, null);
+      drafts.put(wait.id, draft);
+      replace(this.status, h("span", {}, `${titleOf(item)}: the decision was undone.`));
+      await this.open(wait);
+    };
+    const button = keyButton("u", "Undo", async () => {
+      button.disabled = true;
+      while (this.isWorking) await pause(SETTLE_MS / 10); // The next item may still be loading.
+      await this.work(undo);
+      button.disabled = false;
+    }, { id: "undo" });
+    setTimeout(() => button.remove(), 1000 * seconds);
+    return button;
   }
 
   // --- the queue ---
@@ -277,7 +297,7 @@ class Inbox {
     this.isRefreshing = false;
   }
 
-  // A run verifies an edit or a pick later, and another reviewer may receive the item if it returns.
+  // A run verifies a changed value later, and another reviewer may receive the item if it returns.
   async checkSubmitted() {
     for (const [id, one] of [...submitted].sort(([, a], [, b]) => a.checkedAt - b.checkedAt).slice(0, CHECKS_PER_POLL)) {
       const run = await get(pathOf(one.run_id)).catch((error) => { if (!isGone(error)) throw error; });
@@ -292,11 +312,12 @@ class Inbox {
   drawQueue({ entries, counts, next }, byCause) {
     this.total = totalOf(counts);
     const chip = (cause, label, size) => h("button", { type: "button", class: `chip is-${cause}`, "data-key": label, "aria-pressed": String(cause === (this.filter.cause ?? "")), onclick: () => this.select({ cause }) }, `${label} ${number(size)}`);
-    replace(this.chips, chip("", "all", totalOf(byCause)), Object.entries(CAUSES).map(([cause, label]) => chip(cause, label, byCause[cause] ?? 0)));
+    replace(this.chips, chip("", "all", totalOf(byCause)), Object.entries(CAUSES).filter(([cause]) => byCause[cause] || cause === this.filter.cause).map(([cause, label]) => chip(cause, label, byCause[cause] ?? 0)));
     this.queue.hidden = !entries.length;
     replace(this.queue, h("div", { class: "row" }, h("h2", { class: "grow" }, "Queue ", h("span", { class: "dim" }, number(this.total))), this.skipped.length > 0 && keyButton("p", "Previous", () => this.rewind(-1), { class: "plain" })),
       entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
-        h("strong", {}, titleOf(entry)), causeBadge(entry.wait.cause), h("span", { class: "dim" }, `${entry.wait.step}: ${(entry.finding || entry.wait.question || entry.goal).slice(0, 100)}`))),
+        h("strong", {}, titleOf(entry)), !entry.disputed.length && causeBadge(entry.wait.cause),
+        h("span", { class: "dim" }, (entry.disputed.map(labelOf).join(", ") || `${entry.wait.step}: ${entry.finding || entry.wait.question || entry.goal}`).slice(0, 100)))),
       next && h("p", { class: "dim meta" }, "More items follow."));
     const cleared = this.stage.querySelector("#cleared");
     if (!cleared) return;
@@ -308,25 +329,12 @@ class Inbox {
   drawReminders() {
     const button = (key, label, onclick) => h("button", { type: "button", class: "plain", "data-key": `${label} ${key}`, onclick }, label);
     const open = ({ run_id }, id) => button(id, "Open", () => this.work(() => this.open({ run_id, id })));
-    const read = async (id, { title, edit, answer, note }) => {
-      if (await ask(`Draft for ${title}`, h("pre", { class: "output", tabindex: 0, autofocus: true }, [edit, ...answer, note].filter(Boolean).join("\n\n")), { yes: "Discard", no: "Keep", danger: true })) drafts.put(id, null);
+    const read = async (id, { title, record, answer, note }) => {
+      if (await ask(`Draft for ${title}`, h("pre", { class: "output", tabindex: 0, autofocus: true }, [...record.typed.map(([name, text]) => (name ? `${name}: ${text}` : text)), ...answer, note].filter(Boolean).join("\n\n")), { yes: "Discard", no: "Keep", danger: true })) drafts.put(id, null);
       this.drawReminders();
     };
     replace(this.reminders,
-      [...submitted.values()].filter((one) => one.returned).map((one) => h("p", { class: "notice row returned" }, `Your ${one.kind} for ${one.title} ${one.why}.`, one.returned !== this.card?.wait.id && open(one, one.returned))),
+      [...submitted.values()].filter((one) => one.returned).map((one) => h("p", { class: "notice row returned" }, `Your edit for ${one.title} ${one.why}.`, one.returned !== this.card?.wait.id && open(one, one.returned))),
       [...drafts].filter(([id]) => id !== this.card?.wait.id).map(([id, one]) => h("p", { class: "notice row draft" }, `You have an unsent draft for ${one.title}.`, button(id, "Show the text", () => read(id, one)), open(one, id))));
-  }
-
-  drawAuthor() {
-    if (!session.may("operate")) return;
-    const { name, accepts_reviewer: acceptsName } = session.me;
-    const rename = async () => {
-      const values = await ask("Your name", [h("p", {}, "If several people share this token, add your name to your decisions. The server does not verify it."),
-        field("Name or email address, without spaces", h("input", { type: "text", name: "name", pattern: "[\\p{L}\\p{N}_.@+\\-]*", maxlength: 64, value: signature() }))], { yes: "Save" });
-      if (values) localStorage.setItem(NAME, values.name);
-      this.drawAuthor();
-    };
-    replace(this.author, "Decisions are recorded as ", h("strong", {}, signature() ? `${signature()} (${name})` : name), ". ",
-      acceptsName && h("button", { type: "button", class: "plain", id: "reviewer", onclick: rename }, signature() ? "Change" : "Add your name"));
   }
 }

@@ -1,0 +1,148 @@
+"""The form in which a human checks a value beside its documents. See `static/record-form.js`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._values.codec import Kept, decode_raw
+from agentraft_ray._values.disputes import (
+    Dispute,
+    Draft,
+    FieldKind,
+    blank,
+    column,
+    items_of,
+    kind_of,
+    path_text,
+    typical,
+)
+from agentraft_ray._values.file import as_file
+from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.serve._documents import Document, Sources, name_of
+
+_ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
+
+
+@dataclass(frozen=True, slots=True)
+class FormChoice:
+    """A value that voters gave. `candidate` is the id of a whole output."""
+
+    voters: tuple[str, ...]
+    field: FormField
+    candidate: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class FormField:
+    """A value, or a part of one.
+
+    Attributes:
+        name: The path under which `FormAnswers` changes the field.
+        text: A plain value as text, or the class of a record.
+        parts: The fields of a record, or the items of a list.
+        blank: The template for a new item of a list.
+        choices: The values of the voters.
+        is_disputed: Whether the field needs an answer.
+    """
+
+    name: str
+    label: str
+    kind: FieldKind
+    text: str = ""
+    parts: tuple[FormField, ...] = ()
+    blank: FormField | None = None
+    choices: tuple[FormChoice, ...] = ()
+    is_disputed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """A value to check, with the run's documents, and its other inputs as `context`."""
+
+    run_id: str
+    documents: tuple[Document, ...]
+    context: tuple[FormField, ...]
+    value: FormField | None
+
+
+async def form_of(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes = b"") -> Form:
+    """Return the form for a value of a run. Apply its `FormAnswers` with `Draft.answered`.
+
+    `stored` is the encoded value, which has the names of its classes.
+    """
+    sources = await Sources.read(logs, run_id)
+
+    def build() -> Form:
+        context = [
+            replace(field_of(Draft(value, ())), label=_printable(label))
+            for label, value in sources.context
+            if kind_of(value) != "fixed"
+        ]
+        value = field_of(draft, stored) if draft else None
+        return Form(run_id, sources.documents(), tuple(context), value)
+
+    return await runtime_threads.run(build)
+
+
+def field_of(draft: Draft, stored: bytes = b"") -> FormField:
+    """Return a value as a tree of fields."""
+    fields = _Fields({dispute.field: dispute for dispute in draft.disputes})
+    return fields.of(draft.record, (), None, decode_raw(stored) if stored else None)
+
+
+@dataclass(frozen=True, slots=True)
+class _Fields:
+    disputes: Mapping[str, Dispute]
+
+    def of(self, value: Any, path: tuple[Any, ...], example: Any, raw: Any = None) -> FormField:
+        if (dispute := self.disputes.get(path_text(path))) is None:
+            return self._agreed(value, path, example, raw)
+        example = typical([*dispute.values, example])
+        choices = tuple(
+            FormChoice(voters, self._agreed(one, path, example, None))
+            for one, voters in zip(dispute.values, dispute.voters, strict=True)
+        )
+        return replace(self._agreed(value, path, example, None), choices=choices, is_disputed=True)
+
+    def _agreed(self, value: Any, path: tuple[Any, ...], example: Any, raw: Any) -> FormField:
+        name, label = path_text(path), _printable(path[-1]) if path else ""
+        if isinstance(value, dict):
+            is_instance = isinstance(raw, Kept) and raw.kind == "instance"
+            title, raw = raw.content[:2] if is_instance else ("", raw)
+            parts = tuple(
+                self.of(item, (*path, key), column(example, key), column(raw, key))
+                for key, item in value.items()
+            )
+            return FormField(name, label, "record", title, parts)
+        if kind_of(value) == "list":
+            items, raws = items_of(value), dict(enumerate(items_of(raw)))
+            example = typical(items or items_of(example))
+            parts = tuple(
+                self.of(item, (*path, at), example, raws.get(at)) for at, item in enumerate(items)
+            )
+            new = self._agreed(blank(example), (*path, len(items)), example, None)
+            return FormField(name, label, "list", "", parts, new)
+        return FormField(name, label, _input_for(typical([value, example])), _text(value))
+
+
+def _input_for(example: Any) -> FieldKind:
+    if isinstance(example, str) and _ISO_DATE.fullmatch(example):
+        return "date"
+    return "fixed" if (kind := kind_of(example)) in ("record", "list") else kind
+
+
+def _text(value: Any) -> str:
+    if value is None:
+        return ""
+    if kind_of(value) == "fixed":
+        return name_of(as_file(value))
+    return str(value).lower() if isinstance(value, bool) else _printable(json_value(value))
+
+
+def _printable(value: object) -> str:
+    return str(value).encode(errors="backslashreplace").decode()
