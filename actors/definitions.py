@@ -264,10 +264,11 @@ def definition_of(
         # Other processes lack the source of the main program.
         given = import_object(verifier) if isinstance(verifier, str) else verifier
         by_value["versions"] = step_versions(found, given)
+        value, imported = _pickled(by_value, found.name)
         return PickledDefinition(
-            pipeline_path, verifier_path, settings, *_pickled(by_value, found.name)
+            pipeline_path, verifier_path, settings, value=value, modules=imported
         )
-    return Definition(pipeline_path, verifier_path, settings)
+    return Definition.of(pipeline_path, verifier_path, settings)
 
 
 def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipeline:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import click
 
 from agentraft_ray._cli.batch_audit import audit_command
-from agentraft_ray._cli.batch_definition import last_definition
+from agentraft_ray._cli.batch_definition import keep_prompt, last_definition, last_prompt
 from agentraft_ray._cli.cancel import cancel_rows, pause
 from agentraft_ray._cli.coordinators import as_ctrl_c, cluster_of, in_process, resolve_pipeline
 from agentraft_ray._cli.options import (
@@ -199,7 +199,8 @@ def run(
     PIPELINE is module:variable, or a name under [serve.pipelines] in agentraft.toml. INPUT is a
     Parquet, JSONL, CSV or TSV file, or a directory of them, on disk, S3, GCS or Azure. It may
     also be a folder or a quoted glob of documents, whose rows have the column `file`. Without
-    INPUT, only the rows that have started continue. With --prompt, omit PIPELINE.
+    INPUT, only the rows that have started continue. With --prompt, omit PIPELINE. With only
+    --name, the batch continues with its last pipeline or prompt.
 
     \b
     Examples:
@@ -216,7 +217,7 @@ def run(
     if prompt is not None and rows is None:
         pipeline, rows = None, pipeline
         name = name or (rows and prompt.batch_name(rows))
-    if not (pipeline or prompt) or not name:
+    if not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
     job = _Job(name, **options)
     return job.execute(
@@ -342,6 +343,11 @@ class _Job:
                     )
                 except BatchNotFound:
                     raise KeyboardInterrupt from None
+            if self._prompt is not None:
+                client, version = coordinator.client, coordinator.compiled.version
+                coordinator.connection.block_on(
+                    keep_prompt(client, self._name, version, self._prompt)
+                )
         if self._line is not None:
             self._line.end(progress_text(status), status.done, status.total)
         _print_status(self._printer, status, causes, report, with_advice=not is_interrupted)
@@ -439,6 +445,10 @@ class _Job:
             if not pipeline and not self._prompt:
                 raise
             last = None
+        if not (pipeline or self._prompt):
+            self._prompt = with_client(
+                self._deployment, lambda client: last_prompt(client, self._name), follows=True
+            )
         if pipeline or self._prompt:
             work = resolve_pipeline(
                 pipeline, self._verifier, self._settings, last.settings if last else None
@@ -447,8 +457,8 @@ class _Job:
             return found, work.verifier or (last.verifier if last else ""), work.settings
         if last is None or not last.pipeline:
             raise InvalidConfig(
-                f"The store has no import path for the pipeline of batch {self._name!r}. Pass "
-                "--pipeline MODULE:PIPELINE, or --prompt with its options."
+                f"The store has no import path for the pipeline of batch {self._name!r}. Run its "
+                "program again, or pass MODULE:PIPELINE (--pipeline for a retry) or --prompt."
             )
         return last.pipeline, self._verifier or last.verifier, self._settings.over(last.settings)
 
@@ -670,7 +680,7 @@ def export(
             escape_formulas=escape_formulas,
             **filters,
         )
-        return written, await opened.status(refresh=False)
+        return written, await opened.status()
 
     with file_errors():
         written, status = with_client(deployment, write)
@@ -736,11 +746,10 @@ def _print_status(
 
 def _advice(status: BatchStatus) -> Iterator[str]:
     if status.state in ("paused", "interrupted"):
-        yield f"To continue: agentraft batch run PIPELINE INPUT --name {status.name}"
+        yield "To continue: repeat the command or the program that started the batch."
     if status.failed:
         yield f"To see the failed rows: agentraft batch rows {status.name} --status failed"
         yield f"To run them again: agentraft batch retry {status.name}"
-    if status.waiting:
+    if status.waiting > status.decided:
         yield f"To see the waiting rows: agentraft batch rows {status.name} --status waiting"
-        yield f"To decide them: agentraft review --batch {status.name}"
-        yield f"To continue afterwards: agentraft batch run PIPELINE --name {status.name}"
+        yield f"To decide them: agentraft review --batch {status.name}, or agentraft review --web"

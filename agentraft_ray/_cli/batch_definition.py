@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
+
+from agentraft_ray._cli.prompt_options import PromptJob
 from agentraft_ray._engine.definitions import Definition, definition_in
-from agentraft_ray.checkpoint._batches.table import BatchTable
+from agentraft_ray.checkpoint._batches.table import BatchTable, Transaction
 from agentraft_ray.client import Client
 
-__all__ = ["last_definition"]
+__all__ = ["keep_prompt", "last_definition", "last_prompt"]
 
 
 async def last_definition(client: Client, name: str) -> Definition | None:
@@ -21,4 +24,23 @@ async def last_definition(client: Client, name: str) -> Definition | None:
     # verifier can be imported.
     if (shared := await definition_in(client.store, head.fingerprint)) is None:
         return Definition("", own.verifier, own.settings)
-    return Definition(own.pipeline, own.verifier or shared.verifier, own.settings)
+    is_script = own.is_script or shared.is_script
+    return Definition(own.pipeline, own.verifier or shared.verifier, own.settings, is_script)
+
+
+async def keep_prompt(client: Client, name: str, version: str, job: PromptJob) -> None:
+    """Store the prompt of a batch's version, unless one of its URLs may hold credentials."""
+
+    async def write(transaction: Transaction) -> None:
+        transaction.writes[f"job.{version}"] = json.dumps(job).encode()
+
+    if not set("@?") & set(str(job.options["base_url"])):
+        await BatchTable(client.logs, name).transact(write)
+
+
+async def last_prompt(client: Client, name: str) -> PromptJob | None:
+    """Return the prompt with which the batch last ran, or None if it ran a pipeline."""
+    table = BatchTable(client.logs, name)
+    field = f"job.{(await table.head()).version}"
+    stored = (await table.read([field]))[1].get(field)
+    return PromptJob(*json.loads(stored)) if stored else None

@@ -19,15 +19,32 @@ _FILE = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
 class PromptJob(NamedTuple):
-    """A pipeline of one `llm` step, and its settings as text."""
+    """The arguments of one `llm` step, as JSON data."""
 
-    pipeline: Pipeline
-    settings: str
+    template: str
+    schema: dict[str, Any] | None
+    models: list[str]
+    options: dict[str, Any]
+
+    @property
+    def output(self) -> Any:
+        """The type or the schema of the reply."""
+        return str if self.schema is None else self.schema
+
+    @property
+    def pipeline(self) -> Pipeline:
+        """The pipeline with that step."""
+        from agentraft_ray.agents._llm.step import llm  # noqa: PLC0415 - slow import
+
+        answer = llm(self.template, output=self.output, **self.options)
+        vote = Vote(voters=self.models) if len(self.models) > 1 else None
+        return Pipeline([Step("answer", answer, vote=vote)], name="prompt")
 
     def batch_name(self, rows: str) -> str:
         """Return the default name of the batch, which changes with the prompt and the input."""
         source = rows if "://" in rows else str(Path(rows).resolve())
-        return f"prompt-{digest(ascii((self.settings, source)).encode()).hex()[:12]}"
+        settings = ascii((self.template, self.output, *self.models))
+        return f"prompt-{digest(ascii((settings, source)).encode()).hex()[:12]}"
 
 
 def prompt_options(command: Command) -> Command:
@@ -61,11 +78,10 @@ def prompt_options(command: Command) -> Command:
 
 def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
     from agentraft_ray._providers import base_url_in  # noqa: PLC0415
-    from agentraft_ray.agents._llm.step import llm  # noqa: PLC0415 - slow import
 
     try:
         template = prompt.read_text("utf-8-sig")
-        output = str if schema is None else {**json.loads(schema.read_bytes())}
+        output = None if schema is None else {**json.loads(schema.read_bytes())}
     except (ValueError, TypeError) as error:
         raise InvalidConfig(
             f"--prompt must be UTF-8 text, and --schema must be a JSON object: {error}"
@@ -75,10 +91,7 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
     urls = {
         model: url for model in models if (url := base_url_in(model.partition(":")[0], os.environ))
     }
+    defaults: dict[str, Any] = {"base_url": urls}
     if len(models) == 1:
-        options, vote = {"model": models[0], "base_url": urls.get(models[0]), **options}, None
-    else:
-        options, vote = {"base_url": urls, **options}, Vote(voters=models)
-    step = Step("answer", llm(template, output=output, **options), vote=vote)
-    pipeline = Pipeline([step], name="prompt")
-    return PromptJob(pipeline, ascii((template, output, *models)))
+        defaults = {"model": models[0], "base_url": urls.get(models[0])}
+    return PromptJob(template, output, models, defaults | options)

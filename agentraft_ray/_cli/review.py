@@ -9,7 +9,7 @@ from typing import cast, get_args
 
 import click
 
-from agentraft_ray._cli.options import by_option, client_of, json_option, store_options, with_client
+from agentraft_ray._cli.options import by_option, client_of, json_option, store_options
 from agentraft_ray._cli.output import (
     Printer,
     as_json,
@@ -19,6 +19,7 @@ from agentraft_ray._cli.output import (
     echo,
     file_errors,
     item_id,
+    only_results_on_stdout,
 )
 from agentraft_ray._cli.review_csv import (
     decision_of,
@@ -33,9 +34,12 @@ from agentraft_ray._cli.transcript import highlighted
 from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray.batch import AsyncBatch, RowFilter
+from agentraft_ray.batch._outcomes import decided_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
+from agentraft_ray.client._decisions import RunDecisions, send_held
 from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES
 
 __all__ = ["review"]
@@ -102,8 +106,8 @@ def review(
     ITEM is RUN:WAIT from the list, or the id of a run that waits for one decision. DECISION is
     accept, reject, answer or release. VALUE is the answer, the correct output or a candidate's id.
 
-    A running coordinator applies a decision immediately. If none is running, use `agentraft resume`
-    or `agentraft batch run`.
+    A decided run continues here, unless its pipeline is defined in a script or a notebook. Run such
+    a program again to apply the decisions.
 
     \b
     Examples:
@@ -117,17 +121,9 @@ def review(
       agentraft review --import items.csv
     """  # noqa: D301
     _check_usage(**click.get_current_context().params)
+    add_project_to_path()
     if web:
         run_monitor(printer, deployment, port or 0, opens=not no_open)
-        return
-    if bulk:
-        filters = RowFilter(cause=cause[0] if cause else None, ids=rows or None)
-        number = with_client(
-            deployment,
-            lambda client: _decide_rows(AsyncBatch(client, batch), bulk, step, by, note, filters),
-        )
-        verb = "Rejected" if bulk == "reject" else "Accepted"
-        printer.result({"rows": number}, f"{verb} {count(number, 'row')}.")
         return
     wanted = ReviewFilter(cast("tuple[WaitCause, ...]", cause), batch, pipeline)
 
@@ -135,13 +131,22 @@ def review(
         async with client_of(deployment) as client:
             if batch:  # A misspelled name must not look like an empty inbox.
                 await BatchTable(client.logs, batch).head()
-            decided: list[str] = []
-            if item and choice:
-                decided = [await _item_named(client, item, step, choice)]
-                found = await client.reviews.item(*wait_of(decided[0]))
+            decided = await send_held(client.logs, waits=False)
+            if bulk:
+                filters = RowFilter(cause=cause[0] if cause else None, ids=rows or None)
+                number = await _decide_rows(
+                    AsyncBatch(client, batch), bulk, step, by, note, filters
+                )
+                printer.result({"rows": number}, f"{bulk.title()}ed {count(number, 'row')}.")
+                table = BatchTable(client.logs, batch)
+                decided += map(table.run_id, await decided_rows(client, table))
+            elif item and choice:
+                named = await _item_named(client, item, step, choice)
+                decided.append(named)
+                found = await client.reviews.item(*wait_of(named))
                 decision = decision_of(found, choice, value, by, note)
                 await client.decide(replace(decision, fields=_answers(fields)))
-                printer.result({"decided": decided}, f"Recorded: {choice}")
+                printer.result({"decided": [named]}, f"Recorded: {choice}")
             elif item:
                 named = await _item_named(client, item, step, None)
                 found = await client.reviews.item(*wait_of(named))
@@ -151,17 +156,32 @@ def review(
                 printer.result({"exported": exported}, f"Exported to {target}: {exported:,}")
             elif source:
                 report = await import_decisions(client, source, by)
-                decided = report.decided
+                decided += report.decided
                 counts = ", ".join(f"{len(ids):,} {name}" for name, ids in vars(report).items())
                 printer.result(report, "\nstale: ".join([counts, *report.stale]))
             else:
                 await _list(client, printer, wanted)
-            steps = {await client.next_step(name.partition(":")[0]) for name in decided}
-            for text in sorted(steps - {""}):
-                printer.note(text)
+            if decided:
+                await _continue(client, printer, {name.partition(":")[0] for name in decided})
 
     with file_errors():
         asyncio.run(run())
+
+
+async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None:
+    """Continue the decided runs, or print how to continue them."""
+    from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415 - slow import
+
+    decided = DecidedRuns(client)
+    for run_id in run_ids:
+        decided.add([run_id, *await client.ancestors(run_id)][-1])
+    with only_results_on_stdout():
+        await decided.continue_all()
+    for text in sorted({await client.next_step(run_id) for run_id in run_ids} - {""}):
+        printer.note(text)
+    for run_id in run_ids:
+        for wait in (await RunDecisions.read(client.logs, run_id)).undecided():
+            printer.note(f"Still waiting ({wait.cause}): agentraft review {run_id}:{wait.id}")
 
 
 def _check_usage(

@@ -147,14 +147,15 @@ def serve(
 
 
 def run_monitor(printer: Printer, deployment: ClusterSettings, port: int, *, opens: bool) -> None:
-    """Serve the monitor on loopback until Ctrl-C, without executing runs."""
+    """Serve the monitor on loopback until Ctrl-C, and continue the runs that it decides."""
     require_extra("The monitor", "serve")
+    from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415
     from agentraft_ray._settings import load_settings  # noqa: PLC0415
     from agentraft_ray.serve._server import run  # noqa: PLC0415
     from agentraft_ray.serve._services import local_services  # noqa: PLC0415
     from agentraft_ray.serve.settings import ServeSettings  # noqa: PLC0415
 
-    # Regardless of [serve], the monitor accepts only local connections and imports no pipelines.
+    # Regardless of [serve], the monitor accepts only local connections and starts no new runs.
     overrides: dict[str, Any] = {
         "pipelines": {},
         "tokens_file": None,
@@ -173,7 +174,7 @@ def run_monitor(printer: Printer, deployment: ClusterSettings, port: int, *, ope
             if opens:
                 webbrowser.open(_write_redirect_page(address, Path(private)))
 
-        run(settings, local_services(settings, deployment), ready)
+        run(settings, local_services(settings, deployment, DecidedRuns), ready)
 
 
 def _print_address(printer: Printer, address: ListenAddress) -> None:

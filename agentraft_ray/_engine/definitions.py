@@ -9,7 +9,7 @@ from types import ModuleType
 import msgspec
 
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._util.import_paths import path_of
+from agentraft_ray._util.import_paths import in_script, path_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSettings
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreFull
@@ -40,11 +40,18 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
         pipeline: The pipeline's import path, or "" if it has none.
         verifier: The verifier's import path, or "" if it has none.
         settings: The settings of `wrap`.
+        is_script: Whether importing a path may start the program again.
     """
 
     pipeline: str
     verifier: str
     settings: RunSettings
+    is_script: bool = False
+
+    @staticmethod
+    def of(pipeline: str, verifier: str, settings: RunSettings) -> Definition:
+        """Return the definition of a pipeline that this process runs."""
+        return Definition(pipeline, verifier, settings, in_script(pipeline, verifier))
 
 
 def document_name(fingerprint: bytes) -> str:
@@ -79,7 +86,7 @@ def importable_part(compiled: CompiledPipeline) -> Definition:
     if compiled.definition:
         return msgspec.msgpack.decode(compiled.definition, type=Definition)
     modules = application_modules(step_modules(compiled.pipeline))
-    return Definition(path_of(as_declared(compiled.pipeline), modules), "", compiled.settings)
+    return Definition.of(path_of(as_declared(compiled.pipeline), modules), "", compiled.settings)
 
 
 class DefinitionRecorder:
@@ -125,11 +132,11 @@ class DefinitionRecorder:
             else path_of(as_declared(self._pipeline), modules)
         )
         if self._verifier is None:
-            return Definition(pipeline, "", self._settings) if pipeline else None
+            return Definition.of(pipeline, "", self._settings) if pipeline else None
         verifier = (
             self._verifier if isinstance(self._verifier, str) else path_of(self._verifier, modules)
         )
-        return Definition(pipeline, verifier, self._settings) if pipeline and verifier else None
+        return Definition.of(pipeline, verifier, self._settings) if pipeline and verifier else None
 
 
 def application_modules(first: list[str]) -> list[str]:

@@ -13,7 +13,7 @@ from agentraft_ray._util.settings_files import project_directory
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["add_project_to_path", "import_object", "module_name", "path_of"]
+__all__ = ["add_project_to_path", "import_object", "in_script", "module_name", "path_of"]
 
 
 def add_project_to_path() -> list[str]:
@@ -80,6 +80,14 @@ def path_of(wanted: object, modules: Iterable[str]) -> str:
             if value is wanted:
                 return f"{known_as}:{attribute}"
     return ""
+
+
+def in_script(*paths: str) -> bool:
+    """Return True if the top-level code of a path's module is running, so an import repeats it."""
+    main = _importable_name(sys.modules.get("__main__"))
+    names = {path.partition(":")[0] for path in paths if path}
+    specs = (getattr(sys.modules.get(name), "__spec__", None) for name in names)
+    return main in names or any(getattr(spec, "_initializing", False) for spec in specs)
 
 
 def module_name(namespace: Mapping[str, Any]) -> str:

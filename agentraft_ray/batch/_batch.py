@@ -58,7 +58,7 @@ from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
-from agentraft_ray.batch._outcomes import FINISHED, read_output, refresh
+from agentraft_ray.batch._outcomes import FINISHED, decided_rows, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
 from agentraft_ray.batch._planner import (
     Planner,
@@ -93,6 +93,7 @@ from agentraft_ray.checkpoint._batches.table import (
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client, Decision
+from agentraft_ray.client._decisions import send_held
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -274,6 +275,19 @@ class AsyncBatch:
             await self.export(output)
         return status
 
+    async def continue_decided(self) -> None:
+        """Continue only the rows that have a decision. Unlike `run`, this does not end a pause."""
+        runner = self._require_runner()
+        version = PipelineVersion.of(runner.compiled)
+
+        async def run(table: BatchTable) -> None:
+            await self._refresh(table, ["failed"])  # A decision reopens a failed run.
+            async with self._driving(table, runner, version, frozenset(), lambda _: None) as head:
+                rows = await decided_rows(self._client, table)
+                await BatchDriver(runner, table, head, version).continue_rows(rows)
+
+        await self._call(run)
+
     async def plan(
         self,
         command: Literal["run", "retry", "fork"] = "run",
@@ -405,6 +419,7 @@ class AsyncBatch:
             if progress is not None:
                 progress(_status_of(self.name, head, is_driven=True))
 
+        await send_held(self._client.logs, f"{self.name}.")
         async with self._planner(table, command, version, may_stream=True) as (planner, reader):
             self._announce(await planner.plan(), on_plan)
             adds = reader is not None and command.filters is None
@@ -714,6 +729,8 @@ class AsyncBatch:
         if not is_driven and not head.is_finished:
             head = await table.head()  # The driver may have finished since the first read.
         status = _status_of(self.name, head, is_driven=is_driven)
+        if refreshes and (status.waiting or status.failed or status.state == "interrupted"):
+            status = replace_field(status, decided=len(await decided_rows(self._client, table)))
         if status.state == "interrupted" and not head.is_read:
             return replace_field(status, reason=_UNREAD.format(head.size))
         return status
@@ -1537,6 +1554,7 @@ class Batch:
     retry = _blocking(AsyncBatch.retry)
     fork = _blocking(AsyncBatch.fork)
     cancel = _blocking(AsyncBatch.cancel)
+    continue_decided = _blocking(AsyncBatch.continue_decided)
     accept = _blocking(AsyncBatch.accept)
     reject = _blocking(AsyncBatch.reject)
     delete = _blocking(AsyncBatch.delete)

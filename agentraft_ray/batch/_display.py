@@ -49,7 +49,9 @@ def notebook_progress() -> Callable[[BatchStatus], None] | None:
 
 
 def leftovers(status: BatchStatus) -> Iterator[str]:
-    """Describe the rows that do not reflect the latest input and pipeline."""
+    """Describe the rows that do not reflect the latest decisions, input and pipeline."""
+    if status.decided and status.state != "running":
+        yield f"{status.decided:,} rows are decided. Run the batch again to apply the decisions."
     if status.input_changed:
         yield (
             f"{status.input_changed:,} rows have not run with their changed input. Select them "

@@ -164,6 +164,15 @@ class BatchDriver:
         """
         await self._supervised(self._run(chunks, input_id))
 
+    async def continue_rows(self, entries: Sequence[Entry]) -> None:
+        """Continue exactly the given rows, which have runs."""
+
+        async def run() -> None:
+            await self._start(list(map(_RowTask, entries)))
+            await self._drain()
+
+        await self._supervised(run())
+
     async def process(self, chunks: _Chunks, slots: RowSlots) -> list[tuple[InputRow, int]]:
         """Run exactly the given rows, one per slot, and return them with their batch positions."""
         rows: list[tuple[InputRow, int]] = []

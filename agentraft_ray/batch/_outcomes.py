@@ -15,16 +15,19 @@ from agentraft_ray._protocol.budget import BATCH_RESOURCES, batch_stop
 from agentraft_ray._protocol.records import Wait, abbreviated, describe_waits, waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
+from agentraft_ray._protocol.waits import DECISION_OF
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._limits import note_end, pause
 from agentraft_ray.batch._results import RowStatus
 from agentraft_ray.batch._versions import version_after
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
+from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, complete, status_result_of
 from agentraft_ray.taxonomy import Cost
@@ -33,6 +36,7 @@ __all__ = [
     "FINISHED",
     "RunOutcome",
     "applied",
+    "decided_rows",
     "entry_with",
     "error_text",
     "lost",
@@ -264,6 +268,23 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
             ],
         )
     )
+
+
+async def decided_rows(client: Client, table: BatchTable) -> list[Entry]:
+    """Return the rows with a stored decision that their run has not applied."""
+    held = [f"{one.run_id}." for one in (await HeldDecisions(client.logs).read()).values()]
+    kinds, found = {*DECISION_OF, "wake"}, list[Entry]()  # A decided child wakes its parent.
+    async for entries in table.scan(["waiting", "running", "failed"]):
+        rows = {table.run_id(entry): entry for entry in entries if entry.has_run}
+        inboxes = await client.store.inboxes([key for key in rows if rows[key].status != "failed"])
+        for run_id, entry in rows.items():
+            events = (
+                command_event(run_id, one, client.logs.cipher) for one in inboxes.get(run_id, ())
+            )
+            is_held = any(other.startswith(f"{run_id}.") for other in held)
+            if is_held or any(event.kind in kinds for event in events):
+                found.append(entry)
+    return found
 
 
 def _has_changed(entry: Entry, meta: RunMeta | StoreError | None) -> bool:

@@ -115,6 +115,8 @@ class BatchStatus:
         pending: The number of rows that have not started, as far as they are known.
         running: The number of rows in progress.
         waiting: The number of rows that need a human's decision, a fix or another `Batch.run`.
+        decided: The number of rows with a decision that the next `Batch.run` applies. Only
+            `Batch.status` with `refresh` counts them.
         succeeded: The number of rows that have succeeded.
         failed: The number of rows that have failed, including invalid rows.
         cancelled: The number of rows that were cancelled.
@@ -152,6 +154,7 @@ class BatchStatus:
     pending: int
     running: int
     waiting: int
+    decided: int = 0
     succeeded: int
     failed: int
     cancelled: int

@@ -50,10 +50,11 @@ from agentraft_ray.client import _log_check as auditing
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed
-from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision
+from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision, send_held
 from agentraft_ray.client._erasure.eraser import erase
 from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._erasure.scope import ErasureTarget, evaluations_with
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._review_items import CandidateView
@@ -482,7 +483,8 @@ class Client(DecisionVerbs):
     async def next_step(self, run_id: str) -> str:
         """Describe what makes a run's stored decisions take effect, or return "" if they have."""
         root = [run_id, *await self.ancestors(run_id)][-1]
-        if not await self.store.inboxes([run_id, root]):
+        held = {one.run_id for one in (await HeldDecisions(self.logs).read()).values()}
+        if run_id not in held and not await self.store.inboxes([run_id, root]):
             return ""
         batch = batch_of(root)
         return (
@@ -646,6 +648,7 @@ class Client(DecisionVerbs):
             fresh: See `Coordinator.retry`.
         """
         await require_run(self.logs, check_run_id(run_id))
+        await send_held(self.logs, run_id)
         await reopen(self.logs, run_id, budget=budget, by=by, fresh=fresh)
 
     async def fork(
@@ -681,6 +684,7 @@ class Client(DecisionVerbs):
             AgentRaftError: The pipeline has no such step.
         """
         await require_run(self.logs, check_run_id(run_id))
+        await send_held(self.logs, run_id)
         if plan is None:
             plan = await self.logs.admitted_plan(run_id)
             plan.require_index(step, run_id)
@@ -720,6 +724,8 @@ class Client(DecisionVerbs):
             InvalidConfig: An affected run or batch is executing. Waiting runs are cancelled.
         """
         target = ErasureTarget(run_id, batch, None if row is None else str(row), evaluation)
+        if not dry_run:
+            await send_held(self.logs)  # Their values are then erased with their runs.
         return await erase(self.logs, self.cancel, target, dry_run=dry_run)
 
     async def archive(self, *, older_than_s: float = 0) -> ArchiveReport:

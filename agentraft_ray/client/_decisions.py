@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import logging
+import time
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
@@ -35,8 +38,11 @@ from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
+from agentraft_ray.client._held import Held, HeldDecisions
 from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError, WaitEnded
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreError, WaitEnded
+
+_log = logging.getLogger("agentraft_ray")
 
 _COMMANDS = {"accept": "approve", "reject": "deny"}
 _TOOL_ANSWERS = {"approve": "yes", "deny": "no"}
@@ -57,6 +63,8 @@ class Decision:
         note: The reason for accepting against a finding, or the hint for the retry.
         is_bulk: Whether many waits are decided at once. Such a decision never becomes a label.
         needs_approval: Whether an edit that passes verification must still be approved.
+        undo_s: The seconds after which the stored decision takes effect, and during which
+            `ReviewInbox.undo` withdraws it. It is ignored if several reviewers must agree.
     """
 
     run_id: str
@@ -70,6 +78,7 @@ class Decision:
     note: str = ""
     is_bulk: bool = False
     needs_approval: bool = False
+    undo_s: float = 0.0
 
 
 class RunDecisions:
@@ -138,9 +147,9 @@ class RunDecisions:
             raise self.ended(wait_id)
         return wait
 
-    def ended(self, wait_id: str) -> WaitEnded:
+    def ended(self, wait_id: str, *held: CommandReceived) -> WaitEnded:
         """Return the error for a decision that comes too late."""
-        run_id, earlier = self.state.run_id, self.about(wait_id)
+        run_id, earlier = self.state.run_id, [*self.about(wait_id), *held]
         how = "".join(
             f" ({DECISION_OF.get(first.kind, first.kind)} by {first.by or 'a reviewer'})"
             for first in earlier[:1]
@@ -220,15 +229,58 @@ async def send_decision(
         await wake_parent(logs, run.state.task.parent, run_id, earlier.id)
     if run.has(command_id):
         return 0
-    wait = run.wait(decision.wait_id)
+    command, store = await run.command(decision, command_id), HeldDecisions(logs)
+    held = (await store.read()).get(command.wait)
+    if decision.undo_s and reviewers == 1:
+        held = await store.add(Held(run_id, command, time.time() + decision.undo_s))
+    if held is None:
+        return await _send(logs, folds, run, command, reviewers)
+    if held.command.id != command.id:
+        raise run.ended(command.wait, held.command)
+    return 0
+
+
+async def send_held(logs: RunLogs, prefix: str = "", *, waits: bool = True) -> list[str]:
+    """Send the held decisions of the runs whose ids start with `prefix`, and return these ids.
+
+    With `waits`, this sleeps until each undo period ends. Otherwise such decisions stay held.
+    """
+    store, sent = HeldDecisions(logs), list[str]()
+    for held in (await store.read()).values():
+        left_s = held.due_at - time.time()
+        if held.run_id.startswith(prefix) and (waits or left_s <= 0):
+            await asyncio.sleep(left_s)
+            if final := await store.finalize(held):
+                await _send_final(logs, final)
+                await store.remove(final)
+                sent.append(held.run_id)
+    return sent
+
+
+async def _send_final(logs: RunLogs, held: Held) -> None:
+    try:
+        run = await RunDecisions.read(logs, held.run_id)
+        if run.has(held.command.id):  # Another sender may have failed before this.
+            await wake_parent(logs, run.state.task.parent, held.run_id, held.command.id)
+        else:
+            await _send(logs, FoldCache(logs, 0), run, held.command, 1)
+    except AgentRaftError as error:
+        if isinstance(error, StoreError) and not isinstance(error, LogCorrupted):
+            raise
+        _log.warning("A decision had no effect: %s", error, extra={"run_id": held.run_id})
+
+
+async def _send(
+    logs: RunLogs, folds: FoldCache, run: RunDecisions, command: CommandReceived, reviewers: int
+) -> int:
+    run_id, wait = run.state.run_id, run.wait(command.wait)
     entries = {wait.entry(run.state)}
-    command = await run.command(decision, command_id)
     if run.state.finished is not None:  # The run failed because of on_undecided="fail".
-        await reopen(logs, run_id, by=decision.by, anew=False)
+        await reopen(logs, run_id, by=command.by, anew=False)
     if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
         return missing
     if command.kind == "release":
-        await release_unknown(logs, wait.question.text, decision.by)
+        await release_unknown(logs, wait.question.text, command.by)
         return 0
     await push(logs, run_id, stored_command(command))
     # Commands are taken in order, so the first one that names the wait is the one that applies.

@@ -19,6 +19,7 @@ from agentraft_ray.checkpoint._log.wait_index import (
     location_of,
 )
 from agentraft_ray.client._decisions import RunDecisions
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.client._review_items import ReviewEntry, ReviewItem, review_entry, review_item
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.errors import (
@@ -61,7 +62,7 @@ class ReviewPage:
     Attributes:
         entries: The waits that nobody has decided.
         counts: The size of the index for each selected cause. It is an upper bound, because a wait
-            that has expired counts until a page reaches it.
+            that has expired or has just been decided counts until a page reaches it.
         next: The cursor for the next page, or None if this is the last page.
     """
 
@@ -128,6 +129,10 @@ class ReviewInbox:
                 counts[lists[name]] -= 1
         with contextlib.suppress(StoreError):  # The store may be full or read-only.
             await store.unlist_waits(ended)
+        held = await HeldDecisions(self._logs).read()
+        for entry in entries:
+            counts[entry.wait.cause] -= entry.wait.id in held
+        entries = [entry for entry in entries if entry.wait.id not in held]
         return ReviewPage(tuple(entries), counts, cursors[-1] if len(names) > limit else None)
 
     async def _read(self, run_id: str) -> RunDecisions | None:
@@ -185,6 +190,26 @@ class ReviewInbox:
         """
         run = await RunDecisions.read(self._logs, run_id)
         return await review_item(self._logs, run.state, run.wait(wait_id), max_chars)
+
+    async def undo(self, run_id: str, wait_id: str, *, by: str = "") -> None:
+        """Withdraw a decision within its `Decision.undo_s`, so that the item waits again.
+
+        Args:
+            run_id: The id of the run.
+            wait_id: The id of the wait.
+            by: The author of the decision.
+
+        Raises:
+            WaitEnded: The decision has taken effect, or has another author.
+        """
+        store = HeldDecisions(self._logs)
+        held = (await store.read()).get(wait_id)
+        is_own = held is not None and (held.run_id, held.command.by) == (run_id, by)
+        if held is None or not is_own or held.is_final or not await store.remove(held):
+            raise WaitEnded(
+                "This decision cannot be undone, because it has taken effect or is not yours.",
+                run_id=run_id,
+            )
 
     async def claim_next(
         self,

@@ -35,8 +35,9 @@ from agentraft_ray.checkpoint._batches.table import checked_settings
 from agentraft_ray.checkpoint._log.run_log import run_id_of
 from agentraft_ray.client import CandidateView, Decision
 from agentraft_ray.client._client import Client
+from agentraft_ray.client._decisions import send_held
 from agentraft_ray.client._verbs import DecisionVerbs, Send
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting, StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
@@ -147,9 +148,10 @@ class Coordinator(DecisionVerbs):
             OutputNotEncodable: The task's inputs are not plain data.
             RunIdConflict: The id belongs to another task.
         """
-        return await self.connection.run(
+        result = await self.connection.run(
             check_new_run_id(run_id_of(task, run_id), task.parent), task, budget, self.on_event
         )
+        return await self._with_held_decisions(result)
 
     def run_sync(self, task: Task, *, run_id: str | None = None) -> RunResult:
         """Run a task from synchronous code, in any thread or in a notebook. See `run`.
@@ -367,7 +369,18 @@ class Coordinator(DecisionVerbs):
         the reason "rewound", and the next call continues it. This method raises the same errors as
         `recover`.
         """
-        return await self.connection.run(check_run_id(run_id), None, None, self.on_event)
+        result = await self.connection.run(check_run_id(run_id), None, None, self.on_event)
+        return await self._with_held_decisions(result)
+
+    async def _with_held_decisions(self, result: RunResult) -> RunResult:
+        """Continue a run with the decisions of a server that stopped during their undo period."""
+        decided = []
+        if result.status == "waiting" or result.error_kind == "OutputUndecided":
+            with contextlib.suppress(StoreError):  # The run may be waiting for the store.
+                decided = await self.connection.call(send_held(self.client.logs, result.run_id))
+        for run_id in decided:
+            await self.connection.changed(run_id)
+        return await self.resume(result.run_id) if decided else result
 
     async def retry(
         self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False

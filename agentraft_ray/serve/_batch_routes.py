@@ -35,7 +35,6 @@ from agentraft_ray.serve._routes import (
     Serving,
     deliver,
     key_id,
-    notify,
 )
 from agentraft_ray.serve._schemas import Refusal, WaitId, problems
 from agentraft_ray.serve._services import Services
@@ -253,7 +252,7 @@ async def cancel_batch_rows(
     result.rows = await batch.cancel(by=principal.name, positions=list(runs))
     for run_id in filter(None, runs.values()):
         if not await services.client.has_ended(run_id):
-            await notify(services, run_id)
+            await services.notify(run_id)
     return result
 
 

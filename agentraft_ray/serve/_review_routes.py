@@ -85,6 +85,7 @@ class WaitDecision(FormAnswers):
     value: Any = Field(None, description="The answer, or the whole accepted value.")
     candidate: str = Field("", max_length=64, description="The id of a vote's candidate.")
     note: str = Field("", max_length=2_000)
+    undoable: bool = Field(False, description="Whether to wait for the server's `undo_s`.")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -182,9 +183,19 @@ async def decide_wait(
         fields=posted.answers,
         candidate=posted.candidate,
         note=posted.note,
+        undo_s=services.settings.undo_s * posted.undoable,
     )
     command_id = key_id(principal, idempotency_key, ascii(decision))
     return await deliver(services, principal, decision, command_id)
+
+
+@review_router.post("/{run_id}/{wait_id}/undo", response_model=Done)
+async def undo_decision(
+    run_id: RunPath, wait_id: _WaitPath, services: Serving, principal: Operator
+) -> Done:
+    """Withdraw the client's own decision before it takes effect."""
+    await services.client.reviews.undo(run_id, wait_id, by=principal.name)
+    return Done(run_id=run_id)
 
 
 async def _with_form(logs: RunLogs, item: ReviewItem) -> FormItem:

@@ -32,6 +32,7 @@ from agentraft_ray.client import (
     Transcript,
 )
 from agentraft_ray.client._decisions import RunDecisions
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.cluster._pipeline_references import budget_of
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
@@ -67,7 +68,6 @@ __all__ = [
     "Serving",
     "deliver",
     "key_id",
-    "notify",
     "run_router",
     "store_router",
     "stream_router",
@@ -143,28 +143,19 @@ async def _decider(run_id: RunPath, services: Serving, principal: Operator) -> P
     return principal
 
 
-async def notify(services: Services, run_id: str) -> None:
-    """Resume a run that has received a command, if it has no owner.
-
-    Its ancestors are resumed too, because a child run continues only when they do.
-    """
-    for related_id in (run_id, *await services.client.ancestors(run_id)):
-        await services.host.wake(related_id)
-
-
 async def deliver(
     services: Services, principal: Principal, decision: Decision, command_id: str
 ) -> Done:
     """Store a client's decision, and continue its run if this server has the pipeline."""
     client, run_id = services.client, decision.run_id
     missing = await decide(client, services.approvers, principal, decision, command_id)
-    await notify(services, run_id)
-    root = await client.logs.first_record([run_id, *await client.ancestors(run_id)][-1])
-    is_served = any(
-        root.fingerprint == one.plan.fingerprint for one in services.host.pipelines.values()
+    is_held = decision.wait_id in await HeldDecisions(client.logs).read()
+    if not is_held:
+        await services.notify(run_id)
+    next_step = "" if missing else await services.next_step(run_id)
+    return Done(
+        run_id=run_id, missing=missing, next_step=next_step, undo_s=decision.undo_s * is_held
     )
-    next_step = "" if missing or is_served else await client.next_step(run_id)
-    return Done(run_id=run_id, missing=missing, next_step=next_step)
 
 
 Decider = Annotated[Principal, Depends(_decider)]
@@ -480,7 +471,7 @@ async def _is_repeated(services: Services, run_id: str, command_id: str) -> bool
         command_id
     ):
         return False
-    await notify(services, run_id)
+    await services.notify(run_id)
     return True
 
 
@@ -522,7 +513,7 @@ async def cancel_run(
     command_id = key_id(principal, idempotency_key, "cancel", run_id)
     is_ended = await services.client.cancel(run_id, by=principal.name, command_id=command_id)
     if not is_ended:
-        await notify(services, run_id)
+        await services.notify(run_id)
     return Done(run_id=run_id, is_ended=is_ended)
 
 

@@ -256,12 +256,14 @@ class Done(BaseModel):
     `is_ended` is true if the run has already ended. Otherwise its coordinator applies the decision.
     `missing` is the number of further reviewers who must agree before it takes effect.
     `next_step` describes how to continue the run if no process has taken the decision yet.
+    `undo_s` is the number of seconds until the decision takes effect.
     """
 
     run_id: str
     is_ended: bool = False
     missing: int = 0
     next_step: str = ""
+    undo_s: float = 0.0
 
 
 class PipelineView(BaseModel):

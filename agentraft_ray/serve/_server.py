@@ -136,7 +136,7 @@ def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddres
 async def _served(
     app: FastAPI, opening: Opening, found: socket.socket, *, handles_signals: bool
 ) -> AsyncIterator[asyncio.Task[None]]:
-    async with opening() as services:
+    async with opening() as services, services.applying_decisions():
         app.state.services = services
         server = _Server(app, services, handles_signals=handles_signals)
         work = asyncio.create_task(server.serve([found]), name="server")

@@ -9,9 +9,9 @@ import asyncio
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, Protocol
 
 from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._engine.managed_run import RunRequest
@@ -26,6 +26,7 @@ from agentraft_ray.breaker import BreakerState, ScopeStatus
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.client import Client
+from agentraft_ray.client._decisions import send_held
 from agentraft_ray.cluster._pipeline_references import keep, load_pipeline
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._notify.notifier import Notifier
@@ -54,6 +55,16 @@ __all__ = [
 ]
 
 _MAX_HEAVY_REQUESTS = 4  # Concurrent requests that read a whole log or a large output.
+_DECISIONS_POLL_S = 0.5
+_SHUTDOWN_S = 10.0  # The time for decided runs to finish, after the last undo period.
+
+
+class Continuer(Protocol):
+    """A component that continues decided runs whose pipelines the server does not list."""
+
+    def add(self, run_id: str) -> None: ...
+    async def can_continue(self, run_id: str) -> bool: ...
+    async def continue_all(self) -> None: ...
 
 
 @dataclass
@@ -63,21 +74,79 @@ class Services:
     client: Client
     host: Host
     settings: ServeSettings
+    continuer: Continuer | None = None
     closing: asyncio.Event = field(default_factory=asyncio.Event)
     streams: Shares = field(init=False)
     approvers: Approvers = field(init=False)
     heavy: RequestSlots = field(default_factory=lambda: RequestSlots(_MAX_HEAVY_REQUESTS))
+    _sending: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def __post_init__(self) -> None:
         self.streams = Shares(self.settings.max_streams, "event streams")
         self.approvers = Approvers(self.settings.approvers)
+
+    async def notify(self, run_id: str) -> None:
+        """Resume a run that has received a command, if it has no owner.
+
+        Its ancestors are resumed too, because a child run continues only when they do.
+        """
+        related = [run_id, *await self.client.ancestors(run_id)]
+        for related_id in related:
+            await self.host.wake(related_id)
+        if self.continuer is not None:
+            self.continuer.add(related[-1])
+
+    async def next_step(self, run_id: str) -> str:
+        """Describe how to apply a run's decisions, or return "" if this server applies them."""
+        root = [run_id, *await self.client.ancestors(run_id)][-1]
+        served = {one.plan.fingerprint for one in self.host.pipelines.values()}
+        if (await self.client.logs.first_record(root)).fingerprint in served or (
+            self.continuer is not None and await self.continuer.can_continue(root)
+        ):
+            return ""
+        return await self.client.next_step(run_id)
+
+    @asynccontextmanager
+    async def applying_decisions(self) -> AsyncIterator[None]:
+        """Apply each decision when its undo period ends, including the last ones at shutdown."""
+        tasks = [
+            asyncio.create_task(
+                repeat(
+                    work, every_s=_DECISIONS_POLL_S, retry_on=AgentRaftError, name="apply decisions"
+                )
+            )
+            for work in (self._send_held, self._continue)
+        ]
+        try:
+            yield
+            with suppress(AgentRaftError, TimeoutError):  # The decisions remain stored.
+                async with asyncio.timeout(self.settings.undo_s + _SHUTDOWN_S):
+                    await self._send_held(waits=True)
+                    await self._continue()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+    async def _send_held(self, *, waits: bool = False) -> None:
+        async with self._sending:
+            for run_id in await send_held(self.client.logs, waits=waits):
+                await self.notify(run_id)
+
+    async def _continue(self) -> None:
+        if self.continuer is not None:
+            await self.continuer.continue_all()
 
 
 Opening = Callable[[], AbstractAsyncContextManager[Services]]
 """A function that returns a context manager that opens and closes an application's services."""
 
 
-def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
+def local_services(
+    settings: ServeSettings,
+    store: ClusterSettings,
+    continuer: Callable[[Client], Continuer] | None = None,
+) -> Opening:
     """Return a function that opens the server's services, with runs executing in this process.
 
     The pipelines are imported immediately. If there are none, the server executes no runs. Raises
@@ -98,7 +167,7 @@ def local_services(settings: ServeSettings, store: ClusterSettings) -> Opening:
         try:
             await host.open()
             async with Notifier(client.logs, notify).running() if notify else nullcontext():
-                yield Services(client, host, settings)
+                yield Services(client, host, settings, continuer(client) if continuer else None)
         finally:
             await host.close()
             await client.close()

@@ -78,7 +78,7 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
 
     @asynccontextmanager
     async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-        async with opening() as services:
+        async with opening() as services, services.applying_decisions():
             app.state.services = services
             try:
                 yield

@@ -124,6 +124,12 @@ class ServeSettings(LayeredSettings):
             "The maximum number of active runs in this server. Further submissions receive 503."
         ),
     )
+    undo_s: float = Field(
+        8.0,
+        ge=0,
+        le=60,
+        description="The seconds for which a reviewer can undo a decision in the inbox.",
+    )
     adopt_s: float = Field(
         15.0,
         gt=0,

@@ -21,7 +21,7 @@ T = TypeVar("T")
 SHOTS = Path(__file__).resolve().parents[2] / "build" / "screenshots"
 WAIT_S = 60.0
 READY = ".stage[aria-busy=false]"
-_SIZES = {"wide": {"width": 1280, "height": 860}, "narrow": {"width": 390, "height": 844}}
+_SIZES = {"wide": {"width": 1280, "height": 860}, "narrow": {"width": 420, "height": 844}}
 
 
 class Page:

@@ -50,7 +50,7 @@ def test_batch_rows_are_sorted_filtered_and_reviewed(
     page.wait_for_text("Why rows have not succeeded")
     page.screenshot("batch")
     page.click("#accept")
-    page.wait_for_text("Approve 2 rows?")
+    page.wait_for_text("Accept 2 rows?")
     page.click(CONFIRM)
     page.wait_for_text("0 selected")
     page.wait_for_text("2 succeeded")

@@ -45,11 +45,8 @@ def press(page: Page, *keys: str) -> None:
         page.driver.switch_to.active_element.send_keys(key)
 
 
-def type_edit(page: Page, amount: object, text: str) -> str:
-    edit = json.dumps({"amount": amount, "text": text})
-    press(page, "e", Keys.CONTROL + "a")
-    page.driver.execute_cdp_cmd("Input.insertText", {"text": edit})
-    return edit
+def type_edit(page: Page, amount: object, text: str) -> None:
+    press(page, "e", f"{amount}{Keys.TAB}", Keys.CONTROL + "a", text)
 
 
 def open_inbox(page: Page, threaded: Threaded, token: str = "") -> None:
@@ -87,12 +84,11 @@ def test_two_reviewers_clear_a_mixed_batch_by_keyboard(
                     type_edit(tab, 15, f"Corrected {row}")
                     expected[row] = ("15", f"reply: {name}")
                 elif cause == "disagreement":
-                    marked = (
-                        "return document.querySelector('.candidate:nth-child(2) mark').innerText"
-                    )
+                    marked = "return document.querySelector('.choice:nth-child(2) bdi').innerText"
                     expected[row] = (tab.js(marked), "")
+                    press(tab, "2", "2")
                 press(
-                    tab, {"approval": "a", "rejected": SUBMIT, "disagreement": "2"}.get(cause, "1")
+                    tab, {"approval": "a", "rejected": SUBMIT, "disagreement": "a"}.get(cause, "1")
                 )
         for tab in pages.values():
             tab.wait_for_text("15 decided")
@@ -152,7 +148,7 @@ def test_item_passes_to_the_second_approver(page: Page, serve: Callable[..., Thr
     press(page, "a")
     page.wait_for_text("It needs 1 more reviewer")
     page.wait_for_text("No further items for you")
-    assert page.js("return [search.value, window.reviewer]") == ["november", None]
+    assert page.js("return search.value") == "november"
     assert threaded.run(client.reviews.claim_next("bob")).row_id == "100"
 
 
@@ -161,20 +157,17 @@ def test_typed_text_survives_errors(page: Page, serve: Callable[..., Threaded]) 
     client = threaded.server.services.client
     threaded.run(run_tickets(client, ["rejected"]))
     open_inbox(page, threaded)
-    page.click("#reviewer")
-    press(page, "zoë" + Keys.ENTER)
-    page.wait_for_text("zoë (local)")
-    edit = type_edit(page, "lots", "Sorry")
-    press(page, "!", SUBMIT)
-    page.wait_for_text("must be JSON")
-    press(page, Keys.BACKSPACE, Keys.ESCAPE, "d")
+    type_edit(page, "1,5", edit := "Sorry")
+    press(page, SUBMIT)
+    page.until("return document.activeElement.matches(':invalid')")
+    press(page, Keys.CONTROL + "a", "1.5")
     page.driver.refresh()
     shown(page)
     assert page.js(EDITOR) == edit
     press(page, SUBMIT)
     page.wait_for_text("Your edit for Row 100 is invalid")
-    page.wait_for_text("The edit by zoë (local) is invalid")
-    press(page, "e", "?")
+    page.wait_for_text("The edit by local is invalid")
+    press(page, "e", Keys.TAB, Keys.END + "?")
     page.screenshot("inbox-invalid-edit")
 
     wait = threaded.run(client.reviews.page()).entries[0].wait
@@ -184,7 +177,6 @@ def test_typed_text_survives_errors(page: Page, serve: Callable[..., Threaded]) 
     press(page, Keys.ESCAPE, "s")
     page.click(".draft button")
     page.wait_for_text(edit + "?")
-    page.js("localStorage.clear()")
     assert all("409" in entry["message"] for entry in page.driver.get_log("browser"))
 
 
@@ -204,7 +196,7 @@ def test_overruling_and_releasing_need_confirmation(
     shown(page, first["id"])
     page.js("sessionStorage.setItem('agentraft-token', arguments[0])", BOSS)
     page.driver.refresh()
-    press(page, "a", Keys.ENTER, "1", "O", Keys.ENTER)
+    press(page, Keys.ENTER, "1", "a", Keys.ENTER)
     assert shown(page) == first
     page.screenshot("inbox-overrule")
     press(page, "Agreed" + Keys.ENTER)
@@ -217,4 +209,4 @@ def test_overruling_and_releasing_need_confirmation(
     page.click(".chip.is-question")
     page.wait_for_text("No items match these filters")
     press(page, "?")
-    page.wait_for_text("pick a candidate")
+    page.wait_for_text("undo the last decision")

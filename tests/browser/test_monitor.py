@@ -187,15 +187,10 @@ def test_output_is_shown_in_full_and_escaped_for_approval(
     page.driver.get(threaded.server.address.link)
     page.click("a[data-run='odd-1']")
     page.click(".wait .review")
-    page.wait_for_text('"total": "\\u202e19"')
+    page.wait_for_text("\n[U+202E]19")
     page.wait_for_text("Pay [U+202E]19")
-    assert page.js("return document.querySelector('.accept').disabled")
-    page.click(f"{READY} .more")
-    page.until("return !document.querySelector('.more')")
-    assert (
-        page.js("return document.querySelector('.proposed').textContent.split('a line').length")
-        == 8_001
-    )
+    texts = "return [...document.querySelectorAll('.fields textarea')].map((one) => one.value)"
+    assert "".join(page.js(texts)).count("a line") == 8_000
     page.click(f"{READY} .accept")
     page.until("return document.querySelector('.badge.is-succeeded')")
 

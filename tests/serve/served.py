@@ -259,7 +259,7 @@ async def served(
 ) -> AsyncIterator[Served]:
     """Yield a loopback server whose client uses `token`, or else the generated token."""
     chosen = ServeSettings(
-        **{"pipelines": PIPELINES if drives else {}, "adopt_s": 0.05, **settings}
+        **{"pipelines": PIPELINES if drives else {}, "adopt_s": 0.05, "undo_s": 0, **settings}
     )
     kept = store
     if kept is None:

@@ -20,6 +20,7 @@ from agentraft_ray.checkpoint._run_store import (
     NewRun,
 )
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore, LogTable
+from agentraft_ray.client._held import TABLE_PREFIX
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
 from tests.simulator.scenario import LIMITS
 
@@ -267,6 +268,11 @@ class Connection:
 
     async def check_key(self) -> bytes:
         return await self._real.check_key()  # A real store has cached this since its first write.
+
+    async def read_table(self, name: str, fields: Sequence[str]) -> Any:
+        if name.startswith(TABLE_PREFIX):  # No simulated reviewer has an undo period.
+            return b"", [None]
+        return await self.__getattr__("read_table")(name, fields)
 
     def append_now(self, entries: Sequence[AppendEntry]) -> None:
         return None

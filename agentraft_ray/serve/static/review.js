@@ -10,6 +10,7 @@ const POLL_MS = 4000;
 const SETTLE_MS = 300; // A new item accepts input after it has been visible for this long without any.
 const IDLE_MS = 15 * 60_000; // An unattended tab stops claiming.
 const CHECKS_PER_POLL = 3;
+const QUEUE_ITEMS = 20;
 const SKIPPED_SHOWN = 8;
 const ARROWS = { ArrowRight: "s", ArrowLeft: "p" };
 const DONE = { accept: "accepted", reject: "rejected", answer: "answered", release: "released" };
@@ -35,8 +36,8 @@ function send(path, body, options) {
   return response;
 }
 
-async function updateBadge() {
-  const page = await list({ limit: 1 });
+async function updateBadge(limit = 1) {
+  const page = await list({ limit });
   const total = totalOf(page.counts);
   replace(document.getElementById("waiting"), total > 0 && number(total));
   return page;
@@ -284,9 +285,13 @@ class Inbox {
     while (this.isStale && !this.signal.aborted) {
       this.isStale = false;
       try {
-        const { batch, pipeline } = this.filter;
-        const [page, all, selected] = await Promise.all([list({ ...this.filter, after: this.skipped.at(-SKIPPED_SHOWN), limit: 15 }), updateBadge(), (batch || pipeline) && list({ batch, pipeline, limit: 1 })]);
-        keepingFocus(this.main, () => this.drawQueue(page, (selected || all).counts));
+        const { batch, pipeline, cause } = this.filter;
+        // Decided items count until a page includes them.
+        const all = await updateBadge(QUEUE_ITEMS);
+        const selected = batch || pipeline ? await list({ batch, pipeline, limit: QUEUE_ITEMS }) : all;
+        const after = this.skipped.at(-SKIPPED_SHOWN);
+        const page = cause || after ? await list({ ...this.filter, after, limit: QUEUE_ITEMS }) : selected;
+        keepingFocus(this.main, () => this.drawQueue(page, selected.counts));
         await this.checkSubmitted();
         notice(this.problem, "");
       } catch (error) {

@@ -1,0 +1,107 @@
+"""The continuation of decided runs by `agentraft review` and its monitor."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+
+from agentraft_ray._cli.batch_definition import last_definition, last_prompt
+from agentraft_ray._engine.definitions import Definition, definition_in
+from agentraft_ray._util.blocking import user_threads
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._batches.table import BatchTable
+from agentraft_ray.checkpoint._log.wait_index import batch_of
+from agentraft_ray.client import Client
+from agentraft_ray.cluster._pipeline_references import load_pipeline
+from agentraft_ray.coordinator._wrap import coordinator_of
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
+from agentraft_ray.pipeline import Pipeline
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class DecidedRuns:
+    """The runs to continue in this process. A script is never imported, because it would run."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._waiting: set[str] = set()
+        self._turn = asyncio.Lock()
+        # A module is imported once, so its digest must not be computed again after an edit.
+        self._code: dict[str, str] = {}
+
+    def add(self, run_id: str) -> None:
+        """Note a run without a parent that has received a decision."""
+        self._waiting.add(run_id)
+
+    async def can_continue(self, run_id: str) -> bool:
+        """Return True if this process can load the pipeline of a run without a parent."""
+        with contextlib.suppress(AgentRaftError):
+            return await self._pipeline(run_id) is not None
+        return False
+
+    async def continue_all(self) -> None:
+        """Run the noted runs until they end or wait. Runs with a live owner stay noted."""
+        async with self._turn:
+            store, groups = self._client.store, dict[str, str]()
+            noted = list(self._waiting)
+            self._waiting.clear()
+            try:
+                for run_id in await store.inboxes(noted) if noted else ():
+                    if await store.lease_alive((await self._client.logs.meta(run_id)).token.owner):
+                        self.add(run_id)
+                    else:
+                        groups[batch_of(run_id) or f"/{run_id}"] = run_id
+                for run_id in groups.values():  # One row stands for its whole batch.
+                    await self._continue(run_id)
+            except StoreError:
+                self._waiting.update(noted)
+                raise
+
+    async def _continue(self, run_id: str) -> None:
+        client = self._client
+        try:
+            if (compiled := await self._pipeline(run_id)) is None:
+                return
+            async with coordinator_of(
+                compiled, client.store, client.logs.cipher, lease_ttl_s=client.lease_ttl_s
+            ) as coordinator:
+                if name := batch_of(run_id):
+                    await coordinator.batch(name=name).aio.continue_decided()
+                else:
+                    await coordinator.resume(run_id)
+        except StoreError:
+            raise
+        except AgentRaftError as error:
+            _log.warning("The decision is stored, but run %s did not continue: %s", run_id, error)
+
+    async def _pipeline(self, run_id: str) -> CompiledPipeline | None:
+        client = self._client
+        if not (name := batch_of(run_id)):
+            fingerprint = (await client.logs.admitted_plan(run_id)).fingerprint
+            compiled = await self._load(await definition_in(client.store, fingerprint))
+            if compiled and compiled.plan.fingerprint != fingerprint:
+                raise InvalidConfig("Its pipeline has changed.")
+            return compiled
+        head, prompt = await BatchTable(client.logs, name).head(), await last_prompt(client, name)
+        if head.pause is not None:
+            raise InvalidConfig("Its batch is paused.")
+        definition = await last_definition(client, name)
+        compiled = await self._load(definition, prompt.pipeline if prompt else None)
+        if compiled and (compiled.version, compiled.code) != (head.version, head.code):
+            raise InvalidConfig("The pipeline has changed since its batch last ran.")
+        return compiled
+
+    async def _load(
+        self, definition: Definition | None, prompt: Pipeline | None = None
+    ) -> CompiledPipeline | None:
+        if definition is None or definition.is_script or not (prompt or definition.pipeline):
+            return None
+        path = definition.pipeline
+        compiled = await user_threads.run(
+            load_pipeline, prompt or path, definition.verifier, definition.settings
+        )
+        if path and self._code.setdefault(path, compiled.code) != compiled.code:
+            raise InvalidConfig("Its code has changed since this process imported it.")
+        return compiled

@@ -1,0 +1,62 @@
+"""The decisions whose undo period has not ended, or that nobody has sent to their runs since.
+
+A run's inbox cannot give a command back, so these decisions wait in one value of the store.
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.stored_value import StoredValue
+from agentraft_ray.checkpoint._log.wait_index import list_names
+
+TABLE_PREFIX = "review-held-"
+
+
+class Held(msgspec.Struct, frozen=True):
+    """A decision that takes effect at `due_at`. Once it `is_final`, it cannot be undone."""
+
+    run_id: str
+    command: CommandReceived
+    due_at: float
+    is_final: bool = False
+
+
+_ByWait = dict[str, Held]
+
+
+class HeldDecisions:
+    """The held decisions of a store, by the id of their wait."""
+
+    def __init__(self, logs: RunLogs) -> None:
+        table = TABLE_PREFIX + list_names(logs.cipher, "held")[0]
+        self._stored = StoredValue(logs, table, "decisions", _ByWait)
+
+    async def read(self) -> _ByWait:
+        """Return all held decisions."""
+        return await self._stored.read() or {}
+
+    async def add(self, held: Held) -> Held:
+        """Store a decision unless its wait has one, and return the wait's decision."""
+        stored = await self._stored.change(lambda old: {held.command.wait: held, **(old or {})})
+        assert stored is not None
+        return stored[held.command.wait]
+
+    async def finalize(self, held: Held) -> Held | None:
+        """Return a decision that can no longer be undone, or None if it is gone."""
+        final, wait_id = replace(held, is_final=True), held.command.wait
+        await self._swap(held, {wait_id: final})
+        return final if (await self.read()).get(wait_id) == final else None
+
+    async def remove(self, held: Held) -> bool:
+        """Remove a decision, or return False if it has changed."""
+        return await self._swap(held, {})
+
+    async def _swap(self, held: Held, new: _ByWait) -> bool:
+        def change(old: _ByWait | None) -> _ByWait | None:
+            return old | new if old and old.pop(held.command.wait, None) == held else None
+
+        return await self._stored.change(change) is not None

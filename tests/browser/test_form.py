@@ -1,0 +1,113 @@
+"""Browser tests for the form beside a document."""
+
+from __future__ import annotations
+
+import csv
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("selenium")
+
+from selenium.webdriver import Keys
+
+from agentraft_ray import Step, StepContext, Task, Vote, wrap
+from agentraft_ray._cli.continuing import DecidedRuns
+from agentraft_ray.batch import AsyncBatch
+from tests.browser.conftest import Page, Threaded
+from tests.browser.receipts import read, true_receipt, write_receipts
+from tests.browser.test_inbox import SUBMIT, open_inbox, press, shown
+
+pytestmark = pytest.mark.slow
+HAS_IMAGE = "return document.querySelector('.sheet img')?.naturalWidth"
+
+
+def test_receipts_are_cleared_by_keyboard(
+    page: Page, serve: Callable[..., Threaded], tmp_path: Path
+) -> None:
+    threaded = serve(drives=False, undo_s=60)
+    services = threaded.server.services
+    services.continuer = DecidedRuns(services.client)
+    write_receipts(tmp_path / "receipts", 20)
+
+    async def run() -> None:
+        async with wrap(read, store=services.client.store) as coordinator:
+            await coordinator.batch(
+                tmp_path / "receipts", name="october", goal="Read the receipt", max_concurrency=1
+            ).aio.run()
+
+    threaded.run(run())
+    open_inbox(page, threaded)
+    first = shown(page)
+    page.wait_for_text("Date, Total")
+    press(page, "a")
+    page.wait_for_text("Choose or type a value")
+    press(page, "1")
+    page.until(HAS_IMAGE)
+    page.screenshot("receipt")
+    press(page, "1", "a")  # The wrong total.
+    shown(page, first["id"])
+    page.until(HAS_IMAGE)
+    press(page, "+")
+    page.screenshot("receipt-undo")
+    press(page, "u")
+    page.wait_for_text("the decision was undone")
+    assert shown(page) == first
+    services.settings = services.settings.model_copy(update={"undo_s": 0.1})
+    press(page, Keys.DOWN, "2", "a")
+    item = first
+    for number in range(2, 21):
+        item = shown(page, item["id"])
+        page.until(HAS_IMAGE)
+        assert not page.js(r"return /[{}\"]|\w\(|[0-9a-f]{12}/.test(main.innerText)")
+        press(page, "12a" if number % 2 else "2a")
+    page.wait_for_text("Nothing needs review")
+
+    page.js("location.hash = '#/batch/october'")
+    page.wait_for_text("20 succeeded")
+    threaded.run(AsyncBatch(services.client, "october").export(tmp_path / "out.csv"))
+    rows = csv.DictReader((tmp_path / "out.csv").read_text("utf-8-sig").splitlines())
+    assert [(row["date"], row["total"]) for row in rows] == [
+        (str(receipt.date), str(receipt.total)) for receipt in map(true_receipt, range(1, 21))
+    ]
+
+
+def lines_of(voter: str | None) -> list[dict[str, Any]]:
+    lines = [{"id": 2**60 + at, "item": f"Item {at}", "price": float(at)} for at in range(5_000)]
+    if voter == "flash":
+        lines[4_000]["price"] = 4.0
+        del lines[2]
+    return lines
+
+
+async def long_list(ctx: StepContext) -> Any:
+    return {"lines": lines_of(ctx.voter)}
+
+
+def test_record_of_5000_lines_is_corrected(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded = serve(drives=False)
+
+    async def run() -> Any:
+        step = Step("read", long_list, vote=Vote(["mini", "flash"]))
+        async with wrap(step, store=threaded.server.services.client.store) as coordinator:
+            task = Task("Read the list", {"file": b"<script>alert(1)</script>"}, id="r")
+            return (await coordinator.run(task)).output
+
+    threaded.run(run())
+    open_inbox(page, threaded)
+    page.wait_for_text("<script>alert(1)</script>")
+    press(page, "2", "e", "40.5" + Keys.ENTER)
+    page.screenshot("long-list")
+    page.click(".remove button")
+    page.click("[data-key='Add a row']")
+    page.js("document.querySelector(`[data-field='lines[5000].item']`).focus()")
+    press(page, f"New{Keys.TAB}7")
+    page.screenshot("long-list-added")
+    press(page, SUBMIT)
+    page.wait_for_text("agentraft resume r")
+    lines = lines_of("mini")
+    lines[4_000]["price"] = 40.5
+    added = {"id": None, "item": "New", "price": 7.0}
+    assert repr(threaded.run(run())) == repr({"lines": [lines[1], *lines[3:], added]})
