@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     )
     from agentraft_ray.events import Event, EventType
     from agentraft_ray.guard import Guard, GuardTrace
-    from agentraft_ray.limits import Budget, FreshCalibration, Limits, Price, RateLimit, RetryPolicy
+    from agentraft_ray.limits import Budget, Limits, Price, RateLimit, RetryPolicy
     from agentraft_ray.pipeline import (
         Criticality,
         Pipeline,
@@ -75,7 +75,7 @@ else:
             ),
             "events": "Event EventType",
             "guard": "Guard GuardTrace",
-            "limits": "Budget FreshCalibration Limits Price RateLimit RetryPolicy",
+            "limits": "Budget Limits Price RateLimit RetryPolicy",
             "pipeline": "Criticality Pipeline Step StepContext SyncStepContext Task Vote step",
             "result": "RunResult StepRun",
             "coordinator._coordinator": "Coordinator RunHandle",
@@ -108,7 +108,6 @@ __all__ = [
     "Event",
     "EventType",
     "File",
-    "FreshCalibration",
     "Guard",
     "GuardTrace",
     "InMemoryCheckpointStore",

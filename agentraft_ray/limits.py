@@ -15,7 +15,6 @@ from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
     "Budget",
-    "FreshCalibration",
     "Limits",
     "OnBreakerOpen",
     "OnUndecided",
@@ -112,34 +111,6 @@ class Budget:
             raise InvalidConfig(
                 "Budget.reserve must have a known price if Budget.usd is set. Use Budget(usd=..., "
                 "reserve=Cost(usd=...))."
-            )
-
-
-@dataclass(frozen=True)
-class FreshCalibration:
-    """Requirements on the measured accuracy of a model that verifies HIGH-criticality steps.
-
-    Pass it as `wrap(require_calibration=)`.
-
-    Attributes:
-        max_age_days: The maximum age of the calibration, in days.
-        min_cases: The minimum number of calibration cases for each HIGH step.
-        min_recall: The minimum for the lower confidence bound of the recall on each HIGH step, from
-            0 to 1.
-
-    Raises:
-        InvalidConfig: A value is out of range.
-    """
-
-    max_age_days: float = 30.0
-    min_cases: int = 200
-    min_recall: float = 0.0
-
-    def __post_init__(self) -> None:
-        if self.max_age_days <= 0 or self.min_cases < 1 or not 0 <= self.min_recall <= 1:
-            raise InvalidConfig(
-                "FreshCalibration must have a positive max_age_days and min_cases, and a "
-                f"min_recall from 0 to 1, got {self!r}."
             )
 
 

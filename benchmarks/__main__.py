@@ -23,7 +23,6 @@ _FAULTS = Suite(
             "What does it cost to test a fault in a recorded run?",
             ("cluster", "grounding"),
         ),
-        "audits": Entry("faults.audits:main", "Is an audit still right after rows were repaired?"),
         "million": Entry(
             "faults.million.command:main",
             "Does a run of a million dependent steps end without an error?",

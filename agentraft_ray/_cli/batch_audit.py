@@ -4,26 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from agentraft_ray._cli.batch_definition import last_definition
 from agentraft_ray._cli.options import client_of, json_option, store_options
-from agentraft_ray._cli.output import OK, Printer, count, only_results_on_stdout
+from agentraft_ray._cli.output import OK, Printer, only_results_on_stdout
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.terminal import ProgressLine
+from agentraft_ray._values.codec import output_as_json
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import Client
-    from agentraft_ray.evaluation import AuditItem, VoteAudit
-    from agentraft_ray.evaluation._audit.sampling import Judgment
-    from agentraft_ray.verifier.calibration import LabelledCase
+    from agentraft_ray.coordinator import Coordinator
+    from agentraft_ray.evaluation import Audit, AuditItem
+    from agentraft_ray.evaluation._audit.sample import Judgment
 
 __all__ = ["audit_command"]
 
@@ -38,7 +39,7 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
     type=click.IntRange(0),
     default=100,
     show_default=True,
-    help="The number of outputs to show.",
+    help="The number of rows to show.",
 )
 @click.option(
     "--label",
@@ -49,25 +50,34 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
     help="Record or correct a label (right, wrong or unsure) without a prompt. May be repeated.",
 )
 @click.option(
-    "--cases",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="Add the labels to a cases file, for calibration.",
+    "--value",
+    "values",
+    multiple=True,
+    type=(str, str),
+    metavar="RUN VALUE",
+    help="Record a row's correct output, as text or JSON, without a prompt. May be repeated.",
 )
 @click.option(
-    "--redraw", is_flag=True, help="Draw the sample again, to include rows that have run since."
+    "--answers",
+    type=(str, str),
+    metavar="FILE COLUMN",
+    help="Add the known answers in a column of a table that has the batch's id column, or `id`.",
 )
 @click.option(
-    "--seed",
-    type=click.IntRange(0),
-    help="The seed of a new sample (default: the previous sample's seed, or 0).",
+    "--size", type=click.IntRange(1), help="The number of rows (default: 500). It may grow."
+)
+@click.option(
+    "--redraw", "again", is_flag=True, help="Draw a new sample of the batch as it is now."
+)
+@click.option(
+    "--shadow", metavar="MODULE:NAME", help="Report which results this verifier would stop."
 )
 @click.option(
     "--all-voters",
     is_flag=True,
-    help="Run every voter on a uniform sample, for an error bound. Enables the next options.",
+    help="Prepare an error bound. This calls the voters whose samples are not stored.",
 )
-@click.option("--step", help="The step to certify (default: the only step with voters).")
-@click.option("--size", type=click.IntRange(1), help="The number of rows (default: 500).")
+@click.option("--step", help="The step (default: the last, or with --all-voters the voting step).")
 @click.option(
     "--threshold",
     "thresholds",
@@ -84,94 +94,83 @@ def audit_command(
     name: str,
     limit: int,
     labels: tuple[tuple[str, Judgment], ...],
-    cases: Path | None,
-    redraw: bool,
-    seed: int | None,
+    values: tuple[tuple[str, str], ...],
+    shadow: str | None,
     printer: Printer,
     deployment: ClusterSettings,
-    **voting: Any,
+    **options: Any,
 ) -> int:
-    """Measure how many outputs of a batch are wrong, by labelling a random sample.
+    """Measure the errors of a batch, by labelling a random sample of its rows.
 
     Each label is stored immediately. Stop at any time, and continue later here or in the monitor.
-    With --json, --label or --cases there are no prompts, and --json also lists the next outputs to
-    label.
+    With --json, --label, --value, --answers or --shadow there are no prompts, and --json also
+    lists the next rows to label.
 
     \b
     Examples:
       agentraft batch audit november
-      agentraft batch audit november --count 0               # only the estimate
-      agentraft batch audit november --cases cases.jsonl
-      agentraft batch audit november --all-voters --size 500
+      agentraft batch audit november --count 0               # only the report
+      agentraft batch audit november --answers checked.csv total
+      agentraft batch audit november --shadow app:new_verifier
+      agentraft batch audit november --all-voters --size 800
     """  # noqa: D301
-    from agentraft_ray.evaluation import BatchAudit  # noqa: PLC0415 - slow import
+    from agentraft_ray.verifier.calibration._measurement import verifier_at  # noqa: PLC0415
 
-    all_voters = voting.pop("all_voters")
-    if all_voters and (cases or seed is not None):
-        raise click.UsageError("--cases and --seed cannot be combined with --all-voters.")
-    if not all_voters and any(voting.values()):
-        raise click.UsageError("The options of an error bound's sample require --all-voters.")
+    add_project_to_path()
+    is_scripted = printer.as_json or labels or values or shadow or options["answers"]
     with _open_client(deployment) as (runner, client):
-        audit: BatchAudit | VoteAudit
-        if all_voters:
-            with only_results_on_stdout():
-                audit = runner.run(_run_voters(client, name, again=redraw, **voting))
-        else:
-            audit = BatchAudit(client, name)
-            runner.run(audit.draw(seed=seed, again=redraw))
+        with only_results_on_stdout():
+            audit = runner.run(_draw(client, name, **options))
         for run_id, label in labels:
             runner.run(audit.label(run_id, label))
-        if cases is not None and isinstance(audit, BatchAudit):
-            _save_cases(printer, cases, runner.run(audit.cases()))
-        if printer.as_json:
-            found = (
-                {"estimate": runner.run(audit.estimate())} if isinstance(audit, BatchAudit) else {}
-            )
-            printer.document({**found, "unlabelled": runner.run(audit.unlabelled(limit))})
-            return OK
-        for _ in range(0 if labels or cases else limit):
+        for run_id, value in values:
+            runner.run(audit.label(run_id, value=value))
+        for _ in range(0 if is_scripted else limit):
             items = runner.run(audit.unlabelled())
             if not items or (answer := _ask(printer, items[0])) is None:
                 break
-            runner.run(audit.label(items[0].run_id, answer))
-        if isinstance(audit, BatchAudit):
-            printer.line(str(runner.run(audit.estimate())))
-        elif left := len(runner.run(audit.unlabelled(None))):
-            printer.line(f"{count(left, 'output')} left to label. Repeat the command to continue.")
-        else:
-            printer.line(
-                f"The sample is labelled. Next: agentraft verifier calibrate --batch {name} "
-                "--max-error-rate 0.05 --out bound.json"
-            )
+            runner.run(audit.label(items[0].run_id, **answer))
+        with only_results_on_stdout():
+            estimate = runner.run(audit.estimate(shadow=verifier_at(shadow) if shadow else None))
+        if printer.as_json:
+            items = runner.run(audit.unlabelled(limit))
+            printer.document({"estimate": estimate, "unlabelled": [*map(output_as_json, items)]})
+            return OK
+    printer.line(str(estimate))
+    if options["all_voters"]:
+        printer.line(
+            f"Next: agentraft verifier calibrate --batch {name} --max-error-rate 0.05 "
+            "--out bound.json"
+        )
     return OK
 
 
-async def _run_voters(
+async def _draw(
     client: Client,
     name: str,
     *,
+    all_voters: bool,
+    answers: tuple[str, str] | None,
     pipeline: str | None,
     verifier: str | None,
     compare: str | None,
     thresholds: tuple[float, ...],
     **sample: Any,
-) -> VoteAudit:
-    """Load the batch's pipeline, and draw or continue the sample for an error bound."""
-    from agentraft_ray.cluster._pipeline_references import load_pipeline  # noqa: PLC0415
-    from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
-    from agentraft_ray.evaluation import VoteAudit  # noqa: PLC0415 - slow import
+) -> Audit:
+    """Draw or continue the sample, and add known answers."""
+    from agentraft_ray.evaluation import Audit  # noqa: PLC0415 - slow import
 
-    add_project_to_path()
-    last = await last_definition(client, name)
-    if last is None or not (pipeline := pipeline or last.pipeline):
+    needs_code = all_voters or answers or pipeline
+    coordinator = await _coordinator(client, name, pipeline, verifier) if needs_code else None
+    if all_voters and coordinator is None:
         raise InvalidConfig(
             f"The store has no import path for the pipeline of batch {name!r}. Pass --pipeline "
             "MODULE:NAME, and --verifier if it has one."
         )
-    compiled = load_pipeline(pipeline, verifier or last.verifier, last.settings)
-    audit, line = VoteAudit(client, name), ProgressLine()
+    known = await _read_answers(client, name, *answers) if answers else {}
+    audit, line = Audit(coordinator or client, name), ProgressLine()
     await audit.draw(
-        coordinator_of(compiled, client.store, client.logs.cipher),
+        coordinator if all_voters else None,
         compare=import_object(compare) if compare else None,
         thresholds=thresholds or None,
         progress=lambda done, total: (line.end if done == total else line.update)(
@@ -179,7 +178,37 @@ async def _run_voters(
         ),
         **sample,
     )
+    if known:
+        await audit.add_answers(known)
     return audit
+
+
+async def _coordinator(
+    client: Client, name: str, pipeline: str | None, verifier: str | None
+) -> Coordinator | None:
+    """Load the batch's pipeline, or return None if it has no import path."""
+    from agentraft_ray.cluster._pipeline_references import load_pipeline  # noqa: PLC0415
+    from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
+
+    last = await last_definition(client, name)
+    if last is None or not (pipeline := pipeline or last.pipeline):
+        return None
+    compiled = load_pipeline(pipeline, verifier or last.verifier, last.settings)
+    return coordinator_of(compiled, client.store, client.logs.cipher)
+
+
+async def _read_answers(client: Client, name: str, file: str, column: str) -> dict[Any, Any]:
+    from agentraft_ray.batch._sources import open_source  # noqa: PLC0415 - slow import
+
+    ids = (await BatchTable(client.logs, name).head()).settings.id_column or "id"
+    answers: dict[Any, Any] = {}
+    for number, row in enumerate(open_source(file).records, 1):
+        if not isinstance(row, dict) or not row.keys() >= {ids, column} or row[ids] in answers:
+            raise InvalidConfig(
+                f"Row {number} of {file} must have {column!r} and a unique {ids!r}."
+            )
+        answers[row[ids]] = row[column]
+    return answers
 
 
 @contextmanager
@@ -196,36 +225,28 @@ def _open_client(deployment: ClusterSettings) -> Iterator[tuple[asyncio.Runner, 
             runner.run(stack.aclose())
 
 
-def _ask(printer: Printer, item: AuditItem) -> Judgment | None:
-    """Show an output and return its label, or None if the reviewer stops."""
+def _ask(printer: Printer, item: AuditItem) -> dict[str, Any] | None:
+    """Show a row and return the arguments of `Audit.label`, or None if the labeller stops."""
+    from agentraft_ray.verifier._prompt import compact  # noqa: PLC0415 - slow import
+
     printer.line(f"--- {item.run_id}")
     for title, text in (
         ("Given", item.given),
         ("Effects", "\n".join(item.effects)),
-        ("Output", item.output),
+        ("Output", compact(item.output)),
     ):
         if text:
             printer.line(f"{title}:\n{textwrap.indent(text, '    ')}")
+    may_edit = not item.effects
     try:
         key = click.prompt(
-            "[r]ight, [w]rong, [u]nsure or [q]uit",
-            type=click.Choice([*_KEYS, "q"]),
+            f"[r]ight, {'[e]nter the correct value, ' * may_edit}[w]rong, [u]nsure or [q]uit",
+            type=click.Choice([*_KEYS, *"e" * may_edit, "q"]),
             show_choices=False,
         )
+        if key == "e":
+            return {"value": click.prompt("Correct value (a record or list as JSON)")}
     except click.Abort:  # Ctrl-C, or the end of the input
         key = "q"
     printer.line()
-    return _KEYS.get(key)
-
-
-def _save_cases(printer: Printer, path: Path, cases: Sequence[LabelledCase]) -> None:
-    from agentraft_ray.verifier.calibration._cases import read_cases, with_labels_of, write_cases  # noqa: PLC0415
-
-    try:
-        write_cases(path, with_labels_of(read_cases(path) if path.exists() else [], cases))
-    except OSError as error:
-        raise click.FileError(str(path), error.strerror) from None
-    printer.note(
-        f"Wrote {count(len(cases), 'case')} to {path}: an equal share of each stratum, as "
-        "calibration requires."
-    )
+    return {"label": _KEYS[key]} if key in _KEYS else None

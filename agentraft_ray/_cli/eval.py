@@ -17,7 +17,6 @@ import click
 from agentraft_ray._cli.coordinators import cluster_of, resolve_pipeline
 from agentraft_ray._cli.options import (
     RunOptions,
-    applicable_options,
     check_outputs,
     cluster_option,
     given_store_options,
@@ -82,11 +81,6 @@ _PROGRESS_S = 2.0
     help="A file, directory or URL with one task per row, as for `batch run`.",
 )
 @input_options
-@click.option(
-    "--chats",
-    type=click.Path(dir_okay=False, path_type=Path),
-    help="Only report what a guard would block in these conversations (OpenAI's format, JSONL).",
-)
 @click.option(
     "--run",
     "run_ids",
@@ -226,7 +220,7 @@ _PROGRESS_S = 2.0
 def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) -> int:
     """Inject faults into a pipeline, and report which ones its verifiers and guards catch.
 
-    PIPELINE is the same as for `agentraft run`. With --chats, it is the MODULE:NAME of a guard.
+    PIPELINE is the same as for `agentraft run`.
 
     Each task runs once without a fault. For each fault, that run is replayed up to the fault and
     continued from there, with and without verification. Declared effects never run. Other tools,
@@ -239,16 +233,10 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
       agentraft eval support:pipeline --recent 200 --detect
       agentraft eval support:pipeline --tasks tickets.jsonl --yes \\
           --budget usd=5 --max-silent-rate 0.05
-      agentraft eval support:guard --chats chats.jsonl
     """  # noqa: D301
     from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415 - slow import
     from agentraft_ray.evaluation._faults.engine import Campaign, new_name, run_campaign  # noqa: PLC0415
-    from agentraft_ray.evaluation._training.guard_replay import replay_chats  # noqa: PLC0415
 
-    if options["chats"] is not None:
-        applicable_options(options, ("pipeline", "chats"), "--chats")
-        with file_errors():
-            return replay_chats(options["pipeline"], options["chats"], as_json=printer.as_json)
     if not (options["tasks"] or options["run_ids"] or options["recent"]):
         raise click.UsageError("No tasks were given. Pass --tasks INPUT, --run ID or --recent N.")
     _check_reports(options["reports"])

@@ -53,7 +53,7 @@ _COMMANDS: dict[str, dict[str, _Command]] = {
             "Inject faults into a pipeline, and measure how many are caught.",
         ),
         "verifier": _Command(
-            "verifier", "verifier_group", "Label outputs, and calibrate or train a verifier."
+            "verifier", "verifier_group", "Certify an error bound, or train a verifier."
         ),
     },
     "Deploy": {

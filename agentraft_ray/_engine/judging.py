@@ -24,7 +24,7 @@ from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
 from agentraft_ray.checkpoint._log.sanitize import described, plain_text, type_mismatch_verdict
 from agentraft_ray.errors import OutputMismatch
 from agentraft_ray.limits import Limits
-from agentraft_ray.pipeline import Step
+from agentraft_ray.pipeline import ErrorBound, Step
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
     APPROVAL_NOT_NEEDED,
@@ -43,10 +43,13 @@ _APPROVAL_TIMEOUT_S = 10.0
 async def with_approval(
     verdict: VerificationResult, step: Step, output: Callable[[], Any]
 ) -> VerificationResult:
-    """Add the result of the step's `needs_approval` function to a passing verdict.
+    """Add the result of the step's `needs_approval` function or threshold to a passing verdict.
 
     `output` is a callable that returns a private copy of the output for `needs_approval`.
     """
+    if verdict.passed and isinstance(step.calibration, ErrorBound):
+        objection = step.calibration.objection(verdict.confidence, verdict.verifier)
+        return replace(verdict, approval=objection or APPROVAL_NOT_NEEDED)
     if not verdict.passed or not callable(step.needs_approval):
         return verdict
     return replace(verdict, approval=await _call_needs_approval(step.needs_approval, output))
@@ -80,9 +83,8 @@ async def verify_output(
 ) -> VerificationResult | None:
     """Verify an output with the pipeline's and the step's verifiers, and apply `checked`.
 
-    Any exception other than a cancellation becomes a fault, as does a missing or outdated
-    calibration for a HIGH step. The verdict includes the result of the step's `needs_approval`
-    function.
+    Any exception other than a cancellation becomes a fault. The verdict includes the result of
+    the step's `needs_approval` function.
 
     If `previous` names a verifier, the verdict must come from a different verifier. If there is no
     other verifier, return None. The exception is a committed step that is suspected of causing a
@@ -102,9 +104,6 @@ async def verify_output(
         if is_suspect:
             verify_input = replace(verify_input, is_suspect=True)
         spending = verify_input.spending
-        calibration_problem = compiled.uncalibrated(step, time.time())
-        if calibration_problem is not None:
-            return checked(VerificationResult.fault(calibration_problem, verifier=verifier.name))
         result: object = await verifier.second_opinion(verify_input, previous) if previous else None
         if result is None:
             if previous and not is_suspect:

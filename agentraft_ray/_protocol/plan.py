@@ -75,6 +75,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         voters: The voters of each stage. `max_retries` is then the number of further stages.
         output_keys: A digest of the keys of the output's TypedDicts, because a stored dict does not
             show that a key was renamed. The fingerprint omits it.
+        is_typed: See `Step.is_typed`. The fingerprint omits it.
     """
 
     name: str
@@ -93,6 +94,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     may_be_empty: bool = False
     voters: tuple[tuple[str, ...], ...] = ()
     output_keys: str = ""
+    is_typed: bool = False
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -339,6 +341,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "timeout_s": None,
         "may_be_empty": False,
         "output_keys": "",
+        "is_typed": False,
     }
     policies = Policies(
         verifier=spec.policies.verifier,

@@ -203,7 +203,6 @@ class RunState:
         "invalid_edits",
         "journals",
         "keys_of",
-        "max_score",
         "not_performed",
         "of_children",
         "opened",
@@ -288,7 +287,6 @@ class RunState:
         self.questions: dict[int, dict[bytes, Question]] = {}
         self.attempts_started = 0
         self.attempts_ended = 0  # excluding attempts that a fork has copied
-        self.max_score = 0.0  # the highest error probability in any verdict on an attempt
         self._init_costs()
         self.impact = Impact()
         self.rollbacks = 0
@@ -674,7 +672,7 @@ class RunState:
         self._check_approval(certificate, plan.step(step))
         self._check_vote(certificate)
         self._settle(step, certificate.attempt, record.cost)
-        self._count_verdict(certificate)
+        self.attempts_ended += 1
         if (trace := self.trace_of(step, certificate.sample)).positions:
             self.committed_traces[step] = trace
         if self.opened.pop(step, None) and step in self.edits:
@@ -711,7 +709,7 @@ class RunState:
                 "the rejection record has a verdict other than 'reject' or 'abstain'"
             )
         self._settle(step, certificate.attempt, record.cost)
-        self._count_verdict(certificate)
+        self.attempts_ended += 1
         history = self.histories.setdefault(step, StepHistory())
         history.add_rejection(record, self.trace_of(step, certificate.sample))
         self._note_finding(certificate, record.reasoning or record.hint)
@@ -1174,13 +1172,6 @@ class RunState:
         self.attempts_started -= len(record.unmade)
 
     # --- helpers for several record types ---
-
-    def _count_verdict(self, certificate: Certificate) -> None:
-        self.attempts_ended += 1
-        self.max_score = max(
-            self.max_score,
-            1 - certificate.confidence if certificate.passed else certificate.confidence,
-        )
 
     def _progress(self, at: float) -> None:
         self.claims = 0

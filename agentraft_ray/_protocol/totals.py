@@ -20,7 +20,6 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         log_index: The length of the log.
         attempts: The number of attempts that have ended or are waiting for a decision, excluding
             attempts that a fork inherited.
-        score: The highest score that a verifier gave to an attempt.
         charged: The spending that counts against the budget.
         estimated: The part of the cost that estimates calls which a crash has lost.
         inherited: The parts of the cost and of `charged` that a fork shares with its origin.
@@ -35,7 +34,6 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     log_index: int = 0
     attempts: int = 0
-    score: float = 0.0
     charged: Cost = FREE
     inherited: tuple[Cost, Cost] = (FREE, FREE)
     output: bytes | None = None
@@ -54,7 +52,6 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return cls(
             state.index,
             state.attempts_ended + len(state.proposed),
-            state.max_score,
             state.charged,
             state.inherited,
             versions=state.versions,

@@ -1,4 +1,4 @@
-"""95 % confidence intervals for independent, clustered and stratified samples.
+"""95 % confidence intervals for independent and clustered samples.
 
 The intervals of rates generalize the Clopper-Pearson interval, and equal it for independent
 observations. A bound is a quantile of a beta distribution that has the mean and variance of the
@@ -13,7 +13,6 @@ import math
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple
 
 _TAIL = 0.025
 _MAX_TERMS = 10_000
@@ -169,76 +168,12 @@ def _ratio_moments(clusters: Sequence[tuple[float, float]]) -> tuple[float, floa
     ) / (len(clusters) + 1)
 
 
-class StratumCounts(NamedTuple):
-    """A stratum's size, its sample size, and the number of positive items (hits) sampled."""
-
-    size: int
-    sampled: float
-    hits: float
-
-
-def stratified_rate(strata: Sequence[StratumCounts]) -> Estimate:
-    """Estimate the share of positive items in a finite population from a stratified sample.
-
-    There is no point estimate until every stratum has been sampled.
-    """
-    total = sum(stratum.size for stratum in strata)
-    low = (
-        total
-        - _most_hits(
-            [StratumCounts(size, sampled, sampled - hits) for size, sampled, hits in strata]
-        )
-    ) / total
-    high = _most_hits(strata) / total
-    if not all(stratum.sampled for stratum in strata):
-        return Estimate(None, low, high)
-    value = sum(size * hits / sampled for size, sampled, hits in strata) / total
-    return Estimate(value, min(low, value), max(high, value))
-
-
-def _most_hits(strata: Sequence[StratumCounts]) -> float:
-    """Return the upper confidence bound on the number of positive items in the population.
-
-    One extra positive item is added to each stratum in turn, and the highest bound is returned.
-    """
-    known = sum(stratum.hits for stratum in strata)
-    unseen = sum(size - sampled for size, sampled, _ in strata)
-    if not unseen:
-        return known
-    bounds = []
-    for chosen in range(len(strata)):
-        mean = variance = 0.0
-        for position, (size, sampled, hits) in enumerate(strata):
-            is_extended = position == chosen or not sampled
-            rate = (hits + 1) / (sampled + 1) if is_extended else hits / sampled
-            mean += (size - sampled) * rate
-            variance += (
-                (size - sampled)
-                * size
-                * rate
-                * (1 - rate)
-                / (sampled + 2 if is_extended else sampled)
-            )
-        bounds.append(_quantile(1 - _TAIL, mean / unseen, variance / unseen**2))
-    # Round up. Otherwise the interval of a nearly complete sample would often miss the true count.
-    return known + math.ceil(unseen * max(bounds))
-
-
 def _quantile(level: float, mean: float, variance: float) -> float:
     """Return a quantile of the beta distribution with this mean and variance."""
     if variance <= 0 or not 0 < mean < 1:
         return min(1.0, mean)
     size = mean * (1 - mean) / variance - 1
     return _beta_quantile(level, mean * size, (1 - mean) * size) if size > 0 else float(level > 0.5)
-
-
-def binomial_cdf(count: int, size: int, rate: float) -> float:
-    """Return the probability of at most `count` events in `size` independent trials.
-
-    >>> round(binomial_cdf(1, 3, 0.5), 9)
-    0.5
-    """
-    return 1.0 if count >= size else _beta_cdf(1 - rate, size - count, count + 1)
 
 
 def _beta_quantile(level: float, a: float, b: float) -> float:

@@ -15,7 +15,7 @@ from agentraft_ray.errors import InvalidConfig
 CONFIG_FILE = "agentraft.toml"
 _PROJECT_FILE = "pyproject.toml"
 _TABLES = ("serve",)  # Tables of the file that belong to other settings classes.
-_PATHS = ("directory", "archive", "tokens_file", "calibrations")
+_PATHS = ("directory", "archive", "tokens_file")
 
 
 class Configured(NamedTuple):
@@ -139,8 +139,6 @@ def _settings_in(file: Path, table: str) -> dict[str, Configured]:
 
 
 def _anchored(path: object, directory: Path) -> object:
-    if isinstance(path, list):
-        return [_anchored(item, directory) for item in path]
     if isinstance(path, str) and path not in {"", "off"} and "://" not in path:
         return str(directory / Path(path).expanduser())
     return path

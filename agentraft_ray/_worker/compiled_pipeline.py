@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import time
 import warnings
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
-from typing import Any, Protocol, cast
+from typing import Any, Literal, Protocol, cast
 
 from agentraft_ray._protocol.messages import AcquirePermit, PermitDenied, PermitGranted
 from agentraft_ray._protocol.plan import (
@@ -41,7 +40,6 @@ from agentraft_ray.checkpoint._log.sanitize import checked_verdict
 from agentraft_ray.errors import InvalidConfig, InvalidPipeline
 from agentraft_ray.limits import (
     Budget,
-    FreshCalibration,
     Limits,
     OnBreakerOpen,
     OnUndecided,
@@ -74,9 +72,6 @@ _MAX_INLINE_BYTES = 64 * 1024
 _VERIFIER_HOLD_S = 5.0
 _NO_VERDICT = VerificationResult.fault("no verdict has been given yet")
 _warned: set[str] = set()
-_HOW_TO_MEASURE = (
-    "run `agentraft verifier calibrate --out FILE`, and use CalibratedVerifier(verifier, FILE)"
-)
 
 
 @dataclass(frozen=True)
@@ -90,7 +85,6 @@ class RunSettings:
     on_breaker_open: OnBreakerOpen = "park"
     budget: Budget | None = None
     require_model: bool = False
-    require_calibration: FreshCalibration | None = None
     max_rollback_depth: int = ROLLBACK_DEPTH
     rollback_on_exhaustion: bool = False
     limits: Limits = field(default_factory=Limits)
@@ -125,7 +119,6 @@ class CompiledPipeline:
     Attributes:
         versions: The version of each step by name, as of compilation.
         plain: The `CircuitBreaker` that the user passed, if any.
-        calibrated: The calibration required of models that verify HIGH steps.
         definition: The bytes that the pipeline was loaded from, or b"" if it was built locally.
     """
 
@@ -136,7 +129,6 @@ class CompiledPipeline:
     policy: BreakerPolicy
     versions: Mapping[str, StepVersion] = field(repr=False)
     plain: CircuitBreaker | None = None
-    calibrated: FreshCalibration | None = None
     definition: bytes = field(default=b"", repr=False)
     prices: dict[str, Price] = field(default_factory=dict, repr=False)
     rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
@@ -195,8 +187,8 @@ class CompiledPipeline:
         return short_digest(*(version.code for version in self.versions.values()))
 
     def bound_digests(self, step: Step) -> dict[str, str]:
-        """Return a digest of each part of a voting step on which its error bound depends."""
-        return bound_digests(step, self.versions[step.name], self.verifier)
+        """Return a digest of each part of a step on which its error bound depends."""
+        return bound_digests(step, self.versions[step.name], self.verifier, self.settings.retry)
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
@@ -233,17 +225,6 @@ class CompiledPipeline:
             else self.plan.fingerprint
         )
 
-    def uncalibrated(self, step: int, now: float) -> str | None:
-        """Return the reason why a step's verifier lacks a required calibration, or None."""
-        if (
-            self.calibrated is None
-            or self.pipeline.step_at(step).criticality is not Criticality.HIGH
-        ):
-            return None
-        return _calibration_problem(
-            self.verifier_of(step), self.pipeline.step_at(step).name, self.calibrated, now
-        )
-
     @cached_property
     def output_types(self) -> list[OutputType]:
         """The output type of each step that the pipeline declares."""
@@ -271,13 +252,11 @@ def compile_pipeline(
         for step in pipeline.block
         if step.criticality is Criticality.HIGH
     }
-    _check_models(high, settings.require_model or settings.require_calibration is not None)
-    if settings.require_calibration is not None:
-        _check_calibrations(high, settings.require_calibration)
+    _check_models(high, settings.require_model)
     _check_outputs(pipeline)
     # Read the source now, because its files may be replaced while this process runs.
     versions = versions or step_versions(pipeline, verifier)
-    _check_bounds(pipeline, versions, verifier)
+    _check_bounds(pipeline, versions, verifier, settings.retry)
     policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
     return CompiledPipeline(
@@ -288,7 +267,6 @@ def compile_pipeline(
         policy,
         versions,
         plain,
-        settings.require_calibration,
         prices=settings.prices,
         rate_limits=settings.rate_limits,
         settings=settings,
@@ -296,13 +274,13 @@ def compile_pipeline(
 
 
 def _check_bounds(
-    pipeline: Pipeline, versions: Mapping[str, StepVersion], verifier: Verifier
+    pipeline: Pipeline, versions: Mapping[str, StepVersion], verifier: Verifier, retry: RetryPolicy
 ) -> None:
     for step in pipeline.block:
-        if step.vote is None or step.vote.bound is None:
+        if step.bound is None:
             continue
-        present = bound_digests(step, versions[step.name], verifier)
-        if changed := changed_parts(step.vote.bound.digests, present):
+        present = bound_digests(step, versions[step.name], verifier, retry)
+        if changed := changed_parts(step.bound.digests, present):
             advice = " A step that is certified with a version= keeps its bound when code changes."
             raise InvalidConfig(
                 f"The error bound of step {step.name!r} is void, because these parts have changed: "
@@ -323,11 +301,14 @@ def _verifier_of(step: Step, general: Verifier) -> Verifier:
 
 def _own_identity(step: Step) -> str:
     """Return the identity of the checks that a step adds to the pipeline's verifier, or ""."""
-    own, bound = (
-        step.verifier.identity if step.verifier else "",
-        step.vote.bound if step.vote else None,
-    )
+    own, bound = (step.verifier.identity if step.verifier else "", step.bound)
     return own if bound is None or bound.threshold is None else f"{own}(score<={bound.threshold})"
+
+
+def _approval_of(step: Step) -> bool | Literal["by_output"]:
+    if callable(step.needs_approval) or (step.calibration and not step.needs_approval):
+        return "by_output"
+    return bool(step.needs_approval)
 
 
 def _combined(step: Step, general: Verifier) -> Verifier:
@@ -387,7 +368,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 len(stages) - 1 if stages else retries,
                 retries if stages and step.max_errors is None else step.max_errors,
                 step.timeout_s,
-                "by_output" if callable(step.needs_approval) else bool(step.needs_approval),
+                _approval_of(step),
                 step.approve_before,
                 (step.vote.margin or 0) if step.vote else 0,
                 step.vote.max_samples if step.vote and not stages else 0,
@@ -396,6 +377,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 step.may_be_empty or step.is_typed,
                 stages,
                 output.keys_digest,
+                is_typed=step.is_typed,
             )
         )
     own = tuple(map(_own_identity, pipeline.block))
@@ -432,32 +414,6 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
             f"pipeline {pipeline.name!r}: names, goals and versions must be valid Unicode, got a "
             f"lone surrogate: {error}"
         ) from None
-
-
-def _check_calibrations(high: Mapping[str, Verifier], wanted: FreshCalibration) -> None:
-    for step, verifier in high.items():
-        problem = _calibration_problem(verifier, step, wanted, time.time())
-        if problem is not None:
-            raise InvalidConfig(
-                f"HIGH steps ({_first_names(high)}) must be verified by calibrated models: "
-                f"{problem}"
-            )
-
-
-def _calibration_problem(
-    verifier: Verifier, step: str, wanted: FreshCalibration, now: float
-) -> str | None:
-    """Describe a missing or inadequate calibration and how to fix it, or return None."""
-    for calibration in verifier.calibrations(Criticality.HIGH):
-        flaw = (
-            f"{verifier.name} uses a model that has no calibration"
-            if calibration is None
-            else calibration.flaw(wanted, step, now)
-        )
-        if flaw is not None:
-            subject = "" if calibration is None else f"the calibration of {calibration.verifier} "
-            return f"{subject}{flaw}; {_HOW_TO_MEASURE}"
-    return None
 
 
 def _check_outputs(pipeline: Pipeline) -> None:
@@ -550,7 +506,7 @@ class HostedPipeline:
         self.steps = compiled.pipeline.steps
         self.width = compiled.plan.width
         self.block = [
-            HostedStep(output_type, None if callable(step.needs_approval) else verifier)
+            HostedStep(output_type, None if _approval_of(step) == "by_output" else verifier)
             for step, output_type, verifier in zip(
                 compiled.pipeline.block, compiled.output_types, compiled.verifiers, strict=True
             )

@@ -28,6 +28,7 @@ from agentraft_ray._values.agreement import FieldKeys
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.outputs import output_types
+from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.verifier.base import Verifier
 
@@ -79,13 +80,17 @@ def code_digests(pipeline: Pipeline, general: Verifier, *others: object) -> dict
     return survey.digests(running_digests)
 
 
-def bound_digests(step: Step, version: StepVersion, general: Verifier) -> dict[str, str]:
-    """Return a digest of each part of a voting step on which its error bound depends."""
-    assert step.vote is not None
+def bound_digests(
+    step: Step, version: StepVersion, general: Verifier, retry: RetryPolicy
+) -> dict[str, str]:
+    """Return a digest of each part of a step on which its error bound depends."""
+    vote, retries = step.vote, retry.max_retries if step.max_retries is None else step.max_retries
+    attempts = retries, step.max_errors, vote and vote.max_samples
     identities = general.identity, step.verifier and step.verifier.identity
     return version.settings | {
         "goal or version": short_digest(step.goal, step.version),
-        "models": short_digest(step.vote.voters, step.vote.margin),
+        "models": short_digest(vote.voters, vote.margin) if vote else "",
+        "retries": "" if vote and vote.voters else short_digest(attempts),
         "verifier": short_digest(identities, step.criticality.value),
         "timeout": short_digest(step.timeout_s),
         "code": "" if step.version else version.code,

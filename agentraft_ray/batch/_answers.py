@@ -16,7 +16,7 @@ from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.errors import NonRetryableError, OutputMismatch
 from agentraft_ray.pipeline import Task
 
-__all__ = ["Compare", "matches_answer"]
+__all__ = ["Compare", "matches_answer", "readings_of"]
 
 Compare = Callable[[Any, Any], bool | Awaitable[bool | None] | None]
 """A function of an output and a known answer: True if the output is right, None if unknown."""
@@ -38,10 +38,7 @@ async def matches_answer(
     if compare is not None:
         verdict = await in_thread(compare, output, answer)
         return None if verdict is None else bool(verdict)
-    readings, typed = _readings(answer, output), []
-    for reading in readings:
-        with contextlib.suppress(OutputMismatch):
-            typed.append(step.output_type.validate(reading, "The known answer"))
+    typed, readings = readings_of(answer, output, step)
     if step.key is not None:
         for reading in (*typed, *readings):
             if (expected := await _key_digest(step.key, reading, task)) is not None:
@@ -52,6 +49,15 @@ async def matches_answer(
     if found is None or (is_record and not typed):
         return None
     return found in [await _key_digest(None, reading, task) for reading in (*typed, *readings)]
+
+
+def readings_of(answer: Any, output: Any, step: StepFunction) -> tuple[list[Any], list[Any]]:
+    """Return the values that an answer may stand for, in the step's type and as plain data."""
+    readings, typed = _readings(answer, output), []
+    for reading in readings:
+        with contextlib.suppress(OutputMismatch):
+            typed.append(step.output_type.validate(reading, "The known answer"))
+    return typed, readings
 
 
 def _readings(answer: Any, output: Any) -> list[Any]:

@@ -17,6 +17,7 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import RunExpired, RunNotFound
+from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED
 
 __all__ = ["warn_about_drift"]
 
@@ -28,7 +29,7 @@ _MAX_ROWS = 500
 async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledPipeline) -> None:
     """Log a warning for each certified step if the 95 % intervals of both shares are disjoint."""
     steps = enumerate(compiled.pipeline.block)
-    bounds = {at: step.vote.bound for at, step in steps if step.vote and step.vote.bound}
+    bounds = {at: step.bound for at, step in steps if step.bound}
     if not bounds:
         return
     size, rows = (await table.head()).size, []
@@ -58,7 +59,8 @@ async def _shipped(logs: RunLogs, run_id: str, fingerprint: bytes) -> dict[int, 
         if isinstance(record, RunAdmitted):
             is_current = record.fingerprint == fingerprint
         elif isinstance(record, OutputProposed | StepCommitted) and record.certificate:
-            found.setdefault(record.certificate.step, record.certificate.passed)
+            is_held = record.certificate.approval not in ("", APPROVAL_NOT_NEEDED)
+            found.setdefault(record.certificate.step, record.certificate.passed and not is_held)
         elif isinstance(record, AttemptFailed) and state.exhausted(record.step):
             found.setdefault(record.step, False)
     return found if is_current else {}

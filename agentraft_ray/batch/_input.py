@@ -37,7 +37,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Pipeline, Task
 
-__all__ = ["BatchInput", "InputRow", "RowReader", "needs_goal", "text_of_id"]
+__all__ = ["BatchInput", "InputRow", "RowReader", "encoded_answer", "needs_goal", "text_of_id"]
 
 # A chunk is returned after this long, so that a slow source does not hold back the rows that it has
 # already produced.
@@ -242,7 +242,7 @@ class RowReader:
                 task = Task(_checked_goal(task.goal), task.inputs, row_id or "")
                 stored = task_record(task, self._limits)
                 data = _SORTED.encode([stored.goal, _canonical(decode_output(stored.inputs))])
-                answer = None if known is None else encode_output(known, TASK_INPUTS)
+                answer = encoded_answer(known)
         except AgentRaftError as error:
             problem, data = error_text(error), _stable_text(record).encode(errors="replace")
         content = digest_of_parts(salt, data)[:12]
@@ -297,15 +297,19 @@ class RowReader:
 
 
 def _split(record: Any, answer_column: str | None) -> tuple[Any, Any]:
-    """Return a copy of a record without its known answer, and the answer. Blank text is None."""
+    """Return a copy of a record without its known answer, and the answer."""
     if answer_column is None or not isinstance(record, Task | Mapping):
         return record, None
     cells = dict(record.inputs if isinstance(record, Task) else record)
-    answer = _cell(cells.pop(answer_column, None))
-    return (
-        Task(record.goal, cells, record.id) if isinstance(record, Task) else cells,
-        None if isinstance(answer, str) and not answer.strip() else answer,
-    )
+    answer = cells.pop(answer_column, None)
+    return Task(record.goal, cells, record.id) if isinstance(record, Task) else cells, answer
+
+
+def encoded_answer(cell: Any) -> bytes | None:
+    """Return the encoded known answer in a cell, or None if the cell is blank."""
+    answer = _cell(cell)
+    is_blank = answer is None or (isinstance(answer, str) and not answer.strip())
+    return None if is_blank else encode_output(answer, TASK_INPUTS)
 
 
 def _cells_of(record: Any) -> Mapping[Any, Any]:

@@ -129,7 +129,6 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         output=totals.output,
         version=version_after(entry, totals.versions),
         kept=None if result.success else entry.kept,
-        score=totals.score,
         accepted=totals.accepted,
         edited_by=totals.edited_by,
         extra=entry.earlier_extra + Amount.of(totals.extra),

@@ -8,7 +8,6 @@ from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._log_check import AuditReport, audit_file
 from agentraft_ray.client._review_inbox import ReviewFilter, ReviewInbox, ReviewPage
 from agentraft_ray.client._review_items import CandidateView, ReviewEntry, ReviewItem, ShownValue
-from agentraft_ray.client._scoreboard import VerifierScore
 from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
 from agentraft_ray.client._transcripts import Transcript, TranscriptCall
 from agentraft_ray.client._views import (
@@ -59,7 +58,6 @@ __all__ = [
     "Transcript",
     "TranscriptCall",
     "VerdictView",
-    "VerifierScore",
     "WaitView",
     "audit_file",
     "statuses_of",

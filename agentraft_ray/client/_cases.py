@@ -30,11 +30,14 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.pipeline import Criticality, Step, Task
+from agentraft_ray.pipeline import Task
 from agentraft_ray.verifier._prompt import request_text
 from agentraft_ray.verifier.base import VerifyInput
-from agentraft_ray.verifier.calibration._cases import LabelledCase, with_attributes
-from agentraft_ray.verifier.tiered import BORDERLINE_BELOW
+from agentraft_ray.verifier.calibration._cases import (
+    LabelledCase,
+    placeholder_step,
+    with_attributes,
+)
 
 __all__ = ["UNCHECKED", "cases_of_run", "cases_of_runs"]
 
@@ -104,7 +107,6 @@ class _Reader:
         self._labels: dict[tuple[int, bytes], tuple[ErrorType, str]] = {}
         self._positions: dict[int, tuple[int, bytes]] = {}
         self._verdicts: dict[tuple[int, bytes], Certificate] = {}
-        self._doubts: dict[tuple[int, bytes], str] = {}
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
         self._decisions: dict[int, CommandTaken] = {}  # The latest one of each open attempt.
         self._corrected: dict[int, tuple[int, bytes]] = {}  # The output that an edit has replaced.
@@ -136,7 +138,7 @@ class _Reader:
         if isinstance(record, OutputProposed):
             await self._keep(record.step, record.attempt, record.output)
             if record.certificate is not None:
-                self._note_verdict(self._key(record.step, record.output.digest), record.certificate)
+                self._verdicts[self._key(record.step, record.output.digest)] = record.certificate
         elif isinstance(record, StepCommitted):
             await self._commit(record, position)
         elif isinstance(record, AttemptRejected):
@@ -157,7 +159,7 @@ class _Reader:
             return
         if decision is None and key in self._denied_in_bulk:  # The denial is only repeated.
             return
-        self._note_verdict(key, certificate)
+        self._verdicts[key] = certificate
         if certificate.kind != "reject":
             return
         denied = self._origin(key) == "log:denied"
@@ -166,20 +168,6 @@ class _Reader:
             "log:denied" if denied else "log:rejected",
         )
 
-    def _note_verdict(self, key: tuple[int, bytes], verdict: Certificate) -> None:
-        """Record a verdict, and flag the case if it is borderline or contradicts an earlier one."""
-        earlier = self._verdicts.get(key, verdict)
-        self._verdicts[key] = verdict
-        if earlier.kind != verdict.kind and earlier.inputs == verdict.inputs:
-            self._doubts[key] = (
-                f"{earlier.verifier} returned {earlier.kind}, {verdict.verifier} {verdict.kind}"
-            )
-        elif verdict.confidence < BORDERLINE_BELOW:
-            self._doubts[key] = (
-                f"{verdict.verifier} returned {verdict.kind} with only {verdict.confidence:.0%} "
-                "confidence"
-            )
-
     def _command(self, record: CommandTaken) -> None:
         key = self._key(record.step, record.output)
         if record.kind != "answer":
@@ -187,10 +175,6 @@ class _Reader:
         if record.is_bulk:
             return
         if record.kind == "approve":
-            if (verdict := self._verdicts.get(key)) and not verdict.passed:
-                self._doubts[key] = (
-                    f"{verdict.verifier} returned {verdict.kind}, but a human approved the output"
-                )
             self._labels[key] = (ErrorType.NONE, "log:approved")
         elif record.kind == "deny":
             # A denial has no error type, so use GOAL_DRIFT as the generic one.
@@ -204,7 +188,7 @@ class _Reader:
             record.output.digest,
         )
         self._positions[position] = key
-        self._note_verdict(key, record.certificate)
+        self._verdicts[key] = record.certificate
         decision = self._decisions.pop(step, None)
         if decision and not decision.is_bulk and decision.output == record.output.digest:
             if (corrected := self._corrected.pop(step, None)) is not None:
@@ -230,7 +214,7 @@ class _Reader:
             key = self._positions.get(position)
             self._outputs.pop(step, None)
             if key is not None and step == record.suspect:
-                self._note_verdict(key, record.certificate)
+                self._verdicts[key] = record.certificate
             if key is not None and self._origin(key) in _ACCEPTED:
                 continue
             if key is not None and step == record.suspect:
@@ -261,12 +245,8 @@ class _Reader:
             if history_step in self._outputs
         ]
         task = Task(stored.goal, decode_output(stored.inputs), self._run_id)
-        verified_step = Step(
-            plan.name(step),
-            _never_run,
-            spec.goal or None,
-            Criticality(spec.criticality),
-            may_be_empty=spec.may_be_empty,
+        verified_step = placeholder_step(
+            plan.name(step), spec.goal or None, spec.criticality, spec.may_be_empty, spec.is_typed
         )
         request_only = VerifyInput(task, verified_step, output, attempt=attempt)
         names = [
@@ -296,7 +276,6 @@ class _Reader:
                 candidate.group,
                 self.admitted.plan.name,
                 origin,
-                self._doubts.get(key, ""),
             )
             for key, (label, origin) in self._labels.items()
             if (candidate := self._candidates.get(key)) is not None
@@ -306,7 +285,3 @@ class _Reader:
 def _history_steps(plan: Plan, step: int) -> Iterable[int]:
     """Return the steps whose outputs the verifier of `step` receives as history."""
     return range(step) if plan.is_chain else sorted(plan.ancestors(step))
-
-
-def _never_run(_: object) -> None:
-    raise AssertionError("The step of a labelled case is a placeholder and must not be run.")

@@ -58,7 +58,6 @@ from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.client._outputs import output_at, output_now, rejected_outputs
 from agentraft_ray.client._review_inbox import ReviewInbox
 from agentraft_ray.client._review_items import CandidateView
-from agentraft_ray.client._scoreboard import StoreScores
 from agentraft_ray.client._subscriptions import FoldCache, follow, require_run
 from agentraft_ray.client._summaries import RunFilter, list_page, live_metas, summaries_of
 from agentraft_ray.client._traces import trace_of_attempt
@@ -134,7 +133,6 @@ class Client(DecisionVerbs):
         self.lease_ttl_s = lease_ttl_s or Limits.lease_ttl_s
         self.watch = LogWatcher(store)
         self.change_feed = ChangeFeed(self.logs)
-        self.scores = StoreScores(self.logs)
         self.reviews = ReviewInbox(self.logs)
         self._actions = ActionCache()
         self._folds = FoldCache(self.logs, _MAX_CACHED_FOLDS)
@@ -143,7 +141,6 @@ class Client(DecisionVerbs):
         """Stop the background tasks, and close the store unless it was given as an object."""
         await self.watch.close()
         await self.change_feed.close()
-        await self.scores.close()
         if self._owns_store:
             await self.store.close()
 
@@ -412,7 +409,7 @@ class Client(DecisionVerbs):
     async def labelled_cases(
         self, run_ids: Sequence[str] | None = None, *, trust_verifiers: bool = False
     ) -> list[LabelledCase]:
-        """Return the outputs that humans decided singly, as cases for `Calibration.measure`.
+        """Return the outputs that humans decided singly, as cases for training.
 
         A case that forks have copied is returned once.
 

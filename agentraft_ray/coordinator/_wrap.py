@@ -45,7 +45,6 @@ from agentraft_ray.events import Event
 from agentraft_ray.limits import (
     DEPLOYMENT_LIMITS,
     Budget,
-    FreshCalibration,
     Limits,
     OnBreakerOpen,
     OnUndecided,
@@ -119,7 +118,6 @@ def wrap(
     prices: Mapping[str, Price] | None = None,
     rate_limits: Mapping[str, RateLimit] | None = None,
     require_model: bool = False,
-    require_calibration: FreshCalibration | None = None,
     max_rollback_depth: int = ROLLBACK_DEPTH,
     rollback_on_exhaustion: bool = False,
     keep_rejected: bool = False,
@@ -173,8 +171,6 @@ def wrap(
             name matches ``ctx.call(rate_limit=name)``.
         require_model: Whether to raise an error instead of a warning if only rules would verify a
             HIGH step.
-        require_calibration: The calibration that a model must have to verify HIGH steps. If it
-            expires during a run, the run waits.
         max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to
             earlier steps.
         rollback_on_exhaustion: Whether a step that has run out of retries has the previous step
@@ -232,7 +228,6 @@ def wrap(
         outage_timeout_s=outage_timeout_s,
         budget=budget,
         require_model=require_model,
-        require_calibration=require_calibration,
         max_rollback_depth=max_rollback_depth,
         rollback_on_exhaustion=rollback_on_exhaustion,
         limits=policy_of(limits),

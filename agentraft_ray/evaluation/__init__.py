@@ -1,11 +1,11 @@
 """Tools to inject faults into your own pipeline, and to measure the error rate of a batch."""
 
 from agentraft_ray._util.intervals import Estimate
-from agentraft_ray.evaluation._audit.audit import VoteAudit
+from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._audit.certification import PolicyOutcomes
-from agentraft_ray.evaluation._audit.error_rate import AuditItem, BatchAudit
+from agentraft_ray.evaluation._audit.estimate import AuditEstimate, ErrorBreakdown, ShadowResult
 from agentraft_ray.evaluation._audit.report import BoundReport, PolicyResult
-from agentraft_ray.evaluation._audit.sampling import AuditEstimate
+from agentraft_ray.evaluation._audit.rows import AuditItem
 from agentraft_ray.evaluation._faults.engine import evaluate
 from agentraft_ray.evaluation._faults.fault import (
     NOT_APPLICABLE,
@@ -22,12 +22,13 @@ from agentraft_ray.evaluation._faults.trials import Trial
 __all__ = [
     "FAULTS",
     "NOT_APPLICABLE",
+    "Audit",
     "AuditEstimate",
     "AuditItem",
-    "BatchAudit",
     "BoundReport",
     "Comparison",
     "Disruption",
+    "ErrorBreakdown",
     "Estimate",
     "EvaluationReport",
     "EvaluationSummary",
@@ -36,7 +37,7 @@ __all__ = [
     "FaultSite",
     "PolicyOutcomes",
     "PolicyResult",
+    "ShadowResult",
     "Trial",
-    "VoteAudit",
     "evaluate",
 ]

@@ -94,14 +94,7 @@ class Vote:
                 f"{self.voters!r:.200}. Write voters=[['mini', 'flash'], ['large']], for example."
             )
         object.__setattr__(self, "voters", tuple(map(tuple, stages)))
-        if isinstance(self.calibration, str | os.PathLike):
-            object.__setattr__(self, "calibration", ErrorBound.load(self.calibration))
-        if self.calibration is not None and self.bound is None:
-            raise InvalidPipeline(
-                "Vote.calibration must be an ErrorBound or a path, got "
-                f"{type(self.calibration).__name__}. Run `agentraft verifier calibrate "
-                "--max-error-rate`."
-            )
+        object.__setattr__(self, "calibration", _loaded(self.calibration, "Vote"))
         if self.key is not None and not _accepts(self.key, 2):
             raise InvalidPipeline(
                 f"Vote.key must be a function of the output and the task, got {self.key!r:.200}."
@@ -127,6 +120,23 @@ class Vote:
     def bound(self) -> ErrorBound | None:
         """The loaded `calibration`, or None."""
         return self.calibration if isinstance(self.calibration, ErrorBound) else None
+
+
+def _loaded(calibration: object, owner: Literal["Step", "Vote"]) -> ErrorBound | None:
+    """Return the bound of a `calibration` argument."""
+    bound = (
+        ErrorBound.load(calibration) if isinstance(calibration, str | os.PathLike) else calibration
+    )
+    if bound is not None and not isinstance(bound, ErrorBound):
+        raise InvalidPipeline(
+            f"{owner}.calibration must be an ErrorBound or a path, got {type(bound).__name__}. Run "
+            "`agentraft verifier calibrate`."
+        )
+    if bound is not None and owner != (expected := "Vote" if bound.stages else "Step"):
+        raise InvalidPipeline(
+            f"This bound must be passed to {expected}(calibration=), got {owner}."
+        )
+    return bound
 
 
 def _is_stage(names: object) -> bool:
@@ -168,6 +178,8 @@ class Step:
             reject it, unless the step `is_typed`.
         ray_options: Further Ray options for the step's workers: `memory`, `accelerator_type`,
             `label_selector` and `runtime_env`. Requires a cluster.
+        calibration: The `ErrorBound` of a step without voters, or the path of its file. An output
+            that passes with a score above the certified threshold then waits for a human.
 
     Raises:
         InvalidPipeline: A field is invalid.
@@ -192,6 +204,7 @@ class Step:
     verifier: AnyVerifier | None = None
     may_be_empty: bool = False
     ray_options: Mapping[str, Any] | None = None
+    calibration: ErrorBound | str | os.PathLike[str] | None = None
 
     def __post_init__(self) -> None:
         if callable(self.name):
@@ -238,6 +251,7 @@ class Step:
             check := vars(self.fn).get("check_voters")
         ):  # see `llm`
             check(self.vote.stages if self.vote else ())
+        self.calibration = _loaded(self.calibration, "Step")
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
             self.after = (self.after,)
@@ -255,6 +269,13 @@ class Step:
                 f"step {self.name!r}: timeout_s must be positive, got 0. Leave it out for no "
                 "timeout."
             )
+
+    @property
+    def bound(self) -> ErrorBound | None:
+        """The loaded `calibration` of the step or of its vote, or None."""
+        if isinstance(self.calibration, ErrorBound):
+            return self.calibration
+        return self.vote.bound if self.vote else None
 
     @property
     def is_prompt(self) -> bool:
@@ -330,6 +351,7 @@ class StepOptions(TypedDict, total=False):
     verifier: AnyVerifier | None
     may_be_empty: bool
     ray_options: Mapping[str, Any] | None
+    calibration: ErrorBound | str | os.PathLike[str] | None
 
 
 @overload

@@ -9,8 +9,8 @@ from fastapi import APIRouter, Depends, Path
 from pydantic import BaseModel, ConfigDict
 
 from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.evaluation._audit.error_rate import AuditItem, BatchAudit
-from agentraft_ray.evaluation._audit.sampling import AuditEstimate, Judgment
+from agentraft_ray.evaluation import Audit, AuditEstimate, AuditItem
+from agentraft_ray.evaluation._audit.sample import Judgment
 from agentraft_ray.serve._auth import check_pipeline_access
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import RunId, problems
@@ -47,21 +47,21 @@ class AuditView:
     next: AuditItem | None = None
 
 
-async def _writable_audit(name: _Name, services: Serving, principal: Operator) -> BatchAudit:
+async def _writable_audit(name: _Name, services: Serving, principal: Operator) -> Audit:
     if principal.pipelines:
         check_pipeline_access(
             principal, (await AsyncBatch(services.client, name).status(refresh=False)).pipeline
         )
-    return BatchAudit(services.client, name)
+    return Audit(services.client, name)
 
 
-_WritableAudit = Annotated[BatchAudit, Depends(_writable_audit)]
+_WritableAudit = Annotated[Audit, Depends(_writable_audit)]
 
 
 @audit_router.get("", response_model=AuditView)
 async def read_audit(name: _Name, services: Serving, _: Reader, __: HeavySlot) -> AuditView:
     """Return the measured error rate of a batch, and the next output to label."""
-    audit = BatchAudit(services.client, name)
+    audit = Audit(services.client, name)
     return await _view(audit) if await audit.is_drawn() else AuditView()
 
 
@@ -82,14 +82,15 @@ async def label_audited_output(body: AuditLabel, audit: _WritableAudit, _: Heavy
     return await _view(audit)
 
 
-async def _view(audit: BatchAudit) -> AuditView:
+async def _view(audit: Audit) -> AuditView:
     estimate, item = await audit.estimate(), next(iter(await audit.unlabelled()), None)
     if item is not None:
         item = replace(
             item,
             given=_truncated(item.given),
             effects=tuple(map(_truncated, item.effects)),
-            output=_truncated(item.output),
+            output=_truncated(str(item.output)),
+            inputs={},
         )
     return AuditView(estimate, str(estimate), item)
 

@@ -6,7 +6,7 @@ import asyncio
 import hashlib
 import json
 import uuid
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable
 from typing import Annotated, Any, TypeVar
 
 from fastapi import APIRouter, Depends, Header, Path, Query, Request, Response
@@ -56,8 +56,6 @@ from agentraft_ray.serve._schemas import (
     problems,
 )
 from agentraft_ray.serve._services import BreakerView, Services
-from agentraft_ray.serve._verifiers import MeasuredScore, measured_scores
-from agentraft_ray.verifier.calibration import Calibration
 
 __all__ = [
     "HeavySlot",
@@ -84,11 +82,6 @@ def _services(request: Request) -> Services:
     return services
 
 
-def _measured(request: Request) -> Mapping[str, Calibration]:
-    measured: Mapping[str, Calibration] = request.app.state.calibrations
-    return measured
-
-
 def _require_scope(scope: Scope) -> Callable[..., Principal]:
     def principal(request: Request, _: Annotated[Any, Depends(_bearer)]) -> Principal:
         client_principal: Principal = request.state.principal
@@ -99,7 +92,6 @@ def _require_scope(scope: Scope) -> Callable[..., Principal]:
 
 
 Serving = Annotated[Services, Depends(_services)]
-Calibrations = Annotated[Mapping[str, Calibration], Depends(_measured)]
 Reader = Annotated[Principal, Depends(_require_scope("read"))]
 Submitter = Annotated[Principal, Depends(_require_scope("submit"))]
 Operator = Annotated[Principal, Depends(_require_scope("operate"))]
@@ -556,8 +548,6 @@ def _path(run_id: str) -> str:
     return f"/v1/runs/{'~' if run_id in {'.', '..'} else ''}{run_id}"
 
 
-_COUNTING_S = 5.0  # How long to wait before responding with partial counts.
-
 store_router = APIRouter(prefix="/v1", tags=["store"])
 
 
@@ -568,19 +558,6 @@ async def list_pipelines(services: Serving, _: Reader) -> list[PipelineView]:
         _pipeline(name, compiled.plan.spec)
         for name, compiled in sorted(services.host.pipelines.items())
     ]
-
-
-@store_router.get("/verifiers", response_model=list[MeasuredScore], responses=problems())
-async def list_verifiers(
-    services: Serving, measured: Calibrations, _: Reader
-) -> list[MeasuredScore]:
-    """Return each verifier's verdict counts, and its calibration results if available.
-
-    The counts come from the store's logs. Until all logs have been read, the counts are too low and
-    `is_complete` is false.
-    """
-    scores, is_complete = await services.client.scores.current(_COUNTING_S)
-    return measured_scores(scores, measured, is_complete=is_complete)
 
 
 @store_router.get("/breakers", response_model=list[BreakerView], responses=problems())

@@ -29,7 +29,6 @@ from agentraft_ray.serve._review_routes import review_router
 from agentraft_ray.serve._routes import run_router, store_router, stream_router
 from agentraft_ray.serve._schemas import PROBLEM_JSON, Problem, Refusal, encoded, problem_of
 from agentraft_ray.serve._services import Opening, local_services
-from agentraft_ray.serve._verifiers import calibrations_of
 from agentraft_ray.serve.settings import ServeSettings, reject_settings, require_tokens, tokens_of
 
 __all__ = ["create_app", "from_settings"]
@@ -66,7 +65,7 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         opening: A function that returns an async context manager for the application's services.
 
     Raises:
-        InvalidConfig: No tokens are configured, or a tokens or calibration file cannot be read.
+        InvalidConfig: No tokens are configured, or the tokens file cannot be read.
     """
     tokens = tokens_of(settings)
     require_tokens(settings.host, tokens)
@@ -94,7 +93,6 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         docs_url=None,
         redoc_url=None,
     )
-    app.state.calibrations = calibrations_of(settings.calibrations)
     for router in (
         run_router,
         review_router,

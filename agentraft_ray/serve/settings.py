@@ -110,9 +110,6 @@ class ServeSettings(LayeredSettings):
             "The number of reviewers who must approve, or a 'module:function' that returns it."
         ),
     )
-    calibrations: tuple[Path, ...] = Field(
-        (), description="Calibration files. The monitor shows the recall of their verifiers."
-    )
     max_body_bytes: int = Field(
         1024 * 1024, ge=1, description="The maximum size of a request body."
     )

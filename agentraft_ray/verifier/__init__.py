@@ -1,6 +1,6 @@
 """Verifiers, which check one output and return a `VerificationResult`.
 
-Verifiers perform no I/O, except to call a model or to read and write calibration files.
+Verifiers perform no I/O, except to call a model or to read a file of cases.
 """
 
 from __future__ import annotations
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier._prompt import PROMPT_VERSION
     from agentraft_ray.verifier.base import Spending, Verifier, VerifyInput
     from agentraft_ray.verifier.calibration import (
-        CalibratedVerifier,
-        Calibration,
         LabelledCase,
         Proportion,
         read_cases,
@@ -41,7 +39,7 @@ else:
         {
             "base": "Spending Verifier VerifyInput",
             "_bedrock_guardrails": "BedrockGuardrailsVerifier",
-            "calibration": "CalibratedVerifier Calibration LabelledCase Proportion read_cases",
+            "calibration": "LabelledCase Proportion read_cases",
             "callable": "CallableVerifier",
             "completion": "CompletionVerifier",
             "composite": "AllOf QuorumVerifier",
@@ -63,8 +61,6 @@ __all__ = [
     "PROMPT_VERSION",
     "AllOf",
     "BedrockGuardrailsVerifier",
-    "CalibratedVerifier",
-    "Calibration",
     "CallableVerifier",
     "Completion",
     "CompletionVerifier",

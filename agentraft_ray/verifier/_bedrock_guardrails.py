@@ -279,8 +279,7 @@ class BedrockGuardrailsVerifier(Verifier):
             f"grounding score {lowest:.2f}"
             + f" in part {part + 1} of {len(scores)}" * (len(scores) > 1),
         )
-        # As in Bedrock's own check, one relevant part makes the output relevant. Confidence 1 keeps
-        # a calibrated grounding threshold from overruling this rejection.
+        # As in Bedrock's own check, one relevant part makes the output relevant.
         if not any(
             all(score.score >= score.threshold for score in assessment.relevance)
             for assessment in assessments

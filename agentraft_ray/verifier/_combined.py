@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.verifier.base import CalibrationSummary, Verifier
+from agentraft_ray.verifier.base import Verifier
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier._engine_settings import EngineSettings
@@ -26,11 +26,6 @@ class CombinedVerifier(Verifier):
         """Return the members that may give the first verdict on a step of this criticality."""
         return self._parts()
 
-    @property
-    def has_score(self) -> bool:
-        """Always False, because a combined verdict has no score to calibrate."""
-        return False
-
     def uses_model(self, criticality: Criticality) -> bool:
         """Return whether steps of this criticality need more than fixed rules."""
         return any(part.uses_model(criticality) for part in self._parts_for(criticality))
@@ -38,11 +33,6 @@ class CombinedVerifier(Verifier):
     def is_cheap(self, criticality: Criticality) -> bool:
         """Return whether verifying a step of this criticality costs almost nothing."""
         return all(part.is_cheap(criticality) for part in self._parts_for(criticality))
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may be used (None if uncalibrated)."""
-        # A second opinion may come from any member, so all of them count.
-        return tuple(found for part in self._parts() for found in part.calibrations(criticality))
 
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""

@@ -66,12 +66,6 @@ class FleetVerifier(Verifier):
         """The verifier's name in verdicts: ``fleet:<deployed name>``."""
         return f"fleet:{self._deployed_name}"
 
-    @settable
-    def has_score(self) -> bool:
-        """Whether this verifier can be calibrated. False, because its version can change."""
-        # A threshold belongs to one version, so calibrate the verifier before it is deployed.
-        return False
-
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         found = await self._live_version()

@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence, Set
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from agentraft_ray._util.blocking import awaited, in_thread, user_threads
 from agentraft_ray._util.outages import outage_of
@@ -24,7 +24,7 @@ from agentraft_ray._util.tracebacks import described, text_of
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.file import File
 from agentraft_ray.errors import BudgetExhausted
-from agentraft_ray.limits import FreshCalibration, Limits
+from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import (
     FREE,
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 
 __all__ = [
     "GIVEN",
-    "CalibrationSummary",
     "PendingVerdict",
     "Spending",
     "VerificationResult",
@@ -297,23 +296,6 @@ _READ_TIME_SHARE = 0.9
 _DEADLINE_S = Limits().verifier_timeout_s
 
 T_co = TypeVar("T_co", covariant=True)
-
-
-class CalibrationSummary(Protocol):
-    """The part of a `Calibration` that decides whether a verifier may be used."""
-
-    @property
-    def verifier(self) -> str:
-        """The name of the verifier."""
-
-    def flaw(self, wanted: FreshCalibration, step: str, now: float) -> str | None:
-        """Describe how the calibration of `step` falls short of `wanted`, or return None.
-
-        Args:
-            wanted: The required age, number of cases and recall.
-            step: The step's name.
-            now: The current time, in seconds since the epoch.
-        """
 
 
 @dataclass(frozen=True)
@@ -643,21 +625,6 @@ class Verifier(ABC):
         If a step has two verifiers, the cheap one runs first.
         """
         return not self.uses_model(criticality)
-
-    @settable
-    def has_score(self) -> bool:
-        """Whether a calibrated threshold may override this verifier's verdicts.
-
-        This is False for combinations of verifiers, which skip members after a rejection.
-        """
-        return True
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return the calibration of each model that may verify a step of this criticality.
-
-        An uncalibrated model is listed as None.
-        """
-        return (None,) if self.uses_model(criticality) else ()
 
 
 _MAX_REASON_CHARS = 500

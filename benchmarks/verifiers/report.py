@@ -10,10 +10,10 @@ from typing import NamedTuple, TypeVar
 
 from agentraft_ray._util.intervals import Estimate, clustered_rate
 from agentraft_ray.verifier import VerdictKind
-from agentraft_ray.verifier.calibration._conformal import MAX_SCORE, conformal_threshold
-from agentraft_ray.verifier.calibration._measurement import auroc
+from agentraft_ray.verifier.calibration._measurement import MAX_SCORE, auroc
 from benchmarks.harness.terminal import heading, table
 from benchmarks.verifiers.outputs import Verdict, grouped, is_tuning
+from benchmarks.verifiers.thresholds import conformal_threshold
 
 __all__ = ["Thresholds", "bootstrap", "metrics", "tables", "thresholds_of"]
 
@@ -124,7 +124,7 @@ def metrics(verdicts: Sequence[Verdict], thresholds: Mapping[str, Thresholds]) -
 
     def above(field: str, some: Sequence[Verdict]) -> tuple[list[Verdict], _Decision]:
         limits = {name: getattr(found, field) for name, found in thresholds.items()}
-        # As in CalibratedVerifier, a set without a threshold keeps the verifier's own verdicts.
+        # A set without a threshold keeps the verifier's own verdicts.
         reported = (
             [verdict for verdict in some if not is_tuning(verdict.group)]
             if any(limits[name] is not None for name in sets)

@@ -7,6 +7,7 @@ import json
 from typing import Any
 
 import pytest
+from agentraft_ray.client._scoreboard import Scoreboard
 
 from agentraft_ray import (
     Budget,
@@ -25,7 +26,6 @@ from agentraft_ray import (
 from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, RunFilter, audit_file, statuses_of
-from agentraft_ray.client._scoreboard import Scoreboard
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,

@@ -12,6 +12,7 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
+from agentraft_ray.evaluation._audit.error_rate import BatchAudit
 from pydantic import BaseModel
 
 from agentraft_ray import Coordinator, File, Pipeline, Step, StepContext, Task, Vote, wrap
@@ -25,7 +26,6 @@ from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
-from agentraft_ray.evaluation._audit.error_rate import BatchAudit
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 

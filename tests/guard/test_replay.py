@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from agentraft_ray.evaluation._training.guard_replay import checks_of
 
 from agentraft_ray import Guard, GuardTrace, LLMVerifier
 from agentraft_ray._cli.main import main
-from agentraft_ray.evaluation._training.chats import Chat, trace_of_chat
-from agentraft_ray.evaluation._training.guard_replay import checks_of
+from benchmarks.verifiers.actions.chats import Chat, trace_of_chat
 from examples import airline_guard
 from tests.guard.chats import answer, tool_call, user
 

@@ -8,6 +8,7 @@
 | `i<page>` | with encryption, the keys of 256 rows; see `key_list` |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
+| `audit.sample`, `audit.r<position>` | the sample of the audit, and its rows |
 | `layout` | the columns and types of the latest input |
 | `retention` | the plain `Retention` that its runs inherit |
 | `evaluator`, `evaluator-<id>` | the plain leases of an evaluation; see `expire_copies` |
@@ -91,6 +92,7 @@ __all__ = [
     "Result",
     "StoredEffect",
     "Transaction",
+    "audit_field",
     "batch_names",
     "checked_settings",
     "key_of",
@@ -141,6 +143,11 @@ class BatchSettings(msgspec.Struct, frozen=True):
 def key_of(salt: bytes, row_id: str, occurrence: int = 0) -> str:
     """Return the key of the row with this id, or of one of its duplicates."""
     return digest_of_parts(salt, row_id.encode(), b"%d" % occurrence).hex()[:24]
+
+
+def audit_field(position: int) -> str:
+    """Return the field that holds the outputs and the label of an audited row."""
+    return f"audit.r{position}"
 
 
 def checked_settings(*, budget: Budget | None, **given: str | float | None) -> dict[str, Any]:
@@ -277,8 +284,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         charged: The spending that counts against the budget.
         earlier: The cost, charge and attempts of earlier generations.
         output: The encoded output, or None if there is none or it is only in the log.
-        score: The highest score that a verifier gave to an attempt, by which an audit stratifies
-            its sample.
         needs_decision: Whether only a human's decision can continue the run.
         turn: The row's turn in `Head.order` when it last stopped running, or 0.
         answer: The encoded known answer, or None.
@@ -317,7 +322,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     earlier: tuple[Amount, Amount, int] | None = None
     effects: tuple[StoredEffect, ...] = ()
     output: bytes | None = None
-    score: float = 0.0
     needs_decision: bool = False
     redo: Redo | None = None
     turn: int = 0

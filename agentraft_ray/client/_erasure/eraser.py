@@ -10,7 +10,7 @@ from functools import partial
 from msgspec import msgpack
 
 from agentraft_ray._util.identity import check_run_ids
-from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Transaction
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Transaction, audit_field
 from agentraft_ray.checkpoint._holds import lineage_table
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import StoredValue
@@ -166,27 +166,19 @@ async def _erase_batches(logs: RunLogs, scope: ErasureScope) -> None:
     for name, keys in scope.rows().items():
         table = BatchTable(logs, name)
         with contextlib.suppress(BatchNotFound):
-            await table.transact(partial(_erase_rows, logs.store, table, [*keys], scope.runs))
+            await table.transact(partial(_erase_rows, logs.store, table, [*keys]))
 
 
 async def _erase_rows(
-    store: RunStore, table: BatchTable, keys: list[str], runs: set[str], transaction: Transaction
+    store: RunStore, table: BatchTable, keys: list[str], transaction: Transaction
 ) -> None:
-    for entry in filter(None, await transaction.find(keys)):
+    entries = [*filter(None, await transaction.find(keys))]
+    for entry in entries:
         transaction.erase(entry)
-
-    def kept(labels: dict[str, str]) -> dict[str, str]:
-        return {key: label for key, label in labels.items() if key.split(":")[0] not in runs}
-
-    # These are the fields of `BatchAudit` and `VoteAudit`, including replaced samples.
-    fields = await store.table_fields(BATCH_TABLE_PREFIX + table.name, "audit.")
-    for field, data in (await table.read(fields))[1].items():
-        value = msgpack.decode(data) if data else {}
-        if field == "audit.labels":
-            transaction.writes[field] = msgpack.encode(kept(value))
-        elif "labels" in value:
-            transaction.writes[field] = msgpack.encode(value | {"labels": kept(value["labels"])})
-        elif value.get("run_id") in runs:
+    own = {audit_field(entry.position) for entry in entries}
+    for field in await store.table_fields(BATCH_TABLE_PREFIX + table.name, "audit."):
+        # Earlier releases stored outputs in the fields `audit.votes`, which nothing reads now.
+        if field in own or field.startswith("audit.votes"):
             transaction.writes[field] = b""
 
 

@@ -12,7 +12,10 @@ from agentraft_ray._protocol.votes import needs_field_count, standing
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
+    "DECLARED",
+    "STRONGEST",
     "THRESHOLDS",
+    "Candidates",
     "Draw",
     "Merge",
     "MergeNeededError",
@@ -21,12 +24,12 @@ __all__ = [
     "Replayed",
     "Round",
     "Seat",
-    "baselines",
     "candidates",
     "replay",
     "seats_of",
 ]
 
+DECLARED, STRONGEST = "as declared", "strongest model alone"
 THRESHOLDS = (0.001, 0.01, 0.02, 0.05, 0.1, 0.15, 0.2, 0.3, 0.4)
 """The default score thresholds. Candidates must not depend on the sample."""
 
@@ -47,6 +50,18 @@ class Policy(NamedTuple):
 
     stages: _Stages
     threshold: float | None = None
+
+    def passes(self, draw: Draw) -> bool:
+        """Return True if the verifier has passed a sample with a score within the threshold."""
+        return draw.score is not None and (self.threshold is None or draw.score <= self.threshold)
+
+
+class Candidates(NamedTuple):
+    """The policies to test, those that have a name, and the fields that they do not compare."""
+
+    policies: list[Policy]
+    names: dict[str, Policy]
+    uncovered: tuple[str, ...] = ()
 
 
 class Draw(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -141,48 +156,34 @@ def seats_of(voters: Sequence[Sequence[str]]) -> _Stages:
     return tuple(stages)
 
 
-def baselines(declared: _Stages) -> dict[str, Policy]:
-    """Return the policies that every report includes. Voters are listed from cheap to strong."""
-    strongest = [stage for stage in declared if not stage[0].retry][-1][-1:]
-    return {
-        "cheapest model alone": Policy((declared[0][:1],)),
-        "strongest model alone": Policy((strongest,)),
-        "as declared": Policy(declared),
-    }
-
-
-def candidates(declared: _Stages, thresholds: Sequence[float]) -> list[list[tuple[Policy, float]]]:
-    """Return sequences of policies from strict to lenient, each with its share of the risk."""
-    first, *later = (stage for stage in declared if not stage[0].retry)
-    named = baselines(declared)
-    strongest = named["strongest model alone"].stages
+def candidates(
+    declared: _Stages, thresholds: Sequence[float], prices: Sequence[float] = ()
+) -> Candidates:
+    """Return the policies of a vote. `prices` are used if there is one for each seat."""
+    staged = _by_price(declared[0], prices) if len(declared) == 1 else declared
+    first, *later = (stage for stage in staged if not stage[0].retry)
+    everyone = tuple(itertools.chain(first, *later))
+    strongest = (everyone[-1:],)
+    named = {"cheapest model alone": (first[:1],), STRONGEST: strongest, DECLARED: declared}
     panels = [first[:size] for size in range(len(first), 0, -1)]
-    everyone = [(tuple(itertools.chain(first, *later)),)]
-    orders: list[list[_Stages]] = [[*everyone, *((panel,) for panel in panels)]]
-    orders += [
-        [last, *((panel, *last) for panel in panels if later)]
-        for last in (tuple(later), strongest)
-        if last
-    ]
-    if len(declared) > 1 + bool(later):
-        orders.append([declared[:count] for count in range(1, len(declared) + 1)])
-    distinct = list(dict.fromkeys(tuple(dict.fromkeys(order)) for order in orders))
-    # A sequence that begins another sequence would only use up risk.
-    distinct = [one for one in distinct if sum(two[: len(one)] == one for two in distinct) == 1]
-    share = (0.5 if thresholds else 1) / len(distinct)
-    found = [
-        [(Policy(stages), 0.0 if at else share) for at, stages in enumerate(order)]
-        for order in distinct
-    ]
-    # A strict threshold may ship too little to be certified, so each has a share of its own.
-    scored = dict.fromkeys(named.values() if thresholds else ())
-    return found + [
-        [
-            (Policy(policy.stages, float(threshold)), 0.5 / len(scored) / len(thresholds))
-            for threshold in sorted(thresholds)
-        ]
-        for policy in scored
-    ]
+    found: list[_Stages] = [(tuple(sorted(everyone)),), *((panel,) for panel in panels)]
+    for last in (tuple(later), strongest) if later else ():
+        found += [last, *((panel, *last) for panel in panels)]
+    found += [strongest, *(declared[:count] for count in range(1, len(declared) + 1))]
+    policies = [Policy(stages) for stages in found]
+    policies += itertools.starmap(Policy, itertools.product(named.values(), thresholds))
+    names = {name: Policy(stages) for name, stages in named.items()}
+    return Candidates(list(dict.fromkeys(policies)), names)
+
+
+def _by_price(seats: tuple[Seat, ...], prices: Sequence[float]) -> _Stages:
+    """Split a flat list into the cheap voters and the dearest two, or one of fewer than four."""
+    if len(seats) == 1 or len({seat.voter for seat in seats}) < len(seats):
+        return (seats,)  # A voter that is in two stages would receive a hint.
+    if len(prices) == len(seats):
+        seats = tuple(sorted(seats, key=lambda seat: prices[seat.number]))
+    strong = min(2, len(seats) // 2)
+    return seats[:-strong], seats[-strong:]
 
 
 def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Merges) -> Replayed:
@@ -220,7 +221,7 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
         if hint_from := rejected.get((draw.output, draw.evidence), ""):
             continue
         verified.append(draw)
-        if draw.score is not None and (policy.threshold is None or draw.score <= policy.threshold):
+        if policy.passes(draw):
             return result(draw.output)
         if draw.blames:
             return result(is_known=False)

@@ -1,10 +1,10 @@
-"""Runs every voter and retry of a step on a row, with a private store and without effects."""
+"""Completes and verifies the samples of a vote, with a private store and without effects."""
 
 from __future__ import annotations
 
 import itertools
-import logging
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from dataclasses import fields, replace
 from functools import cached_property
 
@@ -21,10 +21,14 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, plan_of_pipeline
 from agentraft_ray._worker.field_votes import Ballots, count_fields
-from agentraft_ray._worker.journal.interception import InterceptedCall, Substitute
-from agentraft_ray._worker.versions import StepVersion
+from agentraft_ray._worker.journal.interception import (
+    InterceptedCall,
+    Substitute,
+    current_interceptor,
+)
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, seats_of
+from agentraft_ray.evaluation._audit.step_log import Reply
 from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
 from agentraft_ray.evaluation._faults.sandbox import (
     NoVerifier,
@@ -34,12 +38,11 @@ from agentraft_ray.evaluation._faults.sandbox import (
 )
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task, Vote
 from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput
+from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking
 from agentraft_ray.verifier.calibration._verifier import ScoreLimit
 
 __all__ = ["VoteRecorder"]
 
-_log = logging.getLogger("agentraft_ray")
 
 _RUN_ID = "audit"
 _PASSED, _BLAMED = "audit:passed", "audit:blamed"
@@ -47,6 +50,17 @@ _PASSED, _BLAMED = "audit:passed", "audit:blamed"
 
 class _Scoring(ScoreLimit):
     """A verifier that passes nothing, and marks passes and blame in the verdict's certificate."""
+
+    @nonblocking
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        interceptor = current_interceptor.get()
+        assert isinstance(interceptor, _WithoutEffects)
+        if reply := interceptor.stored.get(request.attempt):
+            request = replace(request, calls=reply.calls)
+        return await super().verify(request)
+
+    def verify_now(self, request: VerifyInput) -> None:
+        """Return None, so that `verify` adds the calls of a stored sample."""
 
     def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
         if verdict.kind is VerdictKind.REJECT and verdict.blame not in (None, request.step.name):
@@ -64,14 +78,18 @@ class _Rejecting(CompiledPipeline):
 
 
 class _WithoutEffects(TrialInterceptor):
-    """An interceptor that supplies the outputs of earlier steps, and stops at an effect."""
+    """An interceptor that supplies earlier outputs and stored samples, and stops at an effect."""
 
-    def __init__(self, earlier: dict[str, bytes]) -> None:
+    def __init__(self, earlier: dict[str, bytes], stored: Sequence[Reply] = ()) -> None:
         super().__init__(Safety(allowed=None))
         self.is_quiet, self.has_effect, self._earlier = True, False, earlier
+        self.stored = dict(enumerate(stored))  # By attempt.
 
     def output(self, ctx: StepContext) -> bytes | None:
-        return self._earlier.get(ctx.step_name) if ctx.run_id == _RUN_ID else None
+        if ctx.run_id != _RUN_ID:
+            return None
+        reply = self.stored.get(ctx.attempt)
+        return self._earlier.get(ctx.step_name, reply.data if reply else None)
 
     async def result(self, call: InterceptedCall) -> Substitute | None:
         if call.is_effect:
@@ -90,27 +108,17 @@ class VoteRecorder:
         InvalidConfig: The step's policies cannot be replayed from separate samples.
     """
 
-    def __init__(self, compiled: CompiledPipeline, name: str | None) -> None:
+    def __init__(self, compiled: CompiledPipeline, position: int) -> None:
         pipeline = compiled.pipeline
-        voting = [
-            (position, step, step.vote)
-            for position, step in enumerate(pipeline.block)
-            if step.vote and step.vote.voters and name in (None, step.name)
-        ]
-        if len(voting) != 1 or pipeline.repeats > 1:
-            raise InvalidConfig(
-                "An error bound requires one step with Vote(voters=) that is not repeated, got "
-                f"{len(voting) * pipeline.repeats}. Select it with --step. For one model with one "
-                "retry, write Vote(voters=[[MODEL], [MODEL]])."
-            )
-        [(self.position, self.step, self.vote)] = voting
+        self.position, self.step = position, pipeline.block[position]
+        assert self.step.vote is not None
+        self.vote = self.step.vote
         self.seats = seats_of(self.vote.voters)
         self._compiled = compiled
         self._chains: list[list[list[str]]] = []
         for seat in itertools.chain(*self.seats):
             self._chains += [] if seat.retry else [[]]
             self._chains[-1].append([seat.voter])
-        _check_step(self.step, compiled.versions[self.step.name])
 
         def parents(position: int) -> list[str]:
             return [pipeline.step_name(parent) for parent in pipeline.parents(position)]
@@ -135,17 +143,26 @@ class VoteRecorder:
         ]
 
     async def record(
-        self, task: Task, earlier: dict[str, bytes]
+        self, task: Task, earlier: dict[str, bytes], stored: Mapping[tuple[str, int], Reply]
     ) -> tuple[list[Draw], dict[bytes, bytes]]:
         """Return the sample of each seat, and the encoded outputs by digest.
+
+        A voter is not called if its sample is among the `stored` replies, by `Reply.seat`.
 
         Raises:
             InvalidConfig: The step has an effect, or a service or the budget stopped a sample.
         """
-        draws, outputs = [], dict[bytes, bytes]()
+        draws, outputs, seats = [], dict[bytes, bytes](), Counter[str]()
         for chain, sandbox in zip(self._chains, self._sandboxes, strict=True):
-            run = await sandbox.run(task, _RUN_ID, interceptor := _WithoutEffects(earlier))
-            if interceptor.has_effect:
+            [voter] = chain[0]
+            replies = [stored.get((voter, seats[voter] + retry)) for retry in range(len(chain))]
+            seats[voter] += len(chain)
+            if len(chain) == 1 and replies[0] and replies[0].data is None:
+                draws.append(Draw(usd=replies[0].cost.usd))  # The voter has raised an error.
+                continue
+            reused = [*filter(None, itertools.takewhile(lambda one: one and one.data, replies))]
+            run = await sandbox.run(task, _RUN_ID, interceptor := _WithoutEffects(earlier, reused))
+            if interceptor.has_effect or any(reply.has_effects for reply in reused):
                 raise InvalidConfig(
                     f"step {self.step.name!r} must have no effects to be certified. Decide by vote "
                     "in one step, and act in the next."
@@ -153,9 +170,11 @@ class VoteRecorder:
             found = self._draws(run, outputs)
             if len(found) < len(chain) and not (found and found[-1].failure):
                 raise InvalidConfig(
-                    f"The voter {chain[0][0]!r} must finish on every sampled row, got "
+                    f"The voter {voter!r} must finish on every sampled row, got "
                     f"{run.result.error}. Fix the cause, and repeat the audit to continue."
                 )
+            for at, (draw, reply) in enumerate(zip(found, reused, strict=False)):
+                found[at] = structs.replace(draw, evidence=reply.trace.evidence, usd=reply.cost.usd)
             draws += found + found[-1:] * (len(chain) - len(found))
         return draws, outputs
 
@@ -255,24 +274,3 @@ def _sandbox(compiled: CompiledPipeline, steps: list[Step]) -> Sandbox:
     plan = plan_of_pipeline(pipeline, compiled.verifier, settings)
     changed = replace(compiled, pipeline=pipeline, plan=plan, definition=b"")
     return Sandbox(_Rejecting(*(getattr(changed, field.name) for field in fields(changed))))
-
-
-def _check_step(step: Step, version: StepVersion) -> None:
-    subject = f"To be certified, step {step.name!r} must"
-    if callable(step.needs_approval):
-        raise InvalidConfig(
-            f"{subject} not have a needs_approval function. Use a verifier that abstains instead."
-        )
-    if step.version or not version.code:
-        return
-    if not version.has_source:
-        raise InvalidConfig(
-            f"{subject} have a version, because its code is not in a file. Set Step(version=), and "
-            "change it whenever the code or the data that it reads changes."
-        )
-    _log.warning(
-        "Step %r declares no version, so any edit of its module or of the modules that it imports "
-        "will end its error bound, even adding calibration= there. To avoid that, set "
-        "Step(version=) and draw a new sample before you label.",
-        step.name,
-    )

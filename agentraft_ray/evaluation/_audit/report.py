@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.terminal import table_text
+from agentraft_ray.evaluation._audit.estimate import ErrorBreakdown
 from agentraft_ray.pipeline import ErrorBound
 
 __all__ = ["BoundReport", "PolicyResult"]
@@ -24,7 +26,7 @@ class PolicyResult:
         wrong: The wrong share of the shipped results.
         review: The share of rows that did not ship.
         cost: The mean cost of a row's samples and verdicts, in calls of the strongest model.
-        is_certified: Whether the policy passed its test.
+        certified_after: The number of labels after which the policy passed its test, or None.
     """
 
     name: str
@@ -33,17 +35,22 @@ class PolicyResult:
     wrong: Proportion
     review: Proportion
     cost: float
-    is_certified: bool = False
+    certified_after: int | None = None
+
+    @property
+    def is_certified(self) -> bool:
+        """Whether the policy passed its test."""
+        return self.certified_after is not None
 
     def __str__(self) -> str:
-        text = ", else ".join(" + ".join(stage) for stage in self.stages)
+        text = ", else ".join(" + ".join(stage) for stage in self.stages) or "the step"
         text += "" if self.threshold is None else f"; score at most {self.threshold:g}"
         return f"{text} ({self.name})" if self.name else text
 
 
 @dataclass(frozen=True)
 class BoundReport:
-    """The result of `VoteAudit.calibrate`. Print it for a table of all policies.
+    """The result of `Audit.calibrate`. Print it for a table of all policies.
 
     Attributes:
         bound: The bound for `Vote(calibration=)`, or None if no policy is certified.
@@ -51,8 +58,11 @@ class BoundReport:
         policies: All candidates.
         max_error_rate: The limit that was tested.
         tries: The number of this try.
-        risk: The probability that this try certifies a policy above the limit.
+        risk: The probability that this try certifies a policy for any limit that it exceeds.
         is_priced: False if a price is unknown, so that every call costs 1.
+        more_labels: About how many more labels would certify a policy, or a cheaper policy than
+            `selected`. None if that is not expected within 10,000 labels.
+        errors: The errors of the selected policy by field and by class.
     """
 
     bound: ErrorBound | None
@@ -62,6 +72,14 @@ class BoundReport:
     tries: int
     risk: float
     is_priced: bool
+    more_labels: int | None = None
+    errors: ErrorBreakdown | None = None
+
+    @property
+    def missed_classes(self) -> dict[str, Proportion]:
+        """The classes for which the selected policy ships a wrong value in most rows."""
+        classes = self.errors.classes if self.errors else {}
+        return {name: share for name, share in classes.items() if 2 * share.count > share.of}
 
     def _status(self, policy: PolicyResult) -> str:
         return "selected" if policy is self.selected else "certified" * policy.is_certified
@@ -71,22 +89,38 @@ class BoundReport:
             (self._status(item), item.wrong, f"{item.review.rate:.1%}", f"{item.cost:.2f}", item)
             for item in self.policies
         ]
+        lines = [table_text([("", "wrong of shipped", "review", "cost", "policy"), *rows])]
+        if self.policies[0].stages:
+            lines.append(
+                "A call of the strongest model costs 1."
+                if self.is_priced
+                else "Every call costs 1, because prices are missing. Set them with wrap(prices=)."
+            )
+        return "\n".join([*lines, *(self.errors.lines() if self.errors else ()), *self._findings()])
+
+    def _findings(self) -> Iterator[str]:
         limit = f"{100 * self.max_error_rate:g}%"
-        lines = [
-            table_text([("", "wrong of shipped", "review", "cost", "policy"), *rows]),
-            "A call of the strongest model costs 1."
-            if self.is_priced
-            else "Every call costs 1, because prices are missing. Set them with wrap(prices=).",
-            f"Try {self.tries} on this batch has a risk of {100 * self.risk:.2g}%.",
-            f"No policy can be certified for an error rate of {limit}. Draw a larger sample, allow "
-            "more errors, or add a different model."
-            if self.bound is None
-            else f"With {self.bound.confidence:.0%} confidence, at most {limit} of the results "
-            f"that step {self.bound.step!r} ships automatically are wrong under: {self.selected}",
-        ]
-        if self.bound is not None and self.bound.uncovered:
-            lines.append(f"Not compared, and not covered: {'; '.join(self.bound.uncovered)}.")
-        return "\n".join(lines)
+        more = f"About {self.more_labels} more labels would probably certify"
+        yield f"Try {self.tries} on this batch has a risk of {100 * self.risk:.2g}%."
+        if self.bound is None:
+            yield f"No policy can be certified for an error rate of {limit}."
+            yield (
+                f"{more} one. Continue the audit, if necessary with a larger --size."
+                if self.more_labels
+                else "At these rates, more labels will not help. Allow more errors, or "
+                "change the step."
+            )
+            return
+        if self.more_labels:
+            yield f"{more} a cheaper policy."
+        yield (
+            f"With {self.bound.confidence:.0%} confidence, at most {limit} of the results "
+            f"that step {self.bound.step!r} ships automatically are wrong under: {self.selected}"
+        )
+        if self.bound.uncovered:
+            yield f"Not compared, and not covered: {'; '.join(self.bound.uncovered)}."
+        for name, share in self.missed_classes.items():
+            yield f"Warning: this policy misses {name!r} in {share.count} of {share.of} rows."
 
     def plot(self, path: Path | str) -> None:
         """Plot the error rate against the review share and the cost, as an SVG, PNG or PDF file.

@@ -112,7 +112,6 @@ class Sandbox:
             self.compiled,
             pipeline=without_verifiers(self.compiled.pipeline),
             verifier=NoVerifier(),
-            calibrated=None,
         )
 
     async def run(self, task: Task, run_id: str, interceptor: TrialInterceptor) -> SandboxRun:

@@ -1,4 +1,4 @@
-"""Labelling, calibration and training for the ``agentraft verifier`` commands.
+"""The training of verifiers.
 
 Heavy packages are imported on first use.
 """

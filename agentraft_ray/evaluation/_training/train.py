@@ -27,8 +27,7 @@ from agentraft_ray.evaluation._training.dataset import (
 from agentraft_ray.evaluation._training.finetune import Settings, finetune
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase, write_cases
-from agentraft_ray.verifier.calibration._conformal import score_of
-from agentraft_ray.verifier.calibration._measurement import auroc, verify_cases
+from agentraft_ray.verifier.calibration._measurement import auroc, score_of, verify_cases
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
 _MIN_TRAINING_OUTPUTS = 10  # The minimum number of outputs with each label.

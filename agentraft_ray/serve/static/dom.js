@@ -82,10 +82,6 @@ export function money({ usd, usd_at_least: known }) {
   return usd !== null ? text : known ? `at least ${text}` : "unknown price";
 }
 
-export function percent(share) {
-  return share ? `${number(100 * share.rate, 1)}% (${number(100 * share.low, 1)} to ${number(100 * share.high, 1)})` : "";
-}
-
 // A reason for waiting has the form `kind:detail`.
 export function reason(text) {
   return text.replace(/^drained$/, "a coordinator to resume it").replace(/^answer:/, "an answer in ").replace(/^approval:/, "approval of ").replace(/^(rejected|disagreement):/, "review of ").replace(/^(breaker|verifier|poisoned|rewound):/, "$1: ");

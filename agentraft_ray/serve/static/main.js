@@ -4,7 +4,7 @@
 import { findToken, get, Problem, session } from "./api.js";
 import { auditPage } from "./audit.js";
 import { batchesPage, batchPage } from "./batches.js";
-import { breakersPage, verifiersPage } from "./boards.js";
+import { breakersPage } from "./boards.js";
 import { ask, field, h, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
 import { keepBadgeCurrent, REVIEW_KEYS, reviewPage } from "./review.js";
@@ -33,7 +33,6 @@ async function show() {
     else if (page === "batches") await batchesPage(main, signal);
     else if (page === "batch") await batchPage(main, signal, decodeURIComponent(id));
     else if (page === "audit") await auditPage(main, signal, decodeURIComponent(id));
-    else if (page === "verifiers") await verifiersPage(main, signal);
     else if (page === "breakers") await breakersPage(main, signal);
     else if (page === "review") await reviewPage(main, signal, Object.fromEntries(new URLSearchParams(query)));
     else await runsPage(main, signal);
@@ -86,7 +85,7 @@ document.getElementById("theme").addEventListener("click", () => {
   theme(isDark ? "light" : "dark");
 });
 
-const KEYS = [["/", "search"], ["j k ↑ ↓", "move in the list"], ["Enter", "open"], ["g", "all runs"], ["t", "batches"], ["v", "verifiers"], ["b", "breakers"], ["r", "review"], ["?", "this"]];
+const KEYS = [["/", "search"], ["j k ↑ ↓", "move in the list"], ["Enter", "open"], ["g", "all runs"], ["t", "batches"], ["b", "breakers"], ["r", "review"], ["?", "this"]];
 
 function showKeys() {
   const keys = location.hash.startsWith("#/review") ? [...REVIEW_KEYS, ...KEYS.filter(([key]) => "/gtvb?".includes(key))] : KEYS;
@@ -100,7 +99,6 @@ document.addEventListener("keydown", (event) => {
     "/": () => document.getElementById("search")?.focus(),
     g: () => { location.hash = "#/"; },
     t: () => { location.hash = "#/batches"; },
-    v: () => { location.hash = "#/verifiers"; },
     b: () => { location.hash = "#/breakers"; },
     r: () => { location.hash = "#/review"; },
     "?": showKeys,

@@ -1,18 +1,12 @@
-"""Labelled cases, which are outputs known to be correct or wrong, and their JSONL files.
-
-`agentraft verifier cases --collect` writes this format, reviewers correct its labels, and
-verifiers are measured and trained on it.
-"""
+"""Labelled cases, which are outputs known to be correct or wrong, and their JSONL files."""
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import stat
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -21,27 +15,34 @@ from agentraft_ray._util.private_files import open_private
 from agentraft_ray._values.content import strict_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.pipeline import Criticality, Step, StepContext, Task
+from agentraft_ray.pipeline import Criticality, Step, StepContext, Task, Vote
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 
 __all__ = [
     "AUDIT",
-    "MANUAL",
     "LabelledCase",
-    "is_in_doubt",
-    "label_named",
+    "placeholder_step",
     "read_cases",
-    "save_cases",
-    "save_label",
-    "save_reviewed",
     "with_attributes",
-    "with_labels_of",
     "write_cases",
 ]
 
-_TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin", "doubt")
-_KEYS = {"output", "label", "attempt", "inputs", "history", "calls", "may_be_empty", *_TEXTS}
+AUDIT = "audit"
+"""The origin of a label from an audit or a known answer."""
+
+_TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin")
+_KEYS = {
+    "output",
+    "label",
+    "attempt",
+    "inputs",
+    "history",
+    "calls",
+    "may_be_empty",
+    "is_typed",
+    *_TEXTS,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +53,11 @@ class LabelledCase:
         request: The output and its context.
         expected: NONE for a correct output, or else the type of its error.
         group: Cases with the same group, such as several outputs for one request, count as one
-            example in thresholds and intervals. "" puts the case in its own group.
+            example in intervals. "" puts the case in its own group.
         pipeline: The name of the step's pipeline.
         origin: The source of the label:
-            ``person`` or ``audit`` for a reviewer, or a value such as ``log:committed`` or
+            ``audit`` for an audit, or a value such as ``log:committed`` or
             ``log:rejected`` for a run's log.
-        doubt: The reason why a reviewer should check the label, if any.
     """
 
     request: VerifyInput
@@ -65,7 +65,6 @@ class LabelledCase:
     group: str = ""
     pipeline: str = ""
     origin: str = ""
-    doubt: str = ""
 
     @property
     def is_right(self) -> bool:
@@ -76,11 +75,6 @@ class LabelledCase:
     def is_reviewed(self) -> bool:
         """Whether the label comes from a human, not only from the verdict in a log."""
         return self.origin not in ("log:committed", "log:rejected", "log:rolled-back")
-
-    @property
-    def output_key(self) -> tuple[str, str, int]:
-        """The run ID, step name and attempt that produced the output."""
-        return self.request.task.id, self.request.step.name, self.request.attempt
 
     @classmethod
     def of(
@@ -100,8 +94,8 @@ class LabelledCase:
         attempt: int = 0,
         pipeline: str = "",
         origin: str = "",
-        doubt: str = "",
         may_be_empty: bool = False,
+        is_typed: bool = False,
     ) -> LabelledCase:
         """Create a case from an output and its label.
 
@@ -120,24 +114,21 @@ class LabelledCase:
             attempt: The number of the attempt, starting at 0.
             pipeline: The pipeline's name.
             origin: The source of the label.
-            doubt: The reason why a reviewer should check the label.
             may_be_empty: Whether the step allows an empty output.
+            is_typed: See `Step.is_typed`.
 
         Raises:
             ValueError: The label or criticality is unknown.
         """
-        placeholder_step = Step(
-            step, _never_run, step_goal, Criticality(criticality), may_be_empty=may_be_empty
-        )
         request = VerifyInput(
             Task(goal, dict(inputs or {}), run),
-            placeholder_step,
+            placeholder_step(step, step_goal, criticality, may_be_empty, is_typed),
             output,
             list(history or []),
             attempt,
             calls=tuple(calls),
         )
-        return cls(request, label_named(label), group, pipeline, origin, doubt)
+        return cls(request, label_named(label), group, pipeline, origin)
 
     @classmethod
     def from_dict(cls, value: Any) -> LabelledCase:
@@ -160,6 +151,7 @@ class LabelledCase:
             "inputs": dict,
             "attempt": int,
             "may_be_empty": bool,
+            "is_typed": bool,
             **dict.fromkeys(_TEXTS, str),
         }
         rest = {key: found for key, found in value.items() if key in kinds and found is not None}
@@ -181,7 +173,6 @@ class LabelledCase:
         found: dict[str, Any] = {
             "label": self.expected.value,
             "origin": self.origin,
-            "doubt": self.doubt,
             "run": request.task.id,
             "pipeline": self.pipeline,
             "step": request.step.name,
@@ -194,6 +185,7 @@ class LabelledCase:
             "calls": [call.to_dict() for call in request.calls],
             "criticality": request.step.criticality.value,
             "may_be_empty": request.step.may_be_empty,
+            "is_typed": request.step.is_typed,
             "group": self.group,
         }
         return {
@@ -291,105 +283,15 @@ def with_attributes(value: Any) -> Any:
     return type(value)(map(with_attributes, value)) if type(value) in (list, tuple) else value
 
 
-def _never_run(_: StepContext) -> None:
-    raise AssertionError("The step of a labelled case is a placeholder and must not be run.")
-
-
-PERSON, AUDIT = "person", "audit"
-MANUAL = (PERSON, AUDIT)
-"""The origins of labels set by reviewers. They take precedence over labels from a log."""
-
-
-def _identity(case: LabelledCase) -> tuple[object, ...]:
-    """Return a key that also distinguishes an edit from its original, which shares its attempt."""
-    return *case.output_key, json.dumps(
-        json_value(_with_numbers(case.request.output)), sort_keys=True
+def placeholder_step(
+    name: str, goal: str | None, criticality: Criticality | str, may_be_empty: bool, is_typed: bool
+) -> Step:
+    """Return a step that has the settings which verifiers read, and no code."""
+    vote = Vote(margin=1) if is_typed else None  # A vote with a declared output type is typed.
+    return Step(
+        name, _never_run, goal, Criticality(criticality), may_be_empty=may_be_empty, vote=vote
     )
 
 
-def is_in_doubt(case: LabelledCase) -> bool:
-    """Return whether a case is flagged for review and has not been reviewed yet."""
-    return bool(case.doubt) and case.origin not in MANUAL
-
-
-def save_label(
-    path: Path, run: str, step: str, label: ErrorType, attempt: int | None = None
-) -> None:
-    """Record a reviewer's label for a step's output in a file of cases.
-
-    The label applies to the final output of `attempt`, by default of the last attempt. Concurrent
-    writers are safe.
-
-    Raises:
-        InvalidConfig: The file has no such output.
-        OSError: The file cannot be read or written.
-    """
-    with _locked(path):
-        write_cases(path, _with_label(read_cases(path), run, step, label, attempt))
-
-
-def save_reviewed(path: Path, case: LabelledCase, label: ErrorType) -> None:
-    """Record a reviewer's label for exactly this case. Concurrent writers are safe."""
-    reviewed = replace(case, expected=label, origin=PERSON)
-    with _locked(path):
-        write_cases(path, with_labels_of(read_cases(path), [reviewed]))
-
-
-def save_cases(path: Path, cases: Iterable[LabelledCase]) -> int:
-    """Write cases to a file, keeping its reviewer labels. Return the number of cases."""
-    if not path.exists():
-        return write_cases(path, cases)
-    with _locked(path):
-        return write_cases(path, with_labels_of(cases, read_cases(path)))
-
-
-@contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    """Lock the file against other writers, retrying if one of them replaces the file."""
-    while True:
-        with path.open("r+b") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
-            if os.path.samestat(os.fstat(file.fileno()), path.stat()):
-                yield
-                return
-
-
-def _with_label(
-    cases: Sequence[LabelledCase], run: str, step: str, label: ErrorType, attempt: int | None = None
-) -> list[LabelledCase]:
-    positions = [
-        position for position, case in enumerate(cases) if case.output_key[:2] == (run, step)
-    ]
-    if not positions:
-        raise InvalidConfig(
-            f"The file has no case for step {step!r} of run {run!r}. List its cases with "
-            "`agentraft verifier cases FILE`."
-        )
-    attempts = {cases[position].request.attempt: position for position in positions}
-    wanted = max(attempts) if attempt is None else attempt
-    if wanted not in attempts:
-        known = ", ".join(map(str, sorted(attempts)))
-        raise InvalidConfig(
-            f"The file has no output for attempt {wanted} of step {step!r} in run {run!r}. "
-            f"Available attempts: {known}."
-        )
-    found = list(cases)
-    found[attempts[wanted]] = replace(cases[attempts[wanted]], expected=label, origin=PERSON)
-    return found
-
-
-def with_labels_of(
-    cases: Iterable[LabelledCase], earlier: Iterable[LabelledCase]
-) -> list[LabelledCase]:
-    """Return `cases` with the reviewer labels from `earlier` applied.
-
-    Reviewed cases that are missing from `cases` are appended.
-    """
-    reviewed = {_identity(case): case for case in earlier if case.origin in MANUAL}
-    found = []
-    for case in cases:
-        known = reviewed.pop(_identity(case), None)
-        found.append(
-            case if known is None else replace(case, expected=known.expected, origin=known.origin)
-        )
-    return [*found, *reviewed.values()]
+def _never_run(_: StepContext) -> dict[str, Any]:
+    raise AssertionError("The step of a labelled case is a placeholder and must not be run.")

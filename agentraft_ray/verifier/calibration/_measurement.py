@@ -10,11 +10,28 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerificationResult
+from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["auroc", "verifier_at", "verify_cases"]
+__all__ = ["MAX_SCORE", "auroc", "score_of", "verifier_at", "verify_cases"]
+
+MAX_SCORE = 1.0
+
+
+def score_of(verdict: VerificationResult) -> float:
+    """Convert a verdict to a score from 0 to 1. Higher means more likely to be wrong.
+
+    The score is `MAX_SCORE` for an objective rejection (`is_fact`), a verifier fault, or an
+    abstention that has no confidence.
+    """
+    if verdict.is_fact or verdict.kind is VerdictKind.FAULT:
+        return MAX_SCORE
+    if verdict.score is not None:
+        return verdict.score
+    if verdict.kind is VerdictKind.ABSTAIN:
+        return verdict.confidence or MAX_SCORE
+    return 1.0 - verdict.confidence if verdict.passed else verdict.confidence
 
 
 def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
@@ -68,12 +85,12 @@ def verifier_at(path: str) -> Verifier:
     try:
         found = pkgutil.resolve_name(path)
     except (ValueError, ImportError, AttributeError) as problem:
-        raise InvalidConfig(f"--verifier {path}: {problem}") from problem
+        raise InvalidConfig(f"The verifier {path}: {problem}") from problem
     if not isinstance(found, Verifier) and callable(found):
         found = found()
     if not isinstance(found, Verifier):
         raise InvalidConfig(
-            f"--verifier {path} must be a Verifier or a function that returns one, got "
+            f"The verifier {path} must be a Verifier or a function that returns one, got "
             f"{type(found).__name__}."
         )
     return found

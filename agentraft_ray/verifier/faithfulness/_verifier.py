@@ -28,7 +28,6 @@ from agentraft_ray.verifier._files import binary_files, unless_unread
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier._trace_sources import SUSPECT_SENTENCE
 from agentraft_ray.verifier.base import (
-    CalibrationSummary,
     VerifyInput,
     is_empty,
     nonblocking,
@@ -156,11 +155,6 @@ class FaithfulnessVerifier(ThresholdVerifier):
     def uses_model(self, criticality: Criticality) -> bool:
         """Return whether steps of this criticality need more than fixed rules."""
         return self._model is not None
-
-    def calibrations(self, criticality: Criticality) -> tuple[CalibrationSummary | None, ...]:
-        """Return ``(None,)``, which marks this verifier as uncalibrated."""
-        # Even without a model, the first stage is statistical and needs a calibration.
-        return (None,)
 
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""

@@ -12,11 +12,11 @@ import click
 
 from agentraft_ray._util.intervals import clustered_rate
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.chats import BadLine, Chat, read_chats
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import heading, paragraph, progress_on, table
+from benchmarks.verifiers.actions.chats import BadLine, Chat, read_chats
 from benchmarks.verifiers.actions.replay import Outcome, Write, replay
 from examples.airline_guard import guard as airline_guard
 

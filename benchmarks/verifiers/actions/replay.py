@@ -28,11 +28,11 @@ from agentraft_ray._worker.journal.recording import TraceSpec
 from agentraft_ray.agents._agent_run import AgentRun, AgentToolCall, ToolFailed
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.errors import AgentRaftError, EffectNotPerformed
-from agentraft_ray.evaluation._training.chats import Chat
 from agentraft_ray.guard import RuleVerdict
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier, CompletionVerifier, GroundingVerifier
 from agentraft_ray.verifier._trace_sources import messages_of
+from benchmarks.verifiers.actions.chats import Chat
 
 __all__ = ["Outcome", "Write", "corrupted", "replay"]
 

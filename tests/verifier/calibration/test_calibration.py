@@ -36,7 +36,7 @@ from agentraft_ray.verifier import (
     read_cases,
 )
 from agentraft_ray.verifier.calibration._cases import write_cases
-from agentraft_ray.verifier.calibration._conformal import (
+from agentraft_ray.verifier.calibration._measurement import (
     MAX_SCORE,
     conformal_threshold,
     min_examples,

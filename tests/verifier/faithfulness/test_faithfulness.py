@@ -20,7 +20,7 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier, FaithfulnessVerifier, TieredVerifier
 from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier._trace_sources import without_hints
-from agentraft_ray.verifier.calibration._conformal import score_of
+from agentraft_ray.verifier.calibration._measurement import score_of
 
 REPORT = (
     "The council approved the new bridge on Monday. It will cost 40 million euros. The ferry will "

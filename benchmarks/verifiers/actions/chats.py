@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import gzip
 import json
-import zlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray._values.content import structured
-from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["BadLine", "Chat", "numbered_lines", "read_chats", "trace_of_chat"]
+__all__ = ["BadLine", "Chat", "read_chats", "trace_of_chat"]
 
 _PROMPT_ROLES = {"system": "system", "developer": "system", "user": "user"}
-_GZIP_MAGIC = b"\x1f\x8b"
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,20 +54,6 @@ def read_chats(path: Path, effects: Collection[str] = ()) -> Iterator[Chat | Bad
     """
     for number, line in numbered_lines(path):
         yield _chat(number, line, effects)
-
-
-def numbered_lines(path: Path) -> Iterator[tuple[int, bytes]]:
-    """Yield the lines of a plain or gzip file that are not blank, with their numbers.
-
-    Raises:
-        InvalidConfig: The compressed data is damaged.
-    """
-    with path.open("rb") as raw:
-        lines = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(_GZIP_MAGIC) else raw
-        try:
-            yield from ((number, line) for number, line in enumerate(lines, 1) if line.strip())
-        except (EOFError, zlib.error, gzip.BadGzipFile) as error:
-            raise InvalidConfig(f"{path} is not a valid, complete gzip file: {error}.") from None
 
 
 def _chat(number: int, line: bytes, effects: Collection[str]) -> Chat | BadLine:

@@ -1,0 +1,159 @@
+"""The error rate of a batch's results, in total, by field and by class."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from agentraft_ray._util.intervals import Estimate, Proportion
+from agentraft_ray._util.terminal import table_text
+from agentraft_ray.errors import VerifierUnavailable
+from agentraft_ray.evaluation._audit.sample import Grades
+from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.calibration import LabelledCase
+from agentraft_ray.verifier.calibration._measurement import verify_cases
+
+__all__ = ["AuditEstimate", "ErrorBreakdown", "ShadowResult", "breakdown_of", "measure_shadow"]
+
+_MAX_LINES = 10
+
+
+@dataclass(frozen=True)
+class ErrorBreakdown:
+    """The errors among the rows whose correct value is known, worst first.
+
+    Attributes:
+        fields: The share of the shipped rows in which a field is wrong, for each field with errors.
+        classes: The share of an expected class that shipped with another value. A class is a value
+            of the output or of a field, such as ``kind = fraud``, whose values repeat.
+    """
+
+    fields: dict[str, Proportion]
+    classes: dict[str, Proportion]
+
+    def lines(self) -> Iterator[str]:
+        """Yield a table of the worst fields, and a table of the worst classes."""
+        for title, shares in (("field", self.fields), ("expected class", self.classes)):
+            if rows := [(name, share) for name, share in shares.items() if share.count]:
+                yield table_text([(title, "wrong"), *rows[:_MAX_LINES]])
+
+
+def breakdown_of(rows: Sequence[tuple[Grades, bytes | None]]) -> ErrorBreakdown:
+    """Count the errors, given each row's grades and the digest of its shipped output or None."""
+    fields, sizes, misses = Counter[str](), Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+    for grades, output in rows:
+        wrong = grades.wrong.get(output or b"", [])
+        fields.update(filter(None, wrong))
+        sizes.update(grades.classes.items())
+        # An error that is not attributed to a field counts for all fields.
+        misses.update(item for item in grades.classes.items() if item[0] in wrong or wrong == [""])
+    shipped = sum(grades.has_value and output is not None for grades, output in rows)
+    distinct = Counter(name for name, _ in sizes)
+    filled = Counter(name for name, _ in sizes.elements())
+    classes = {
+        f"{name} = {value}" if name else value: Proportion(misses[name, value], size)
+        for (name, value), size in sizes.items()
+        if 2 * distinct[name] <= filled[name]
+    }
+    shares = {name: Proportion(count, shipped) for name, count in fields.items()}
+    return ErrorBreakdown(_worst_first(shares), _worst_first(classes))
+
+
+def _worst_first(shares: Mapping[str, Proportion]) -> dict[str, Proportion]:
+    """Sort by the lower confidence bound, so that 9 errors of 10 precede 1 of 1."""
+    return dict(sorted(shares.items(), key=lambda item: (item[1].count and -item[1].low, item[0])))
+
+
+@dataclass(frozen=True)
+class ShadowResult:
+    """The verdicts of another verifier on the labelled results of a batch.
+
+    Attributes:
+        verifier: The name of the verifier.
+        wrong_stopped: The share of the wrong results that it does not pass.
+        right_stopped: The share of the right results that it does not pass.
+    """
+
+    verifier: str
+    wrong_stopped: Proportion
+    right_stopped: Proportion
+
+    def __str__(self) -> str:
+        return (
+            f"{self.verifier} would stop {self.wrong_stopped} of the wrong results, and "
+            f"{self.right_stopped} of the right results."
+        )
+
+
+async def measure_shadow(verifier: Verifier, cases: Sequence[LabelledCase]) -> ShadowResult:
+    """Run a verifier on labelled results. Raises VerifierUnavailable after a fault."""
+    stopped: dict[bool, list[bool]] = {False: [], True: []}
+    for case, verdict in zip(cases, await verify_cases(verifier, cases), strict=True):
+        if verdict.kind is VerdictKind.FAULT:
+            raise VerifierUnavailable(f"{verifier.name} gave no verdict: {verdict.reasoning}")
+        stopped[case.is_right].append(not verdict.passed)
+    return ShadowResult(
+        verifier.name, *(Proportion(sum(one), len(one)) for one in stopped.values())
+    )
+
+
+@dataclass(frozen=True, kw_only=True)
+class AuditEstimate:
+    """The errors of a batch's results when they were drawn. Print it for a report.
+
+    Attributes:
+        rate: The wrong share of the results, with its 95 % interval.
+        size: The number of sampled rows.
+        labels: The number of labelled results that count.
+        wrong: The number of these results that are wrong.
+        unlabelled: The number of sampled rows that need a label.
+        waiting: The number of labels that do not count yet, because an earlier row has no label.
+        errors: The errors by field and by class.
+        without_value: The number of wrong results that `errors` omits for lack of a correct value.
+        without_key: The number of known answers that were compared without the pipeline.
+        can_grow: Whether the batch has further rows to sample.
+        is_outdated: Whether rows have been added or have run since the sample was drawn.
+        shadow: The measurement of the verifier that was passed to `Audit.estimate`.
+    """
+
+    rate: Estimate
+    size: int
+    labels: int
+    wrong: int
+    unlabelled: int
+    waiting: int
+    errors: ErrorBreakdown
+    without_value: int
+    without_key: int
+    can_grow: bool
+    is_outdated: bool
+    shadow: ShadowResult | None = None
+
+    def summary(self) -> Iterator[str]:
+        """Yield the sentences of the report, without its tables."""
+        if self.labels:
+            yield f"{self.rate} of the results {'were' if self.is_outdated else 'are'} wrong."
+            yield f"This 95 % interval is based on {self.labels:,} labels ({self.wrong:,} wrong)."
+        else:
+            yield "No estimate yet: no result has a label."
+        if self.labels and (self.unlabelled or self.can_grow):
+            yield f"About {(3 if self.wrong else 1) * self.labels:,} more labels would halve it."
+        yield f"Rows left to label: {self.unlabelled:,} of {self.size:,}."
+        if self.waiting:
+            yield f"{self.waiting:,} labels do not count until the rows before them are labelled."
+        if self.without_value and (self.errors.fields or self.errors.classes):
+            yield f"Fields and classes omit {self.without_value:,} errors without a correct value."
+        if self.without_key:
+            yield (
+                f"{self.without_key:,} known answers were compared without the pipeline's key and "
+                "output type. To use them, pass --pipeline, or the coordinator to Audit."
+            )
+        if self.is_outdated:
+            yield "Rows have changed since the sample was drawn. Draw it again to measure them."
+        if self.shadow:
+            yield str(self.shadow)
+
+    def __str__(self) -> str:
+        return "\n".join([*self.summary(), *self.errors.lines()])

@@ -1,0 +1,154 @@
+"""Compares all outputs of a row with its one label or known answer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum
+from typing import Any
+
+from agentraft_ray._util.calibration_files import version_of
+from agentraft_ray._values.agreement import BLANK, Comparer, Node
+from agentraft_ray._values.alignment import align
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.comparison import comparison_digest
+from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.disputes import path_text
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
+from agentraft_ray.batch._answers import Compare, matches_answer, readings_of
+from agentraft_ray.checkpoint._batches.table import Entry
+from agentraft_ray.checkpoint._log.outputs import PastType, task_copy
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.evaluation._audit.sample import Grades, Row
+from agentraft_ray.pipeline import Task
+
+__all__ = ["RowGrader"]
+
+_MAX_CLASS_CHARS = 80
+_UNKNOWN_STEP = StepFunction(repr, OutputType.of_annotation(Any), is_async=False, key=None)
+
+
+@dataclass(frozen=True)
+class RowGrader:
+    """A grader of rows. Without the pipeline, it compares plain data as a vote without a key."""
+
+    logs: RunLogs
+    compiled: CompiledPipeline | None = None
+    compare: Compare | None = None
+
+    async def grade(self, row: Row, entry: Entry) -> None:
+        """Update the grades of a row, unless they are current."""
+        known = row.known = entry.answer if entry.content == row.content else row.known
+        added = row.answer[1] if row.answer and row.answer[0] == row.content else None
+        answer = (added or known) if row.is_last_step else None
+        basis = version_of((row.judgment, row.value, answer, sorted(row.outputs)))
+        step = self._step(row.step)
+        is_improvable = step is not _UNKNOWN_STEP and row.grades and not row.grades.is_final
+        if not row.shown or (basis == row.graded and not is_improvable and not self.compare):
+            return
+        row.graded = basis
+        if row.judgment in ("wrong", "unsure"):
+            row.grades = Grades({output: [""] for output in row.outputs})
+        elif label := row.outputs[row.shown] if row.judgment else row.value:
+            row.grades = await (await self._comparison(row, step, label)).with_label()
+        elif answer is None:
+            row.grades = None
+        else:
+            comparison = await self._comparison(row, step, answer)
+            # The batch has graded its result with the pipeline's key.
+            is_graded = answer == known and entry.output == row.outputs[row.shown]
+            grade = entry.grades[1] if entry.grades and is_graded and not self.compiled else ""
+            row.grades = await comparison.with_answer(self.compare, grade)
+
+    def _step(self, name: str) -> StepFunction:
+        if self.compiled is None or (at := self.compiled.plan.index_of(name)) is None:
+            return _UNKNOWN_STEP
+        return self.compiled.functions[at % self.compiled.plan.width]
+
+    async def _comparison(self, row: Row, step: StepFunction, correct: bytes) -> _Comparison:
+        # Only a key reads the task.
+        task = task_copy((await self.logs.first_record(row.run_id)).task) if step.key else Task("")
+        decode = PastType(step.output_type).decode
+        outputs = {digest: decode(data) for digest, data in row.outputs.items()}
+        value = outputs[row.shown] if row.judgment else decode_output(correct)
+        return _Comparison(step, task, outputs, row.shown, value)
+
+
+@dataclass(frozen=True)
+class _Comparison:
+    """The outputs of a row by digest, and its correct value."""
+
+    step: StepFunction
+    task: Task
+    outputs: dict[bytes, Any]
+    shown: bytes
+    correct: Any
+
+    async def with_label(self) -> Grades:
+        forms = {*map(comparison_digest, self._forms())}
+        equal = {at for at, output in self.outputs.items() if comparison_digest(output) in forms}
+        agreeing = {at for at, matches in (await self._matches(None)).items() if matches}
+        # The labeller has changed something that the key ignores, so the key cannot judge this row.
+        right = equal if self.shown in agreeing - equal else equal | agreeing
+        return self._grades(right, is_certain=len(self.outputs) == 1)
+
+    async def with_answer(self, compare: Compare | None, grade: str) -> Grades | None:
+        matches = await self._matches(compare)
+        if grade:
+            matches[self.shown] = {"right": True, "wrong": False}.get(grade)
+        if matches[self.shown] is None:
+            return None
+        right = {at for at in matches if matches[at]}
+        return self._grades(right, is_certain=bool(grade) and len(self.outputs) == 1)
+
+    async def _matches(self, compare: Compare | None) -> dict[bytes, bool | None]:
+        return {
+            at: await matches_answer(output, self.correct, self.step, self.task, compare)
+            for at, output in self.outputs.items()
+        }
+
+    def _forms(self) -> list[Any]:
+        typed, plain = readings_of(self.correct, self.outputs[self.shown], self.step)
+        return typed + plain
+
+    def _grades(self, right: set[bytes], *, is_certain: bool) -> Grades:
+        expected = self._forms()[0]
+        wrong = {
+            at: sorted({"", *self._wrong_fields(output, expected)})
+            for at, output in self.outputs.items()
+            if at not in right
+        }
+        is_final = is_certain or self.step is not _UNKNOWN_STEP
+        return Grades(wrong, dict(_classes(expected, ())), has_value=True, is_final=is_final)
+
+    def _wrong_fields(self, output: Any, expected: Any) -> list[str]:
+        node, key = Comparer(self.task, is_typed=False).of_output, self.step.key
+        try:
+            return list(_differences(node(output, key), node(expected, key), ()))
+        except Exception:  # noqa: BLE001 - as in a vote, a value that a key fails on is unusable
+            return []
+
+
+def _differences(found: Node, expected: Node, column: tuple[Any, ...]) -> Iterator[str]:
+    """Yield the fields that differ, without the indexes of lists."""
+    if found.key == expected.key:
+        return
+    if found.fields is not None and expected.fields is not None:
+        for name in found.fields | expected.fields:
+            parts = found.fields.get(name, BLANK), expected.fields.get(name, BLANK)
+            yield from _differences(*parts, (*column, name))
+    elif found.rows is not None and expected.rows is not None:
+        for row in align([found.rows, expected.rows]):
+            yield from _differences(row.get(0, BLANK), row.get(1, BLANK), column)
+    else:
+        yield path_text(column)
+
+
+def _classes(value: Any, path: tuple[Any, ...]) -> Iterator[tuple[str, str]]:
+    """Yield the path and text of each short value outside lists."""
+    value = value.value if isinstance(value, Enum) else value
+    if isinstance(value, str | int) and 0 < len(str(value)) <= _MAX_CLASS_CHARS:
+        yield path_text(path), str(value)
+    for name, part in (fields_of(value) or {}).items():
+        yield from _classes(part, (*path, name))

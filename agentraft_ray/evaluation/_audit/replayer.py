@@ -1,0 +1,205 @@
+"""Determines the result of each candidate policy on a sampled row, from its stored replies."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import statistics
+from collections.abc import Sequence
+from contextlib import suppress
+
+from agentraft_ray._values.agreement import FieldKeys
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.versions import StepVersion
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.checkpoint._log.outputs import task_copy
+from agentraft_ray.client._client import Client
+from agentraft_ray.errors import InvalidConfig, RunNotFound
+from agentraft_ray.evaluation._audit.policies import (
+    DECLARED,
+    THRESHOLDS,
+    Candidates,
+    Draw,
+    Merge,
+    MergeNeededError,
+    Policy,
+    Replayed,
+    Round,
+    candidates,
+    replay,
+)
+from agentraft_ray.evaluation._audit.recorder import VoteRecorder
+from agentraft_ray.evaluation._audit.sample import Row
+from agentraft_ray.evaluation._audit.step_log import Reply, StepLog, read_step
+from agentraft_ray.pipeline import Step
+from agentraft_ray.pipeline._error_bound import fleet_versions
+
+__all__ = ["Replayer"]
+
+_log = logging.getLogger("agentraft_ray")
+
+
+class Replayer:
+    """The policies of one step. A step without voters is measured from its logs alone.
+
+    Raises:
+        InvalidConfig: The step cannot be certified.
+    """
+
+    def __init__(
+        self, client: Client, table: BatchTable, compiled: CompiledPipeline, name: str | None
+    ) -> None:
+        steps = compiled.pipeline.block
+        voting = [step for step in steps if step.vote and step.vote.voters]
+        found = [step for step in steps if step.name == name] if name else voting or steps[-1:]
+        if len(found) != 1 or compiled.pipeline.repeats > 1:
+            raise InvalidConfig(
+                "An error bound requires one step that is not repeated, got "
+                f"{len(found) * compiled.pipeline.repeats}. Select it with --step."
+            )
+        [self.step] = found
+        self._client, self._table, self._compiled = client, table, compiled
+        self._position = steps.index(self.step)
+        self._recorder = VoteRecorder(compiled, self._position) if self.step in voting else None
+        self.digests = compiled.bound_digests(self.step)
+        _check_step(self.step, compiled.versions[self.step.name])
+
+    def subject(self, thresholds: Sequence[float]) -> dict[str, str]:
+        """Return the digests for `Ledger.measure`."""
+        code = {"code": self._compiled.code} if self.digests["code"] else {}
+        return code | {
+            "version": self._compiled.version,
+            f"thresholds of {self.step.name}": str(thresholds),
+        }
+
+    def thresholds(self, given: Sequence[float] | None) -> list[float]:
+        """Return the validated thresholds, or the defaults for None."""
+        if given is None:
+            verifier = self._compiled.verifier_of(self._position)
+            given = THRESHOLDS if verifier.uses_model(self.step.criticality) else ()
+        if not all(0 <= threshold < 1 for threshold in given):
+            raise InvalidConfig(f"thresholds must be at least 0 and below 1, got {given}.")
+        return sorted({*map(float, given)})
+
+    async def record(self, row: Row, entry: Entry, *, has_answers: bool) -> None:
+        """Set a row's `draws`, or its `results` to an empty list if it cannot certify."""
+        log = await read_step(self._client, row.run_id, self.step.name)
+        if log.earlier is None and (
+            log.index is None or entry.status not in ("failed", "cancelled")
+        ):
+            raise InvalidConfig(
+                f"Row {entry.id!r} must have reached step {self.step.name!r}. Decide, retry or "
+                "cancel the row, and draw a new sample if it has run again."
+            )
+        logs = [*await self._generations(entry, row.run_id), log]
+        is_same_code = entry.code == self._compiled.code or not self.digests["code"]
+        is_unchanged = is_same_code and logs[0].first_version == self._compiled.version
+        if log.earlier is None or (has_answers and not is_unchanged):
+            row.results = []
+            return
+        # Users repeat the rows that look wrong, so only the first replies are a fair sample.
+        replies = [
+            reply
+            for one in logs
+            if is_same_code and _inputs(one) == _inputs(log)
+            for reply in one.replies
+            if reply.version == self._compiled.version
+        ]
+        if self._recorder is not None:
+            stored = {reply.seat: reply for reply in reversed(replies) if reply.seat}
+            task = task_copy(entry.located(log.state.task))
+            row.draws, outputs = await self._recorder.record(task, log.earlier, stored)
+            for data in outputs.values():
+                row.add(data)
+        elif is_same_code and log.last_version == self._compiled.version:
+            row.draws = [_verified(row, [*replies, *log.replies])]
+        else:
+            raise InvalidConfig(
+                f"Row {entry.id!r} must have run with this version and code of the pipeline, "
+                f"because step {self.step.name!r} has no voters to call. Run a new batch."
+            )
+        row.digests = self.digests
+
+    async def _generations(self, entry: Entry, run_id: str) -> list[StepLog]:
+        """Return the logs of a row's generations before a run."""
+        run_ids, logs = (self._table.run_id(entry, at) for at in range(entry.generation)), []
+        for earlier in itertools.takewhile(run_id.__ne__, run_ids):
+            with suppress(RunNotFound):
+                logs.append(await read_step(self._client, earlier, self.step.name))
+        return logs
+
+    def candidates(self, rows: Sequence[Row], thresholds: Sequence[float]) -> Candidates:
+        """Return the policies to test. The recorded rows supply only the voters' prices."""
+        if self._recorder is None:
+            policies = [Policy((), threshold) for threshold in (None, *thresholds)]
+            return Candidates(policies, {DECLARED: policies[0]}, self._uncovered())
+        prices = []
+        for seat in itertools.chain(*self._recorder.seats):
+            draws = [row.draws[seat.number] for row in rows]
+            if all(draw.failure for draw in draws):
+                raise InvalidConfig(
+                    f"The voter {seat.voter!r} failed on every sampled row: {draws[0].failure}. "
+                    "Fix the cause, and draw a new sample with --redraw (again=True)."
+                )
+            known = [draw.usd for draw in draws if draw.key and draw.usd is not None]
+            prices += [statistics.fmean(known)] if known else []
+        found = candidates(self._recorder.seats, thresholds, prices)
+        return found._replace(uncovered=self._uncovered())
+
+    def _uncovered(self) -> tuple[str, ...]:
+        key = self.step.vote and self.step.vote.key
+        return tuple(key.uncompared()) if isinstance(key, FieldKeys) else ()
+
+    async def replay(self, row: Row, entry: Entry, policies: Sequence[Policy]) -> None:
+        """Set the `results` of a recorded row, merging its samples as each policy would."""
+        if self._recorder is None:
+            [draw] = row.draws
+            shipped = (draw.output if policy.passes(draw) else None for policy in policies)
+            row.results = [Replayed(output, is_known=True, calls=1, usd=0) for output in shipped]
+            return
+        margin, log = self._recorder.vote.margin, None
+        merges, verdicts = dict[tuple[Round, ...], Merge](), dict[bytes, Draw]()
+        while row.results is None:
+            try:
+                row.results = [replay(policy, margin, row.draws, merges) for policy in policies]
+            except MergeNeededError as needed:
+                log = log or await read_step(self._client, row.run_id, self.step.name)
+                task = task_copy(entry.located(log.state.task))
+                merges[needed.args] = await self._recorder.merge(
+                    needed.args, task, log.earlier or {}, row.draws, row.outputs, verdicts
+                )
+
+
+def _inputs(log: StepLog) -> object:
+    task = log.state.task
+    return task.goal, task.identity or task.inputs, log.earlier
+
+
+def _verified(row: Row, replies: Sequence[Reply]) -> Draw:
+    """Return the first output that ended the attempts of a step without voters, if it passed."""
+    last = next((reply for reply in replies if reply.verdict), None)
+    if last is None or last.data is None or last.verdict is None or not last.verdict.passed:
+        return Draw()
+    row.fleet = fleet_versions(last.verdict.verifier)
+    return Draw(row.add(last.data), score=1 - last.verdict.confidence)
+
+
+def _check_step(step: Step, version: StepVersion) -> None:
+    subject = f"To be certified, step {step.name!r} must"
+    if callable(step.needs_approval):
+        raise InvalidConfig(
+            f"{subject} not have a needs_approval function. Use a verifier that abstains instead."
+        )
+    if step.version or not version.code:
+        return
+    if not version.has_source:
+        raise InvalidConfig(
+            f"{subject} have a version, because its code is not in a file. Set Step(version=), and "
+            "change it whenever the code or the data that it reads changes."
+        )
+    _log.warning(
+        "Step %r declares no version, so any edit of its module or of the modules that it imports "
+        "will end its error bound, even adding calibration= there. To avoid that, set "
+        "Step(version=) and run the batch again before you label.",
+        step.name,
+    )

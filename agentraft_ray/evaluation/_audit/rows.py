@@ -1,0 +1,142 @@
+"""Reads a row of a batch for an audit: its result, its item to label and its training cases."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.checkpoint._log.outputs import task_copy
+from agentraft_ray.client._client import Client
+from agentraft_ray.errors import ErrorType, InvalidConfig, RunExpired, RunNotFound
+from agentraft_ray.evaluation._audit.grading import RowGrader
+from agentraft_ray.evaluation._audit.sample import Row, Sample
+from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
+from agentraft_ray.verifier._prompt import compact, request_text
+from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
+
+__all__ = ["AuditItem", "RowReader"]
+
+_MAX_GIVEN_CHARS = 100_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AuditItem:
+    """A row to label. It omits the voters and verdicts, which would influence the labeller.
+
+    Attributes:
+        run_id: The row's run.
+        row_id: The id of the row.
+        inputs: The inputs of the row, or an empty dict if its log has expired.
+        given: The goal, the inputs, the earlier outputs and the tool results, as text.
+        effects: One line for each effect of the run.
+        output: The row's result as plain data, or a model's output if it has no result.
+    """
+
+    run_id: str
+    row_id: str | None
+    inputs: dict[str, Any]
+    given: str
+    effects: tuple[str, ...]
+    output: Any
+
+
+@dataclass(frozen=True)
+class RowReader:
+    """A reader of the rows of one batch."""
+
+    client: Client
+    table: BatchTable
+
+    async def _log(self, row: Row) -> StepLog | None:
+        with suppress(RunExpired, RunNotFound):
+            return await read_step(self.client, row.run_id, row.step)
+        return None
+
+    async def check_step(self, name: str, position: int) -> None:
+        """Raise InvalidConfig if the pipeline of a row lacks a step."""
+        [entry] = await self.table.entries([position])
+        if (await self.client.logs.fold(self.table.run_id(entry))).plan.index_of(name) is None:
+            raise InvalidConfig(f"step must be a step of batch {self.table.name!r}, got {name!r}.")
+
+    async def drawn(self, entry: Entry, sample: Sample, old: Row | None) -> Row:
+        """Return a row as it is now, with the label and samples of `old` that still apply."""
+        result = entry.result
+        run_id = self.table.run_id(entry, result.generation if result else None)
+        row = Row(entry.position, entry.content, sample.id, run_id, sample.step)
+        output, replies = result.output if result else None, []
+        if (log := await self._log(row)) is not None:
+            plan, replies = log.state.plan, log.replies
+            row.step = row.step or plan.name(plan.size - 1)
+            row.is_last_step = log.index == plan.size - 1
+            output = (output if row.is_last_step else None) or log.committed
+        elif sample.step:  # The table holds only the output of the last step.
+            output = None
+        row.is_result = output is not None
+        if shown := output or next((one.data for one in reversed(replies) if one.data), None):
+            row.add(shown)
+        if entry.effects and row.is_last_step:
+            actions = [effect.action(run_id) for effect in entry.effects]
+            row.effects = tuple(
+                f"{action.name} {compact(dict(action.arguments))}: {action.status}"
+                for action in ((await self.client.result(run_id)).effects if log else actions)
+            )
+        if old is not None:
+            _inherit(row, old)
+        return row
+
+    async def item(self, row: Row) -> AuditItem:
+        """Return the item of a row that has an output."""
+        [entry], data = await self.table.entries([row.position]), row.outputs[row.shown]
+        log = await self._log(row)
+        return AuditItem(
+            run_id=row.run_id,
+            row_id=entry.id,
+            inputs=task_copy(entry.located(log.state.task)).inputs if log else {},
+            given=request_text(log.request(data), _MAX_GIVEN_CHARS)
+            if log
+            else f"The run has expired. The id of its row is {entry.id}.",
+            effects=row.effects,
+            output=decode_output(data),
+        )
+
+    async def cases(
+        self, row: Row, entry: Entry, grader: RowGrader, *, only_shown: bool = False
+    ) -> list[LabelledCase]:
+        """Return the models' distinct outputs for a row, as far as its label decides them."""
+        if row.judgment == "unsure" or (log := await self._log(row)) is None:
+            return []
+        own = dict.fromkeys(reply.data for reply in log.replies if reply.data)
+        # A judgment says nothing about other outputs, unless it confirms a value of a vote.
+        is_value = row.judgment == "right" and any(reply.seat for reply in log.replies)
+        only_shown |= row.judgment is not None and not is_value
+        outputs = [
+            row.add(data) for data in own if not only_shown or data == row.outputs[row.shown]
+        ]
+        await grader.grade(row, entry)
+        return [
+            # A label does not name the type of an error, so use the type of a reviewer's rejection.
+            LabelledCase(
+                log.request(row.outputs[output]),
+                ErrorType.GOAL_DRIFT if output in row.grades.wrong else ErrorType.NONE,
+                row.content.hex(),
+                log.state.plan.spec.name,
+                AUDIT,
+            )
+            for output in outputs
+            if row.grades is not None
+        ]
+
+
+def _inherit(row: Row, old: Row) -> None:
+    row.answer = old.answer
+    if (row.content, row.step) != (old.content, old.step):
+        return
+    if (row.shown, row.effects) == (old.shown, old.effects):
+        row.judgment, row.value = old.judgment, old.value
+    if row.run_id == old.run_id and not any(draw.failure for draw in old.draws):
+        row.draws, row.digests, row.fleet = old.draws, old.digests, old.fleet
+        for data in old.outputs.values():
+            row.add(data)

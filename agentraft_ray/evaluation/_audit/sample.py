@@ -1,0 +1,234 @@
+"""The stored sample and labels of a batch, which are encrypted, erased and deleted with it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import Literal, TypeVar
+
+import msgspec
+from msgspec import field, msgpack
+
+from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._batches.table import (
+    CHUNK_ROWS,
+    BatchTable,
+    Head,
+    Transaction,
+    audit_field,
+)
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._audit.policies import Candidates, Draw, Replayed
+
+__all__ = ["Grades", "Judgment", "Ledger", "Row", "Sample", "SampleStore"]
+
+T = TypeVar("T")
+Judgment = Literal["right", "wrong", "unsure"]
+
+_FIELD = "audit.sample"
+
+
+class _Positions(msgspec.Struct):
+    """A set of rows: the `listed` positions, and all positions below `end`."""
+
+    listed: set[int] = set()
+    end: int = 0
+
+    def __contains__(self, position: int) -> bool:
+        return position < self.end or position in self.listed
+
+
+class Ledger(msgspec.Struct):
+    """The uses of a batch's labels, which outlive its samples.
+
+    Attributes:
+        subject: The digests of the pipeline that is being measured.
+        seen: The rows whose labels the user may know.
+        spent: The rows whose labels may have influenced the pipeline, so that they cannot certify.
+        tries: The number of the current try.
+        tested: The number and digest of the outcomes that this try has tested.
+    """
+
+    subject: dict[str, str] = {}
+    seen: _Positions = field(default_factory=_Positions)
+    spent: _Positions = field(default_factory=_Positions)
+    tries: int = 1
+    tested: tuple[int, str] | None = None
+
+    def spend(self) -> None:
+        """Exclude all labelled rows from certification."""
+        self.spent = _Positions({*self.seen.listed}, self.seen.end)
+
+    def measure(self, **subject: str) -> None:
+        """Record the pipeline that later labels measure. A change spends the earlier labels."""
+        if any(self.subject.get(name, value) != value for name, value in subject.items()):
+            self.spend()
+            self.subject = {}
+        self.subject |= subject
+
+
+class Sample(msgspec.Struct):
+    """A random order of a batch's rows, of which the first `size` are sampled.
+
+    Attributes:
+        id: A random id, or "" before the first draw.
+        version: The version of the batch's pipeline at the draw.
+        progress: The numbers of the batch's rows, results and ended runs at the draw.
+        is_whole: Whether all rows had run at the draw.
+        digests: See `ErrorBound.digests`. They are empty until the audit receives the pipeline.
+        candidates: The policies to test, which never change as the sample grows.
+    """
+
+    ledger: Ledger = field(default_factory=Ledger)
+    id: str = ""
+    step: str = ""
+    order: list[int] = []
+    size: int = 0
+    version: str = ""
+    progress: tuple[int, ...] = ()
+    is_whole: bool = False
+    has_labels: bool = False
+    digests: dict[str, str] = {}
+    thresholds: list[float] = []
+    candidates: Candidates | None = None
+
+    @property
+    def positions(self) -> list[int]:
+        return self.order[: self.size]
+
+    def see(self, positions: Collection[int], head: Head) -> None:
+        """Record that rows have labels.
+
+        Excluding a selection, such as the hard rows, would bias the remaining rows. A label
+        therefore counts for the sample up to its row, or else for the whole batch.
+        """
+        ranks = {position: rank for rank, position in enumerate(self.positions, 1)}
+        seen, last = self.ledger.seen, max((ranks.get(at, 0) for at in positions), default=0)
+        seen.listed.update(self.order[:last])
+        self.has_labels |= last > 0
+        if not all(position in seen for position in positions):
+            seen.end = head.size
+        if positions:
+            self.ledger.subject.setdefault("code", head.code)
+
+
+class Grades(msgspec.Struct, frozen=True):
+    """The comparison of a row's outputs with its label.
+
+    Attributes:
+        wrong: The wrong fields of each wrong output. The field "" stands for the whole output.
+        classes: The correct value of each field that may hold a class, as text.
+        has_value: Whether the correct value is known.
+        is_final: False if the pipeline's key and output type could change the grades.
+    """
+
+    wrong: dict[bytes, list[str]]
+    classes: dict[str, str] = {}
+    has_value: bool = False
+    is_final: bool = True
+
+
+class Row(msgspec.Struct, omit_defaults=True):
+    """A row as it was when it was drawn, with its label.
+
+    Attributes:
+        content: The digest of the row's input.
+        sample: The id of the latest sample that has drawn the row.
+        shown: The digest of the output to label, or b"" if there is none.
+        is_result: Whether that output has shipped.
+        outputs: The encoded outputs, by digest.
+        value: The encoded correct value that a labeller has entered.
+        answer: A known answer that was added after the run, after the `content` that it answers.
+        known: The encoded value of the `answer_column`.
+        grades: None if the row has neither a label nor a usable answer.
+        graded: A digest of everything that `grades` were computed from.
+        digests: The digests of the step that gave the `draws`.
+        results: The result of each policy. The list is empty if the row cannot certify, and None
+            until the policies have been replayed.
+        fleet: The versions of the deployed verifiers that passed the output.
+    """
+
+    position: int
+    content: bytes
+    sample: str = ""
+    run_id: str = ""
+    step: str = ""
+    is_last_step: bool = True
+    shown: bytes = b""
+    is_result: bool = False
+    effects: tuple[str, ...] = ()
+    outputs: dict[bytes, bytes] = {}
+    judgment: Judgment | None = None
+    value: bytes | None = None
+    answer: tuple[bytes, bytes] | None = None
+    known: bytes | None = None
+    grades: Grades | None = None
+    graded: str = ""
+    digests: dict[str, str] = {}
+    draws: list[Draw] = []
+    results: list[Replayed] | None = None
+    fleet: tuple[str, ...] = ()
+
+    @property
+    def needs_label(self) -> bool:
+        return bool(self.shown) and self.grades is None
+
+    def add(self, output: bytes) -> bytes:
+        """Add an encoded output, and return its digest. The first output is shown."""
+        self.outputs[found := digest(output)] = output
+        self.shown = self.shown or found
+        return found
+
+
+class SampleStore:
+    """The audit's fields in the table of a batch."""
+
+    def __init__(self, table: BatchTable) -> None:
+        self._table = table
+
+    async def sample(self) -> Sample:
+        """Return the sample, which is empty before the first draw. Raises BatchNotFound."""
+        await self._table.head()
+        data = (await self._table.read([_FIELD]))[1].get(_FIELD)
+        return msgpack.decode(data, type=Sample) if data else Sample()
+
+    async def rows(self, positions: Sequence[int]) -> dict[int, Row]:
+        """Return the stored rows among these positions, in the same order."""
+        rows = []
+        for start in range(0, len(positions), CHUNK_ROWS):
+            fields = list(map(audit_field, positions[start : start + CHUNK_ROWS]))
+            _, found = await self._table.read(fields)
+            rows += [msgpack.decode(found[name], type=Row) for name in fields if found.get(name)]
+            await asyncio.sleep(0)
+        return {row.position: row for row in rows}
+
+    async def change(
+        self,
+        known: Sample,
+        work: Callable[[Sample, dict[int, Row]], Awaitable[T]],
+        positions: Sequence[int] = (),
+    ) -> T:
+        """Let `work` change the sample and some rows atomically. It is repeated on a conflict.
+
+        Raises:
+            InvalidConfig: The `known` sample has been replaced.
+        """
+
+        async def write(transaction: Transaction) -> T:
+            sample, rows = await self.sample(), await self.rows(positions)
+            if sample.id != known.id:
+                raise InvalidConfig("Another process has drawn a sample. Repeat the command.")
+            before = _encoded(sample, rows)
+            result = await work(sample, rows)
+            for entry in await self._table.entries(positions):
+                if entry.is_erased:
+                    rows.pop(entry.position, None)
+            transaction.writes.update(_encoded(sample, rows).items() - before.items())
+            return result
+
+        return await self._table.transact(write)
+
+
+def _encoded(sample: Sample, rows: dict[int, Row]) -> dict[str, bytes]:
+    fields = {audit_field(position): msgpack.encode(row) for position, row in rows.items()}
+    return fields | {_FIELD: msgpack.encode(sample)}

@@ -1,0 +1,163 @@
+"""Reads the outputs that a step's models returned in a run, before any human decided."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import NamedTuple
+
+from agentraft_ray._protocol.records import (
+    AttemptRejected,
+    Certificate,
+    CostReported,
+    OutputProposed,
+    OwnerClaimed,
+    Payload,
+    Record,
+    SampleRecorded,
+    StepCommitted,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.trace import Trace
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray.checkpoint._log.outputs import task_copy
+from agentraft_ray.checkpoint._log.traces import CallReader
+from agentraft_ray.client._client import Client
+from agentraft_ray.pipeline import Task
+from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray.verifier.calibration._cases import placeholder_step, with_attributes
+
+__all__ = ["Reply", "StepLog", "read_step"]
+
+
+class Reply(NamedTuple):
+    """A sample of a vote, or an output with a verdict.
+
+    Attributes:
+        data: The encoded output, or None if the sample raised or the output was not kept.
+        version: The version of the pipeline that ran the step.
+        seat: For a sample, its voter and the number of that voter's earlier seats.
+        verdict: The verdict, if it ended the step's automatic attempts.
+    """
+
+    data: bytes | None
+    attempt: int
+    version: str
+    trace: Trace
+    seat: tuple[str, int] | None = None
+    verdict: Certificate | None = None
+    cost: Cost = FREE
+    calls: tuple[TracedCall, ...] = ()
+
+    @property
+    def has_effects(self) -> bool:
+        return any(call.kind == "effect" for call in self.calls)
+
+
+@dataclass
+class StepLog:
+    """One step of a run.
+
+    Attributes:
+        index: The position of the step, or None if the run's pipeline lacks it.
+        first_version: The version of the pipeline that started the run.
+        last_version: The version that last continued it.
+        earlier: The encoded outputs of the step's ancestors, or None unless all are committed.
+        replies: The replies to these outputs, oldest first.
+        committed: The encoded output that was committed, possibly by a human.
+    """
+
+    state: RunState
+    index: int | None
+    first_version: str = ""
+    last_version: str = ""
+    earlier: dict[str, bytes] | None = None
+    replies: list[Reply] = field(default_factory=list)
+    committed: bytes | None = None
+
+    def request(self, data: bytes) -> VerifyInput:
+        """Return the request of the step's verifier for an output. Instances are plain data."""
+        assert self.index is not None
+        plan, task = self.state.plan, task_copy(self.state.task)
+        reply = next((reply for reply in self.replies if reply.data == data), None)
+        spec, earlier = plan.step(self.index), self.earlier or {}
+        settings = spec.goal or None, spec.criticality, spec.may_be_empty, spec.is_typed
+        return VerifyInput(
+            Task(task.goal, task.inputs, self.state.run_id),
+            placeholder_step(plan.name(self.index), *settings),
+            with_attributes(decode_output(data)),
+            [(name, with_attributes(decode_output(output))) for name, output in earlier.items()],
+            reply.attempt if reply else 0,
+            calls=reply.calls if reply else (),
+        )
+
+
+async def read_step(client: Client, run_id: str, name: str) -> StepLog:
+    """Read a step, or the last step for "". Raises RunNotFound or RunExpired."""
+    logs = client.logs
+    state = await logs.fold(run_id)
+    log = StepLog(state, step := state.plan.index_of(name) if name else state.plan.size - 1)
+    if step is None:
+        return log
+    ancestors = sorted(state.plan.ancestors(step))
+    reader, traces = _Reader(step, {*ancestors}), CallReader(logs.store, logs.cipher, run_id)
+    async for _ in logs.replay(run_id, reader.take):
+        log.first_version, log.last_version = log.first_version or reader.version, reader.version
+    if not all(map(state.is_committed, ancestors)):
+        return log
+    wanted = [*ancestors, step] if state.is_committed(step) else ancestors
+    outputs = await client.outputs_of(state, None).fetch(wanted)
+    log.earlier = {state.plan.name(at): outputs[at] for at in ancestors}
+    log.committed = outputs.get(step)
+    for output, reply in reader.replies:
+        data = None if output is None else output.data or await logs.blob(run_id, output.digest)
+        calls = tuple(await traces.trace(reply.trace.positions))
+        cost = sum((call.cost.to_cost() for call in calls), reply.cost)
+        log.replies.append(reply._replace(data=data, calls=calls, cost=cost))
+    return log
+
+
+class _Reader:
+    """A collector of a step's replies. `take` receives each record with the state before it."""
+
+    def __init__(self, step: int, ancestors: set[int]) -> None:
+        self.version = ""
+        self.replies: list[tuple[Payload | None, Reply]] = []
+        self._step, self._ancestors = step, ancestors
+        self._reported: dict[int, Cost] = defaultdict(lambda: FREE)
+
+    def take(self, state: RunState, record: Record) -> None:
+        match record:
+            case OwnerClaimed(code=code) if code is not None:
+                self.version = code.version
+            case StepCommitted() if record.certificate.step in self._ancestors:
+                self.replies.clear()  # A rollback has replaced their input.
+            case _ if self.replies and self.replies[-1][1].verdict:
+                pass  # Later outputs may come from a human, or follow a human's hint.
+            case CostReported(step=self._step):
+                self._reported[record.sample] += record.cost
+            case SampleRecorded(step=self._step):
+                self._sample(state, record)
+            case AttemptRejected(certificate=Certificate(step=self._step) as verdict):
+                self.replies.append((Payload(verdict.output, 0, None), self._reply(state, verdict)))
+            case OutputProposed(certificate=last) | StepCommitted(certificate=last) if (
+                last is not None and last.step == self._step
+            ):
+                self.replies.append(
+                    (record.output, self._reply(state, last)._replace(verdict=last))
+                )
+
+    def _reply(self, state: RunState, source: Certificate | SampleRecorded) -> Reply:
+        return Reply(None, source.attempt, self.version, state.trace_of(self._step, source.sample))
+
+    def _sample(self, state: RunState, record: SampleRecorded) -> None:
+        stage, stages = state.stage(self._step), state.plan.step(self._step).voters
+        before = [*chain(*stages[: stage.number]), *stage.voters[: record.sample]]
+        reply = self._reply(state, record)._replace(
+            seat=(record.voter, before.count(record.voter)),
+            cost=record.cost + self._reported.pop(record.sample, FREE),
+        )
+        self.replies.append((record.output, reply))
