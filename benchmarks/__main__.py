@@ -156,6 +156,7 @@ SUITES = Suite(
         "faults": _FAULTS,
         "chaos": _CHAOS,
         "verifiers": _VERIFIERS,
+        "bounds": Entry("consensus.bounds:main", "Do error bounds hold, and with how many labels?"),
         "consensus": Entry(
             "consensus.command:main",
             "How many wrong results of real models does a vote stop?",

@@ -1,9 +1,7 @@
 """A guard with ten rules for an airline's support agent.
 
 The rules are written from the airline policy of tau-bench (Yao et al. 2024). Pass the guard to an
-adapter, as in ``pydantic_ai(agent, guard=guard)``, or try it on recorded conversations first:
-
-    agentraft eval examples.airline_guard:guard --chats airline.jsonl
+adapter, as in ``pydantic_ai(agent, guard=guard)``.
 
 The tools are given by name, as they would be for an MCP server. The rules read the records that the
 agent has looked up, so they need no connection of their own. If other systems can change a

@@ -20,7 +20,6 @@ from benchmarks.consensus.measure import (
     STAGED,
     STRONGEST,
     THREE,
-    Draws,
     TaskSet,
     Totals,
     chains,
@@ -32,18 +31,15 @@ from benchmarks.harness.results import Results, check_writable
 from benchmarks.harness.terminal import table
 
 _LENGTHS = (1, 5, 10, 20)
-_LABELS = 500
-_MIN_SHIPPED = 0.9
 _FIELD_LIMITS = {"documents": (135, 0.09), "lists": (285, 0.03)}  # wrong fields, share to read
 _LIST_SIZES = (1_250, 2_500, 5_000, 10_000, 20_000)
 
 
-@benchmark(quick={"tasks": 30, "draws": 20, "runs": 5}, is_timed=False)
+@benchmark(quick={"tasks": 30, "runs": 5}, is_timed=False)
 @click.option("--data", type=Path, help="The folder of recorded answers.")
 @click.option("--records", type=Path, help="The folder of recorded extractions and labels.py.")
 @click.option("--set", "names", type=click.Choice(SETS), multiple=True, default=SETS, help="A set.")
 @click.option("--tasks", type=options.COUNT, help="Use only this many tasks of each set.")
-@click.option("--draws", type=options.COUNT, default=200, help="Certifications for each limit.")
 @click.option("--runs", type=options.COUNT, default=200, help="Chains of each length.")
 @click.option("--plot", type=Path, default="build/consensus.svg", help="The plot of the chains.")
 def main(
@@ -51,11 +47,10 @@ def main(
     records: Path | None,
     names: tuple[str, ...],
     tasks: int | None,
-    draws: int,
     runs: int,
     plot: Path,
 ) -> Results:
-    """Replay the recorded outputs of real models through votes and error bounds."""
+    """Replay the recorded outputs of real models through votes."""
     if data is None and records is None:
         raise click.UsageError("Pass --data, --records or both.")
     check_writable(plot)
@@ -69,16 +64,10 @@ def main(
     with tempfile.TemporaryDirectory() as scratch, warnings.catch_warnings():
         warnings.filterwarnings("ignore", module="<unknown>")  # invalid literals in outputs
         sets = {name: TaskSet(name, data, Path(scratch), tasks) for name in dict.fromkeys(names)}
-        totals, bounds, sweep = _policies(sets), _bounds(sets, draws), _sweep(sets, runs, plot)
-    shortfalls += [
-        f"the bound of {limit:.0%} on {name} must hold in 90% of draws"
-        for name, found in bounds.items()
-        for limit, result in found.items()
-        if result.violations > draws / 10
-    ]
+        totals, sweep = _policies(sets), _sweep(sets, runs, plot)
     if tasks is None and len(sets) == len(SETS):
-        shortfalls += _shortfalls(totals["all"], bounds)
-    return Results({"policies": totals, "bounds": bounds, "chains": sweep, **figures}, shortfalls)
+        shortfalls += _shortfalls(totals["all"])
+    return Results({"policies": totals, "chains": sweep, **figures}, shortfalls)
 
 
 def _records(folder: Path, tasks: int | None) -> tuple[dict[str, object], list[str]]:
@@ -139,24 +128,6 @@ def _policies(sets: dict[str, TaskSet]) -> dict[str, dict[str, Totals]]:
     return totals
 
 
-def _bounds(sets: dict[str, TaskSet], draws: int) -> dict[str, dict[float, Draws]]:
-    bounds = {name: asyncio.run(one.bounds(draws, _LABELS)) for name, one in sets.items()}
-    rows = [
-        (
-            name,
-            f"{limit:.0%}",
-            f"{one.certified}/{draws}",
-            str(one.violations),
-            f"{one.shipped:.1%}",
-            "-" if one.cost is None else f"{one.cost:.2f}",
-        )
-        for name, found in bounds.items()
-        for limit, one in found.items()
-    ]
-    print(table(("set", "limit", "certified", "violations", "shipped", "cost"), rows), flush=True)
-    return bounds
-
-
 def _sweep(sets: dict[str, TaskSet], runs: int, plot: Path) -> list[dict[str, object]]:
     figure, rows, found = Figure(figsize=(9, 3.6), layout="constrained"), [], []
     left, right = figure.subplots(1, 2)
@@ -176,7 +147,7 @@ def _sweep(sets: dict[str, TaskSet], runs: int, plot: Path) -> list[dict[str, ob
     return found
 
 
-def _shortfalls(totals: dict[str, Totals], bounds: dict[str, dict[float, Draws]]) -> Iterator[str]:
+def _shortfalls(totals: dict[str, Totals]) -> Iterator[str]:
     for policy, other, factor in (
         (STAGED, CHEAP, 4.5),
         (STAGED, STRONGEST, 1.5),
@@ -189,6 +160,3 @@ def _shortfalls(totals: dict[str, Totals], bounds: dict[str, dict[float, Draws]]
             yield f"{policy} must leave at most {share:.0%} of the tasks for review"
     if totals[THREE].usd > totals[STRONGEST].usd / 5:
         yield f"{THREE} must cost at most a fifth of the {STRONGEST}"
-    for name, cost in (("gsm8k", 0.35), ("crux", 0.65)):
-        if (found := bounds[name][0.05]).shipped < _MIN_SHIPPED or (found.cost or 0) > cost:
-            yield f"a bound of 5% must ship {_MIN_SHIPPED:.0%} of {name} for at most {cost}"

@@ -1,4 +1,4 @@
-"""Replays recorded outputs through batches, audits and chains, with default settings."""
+"""Replays recorded outputs through batches and chains, with default settings."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import random
 import sqlite3
 from collections.abc import Sequence
 from contextlib import closing
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -25,7 +25,6 @@ from agentraft_ray import (
     keys,
     wrap,
 )
-from agentraft_ray.evaluation import VoteAudit
 from benchmarks.consensus import answers
 
 SETS = ("gsm8k", "math", "crux", "sql", "code")
@@ -37,8 +36,6 @@ POLICIES = {
     STAGED: [["0", "1", "2"], ["5", "6"]],
     THREE: [["0", "1", "2"]],
 }
-_ALL_VOTERS = [["0", "1", "2", "3", "4"], ["5", "6"]]
-_LIMITS = (0.02, 0.05, 0.1)
 
 
 class Sample(msgspec.Struct):
@@ -78,16 +75,6 @@ class Totals:
     usd: float
 
 
-@dataclass(frozen=True)
-class Draws:
-    """The results of repeated certification. A draw without a certified policy ships nothing."""
-
-    certified: int
-    violations: int
-    shipped: float
-    cost: float | None
-
-
 def _wrap(steps: Sequence[Step]) -> Coordinator:
     # These are the defaults without environment variables, which could select a paid judge.
     return wrap(Pipeline(steps), verifier=TieredVerifier(), store="memory")
@@ -97,7 +84,8 @@ def _vote(policy: str, key: keys.Key) -> Vote | None:
     return None if policy in (CHEAP, STRONGEST) else Vote(voters=POLICIES[policy], key=key)
 
 
-def _key(name: str, data: Path, scratch: Path) -> keys.Key:
+def key_of_set(name: str, data: Path, scratch: Path) -> keys.Key:
+    """Return the key of a set. Its databases are created in `scratch`."""
     if name == "code":
         answers.check_sandbox()
         return answers.behavior
@@ -118,7 +106,7 @@ class TaskSet:
         lines = gzip.decompress((data / f"{name}.jsonl.gz").read_bytes())
         found = msgspec.json.Decoder(Recorded).decode_lines(lines)[:limit]
         self.tasks = {task.id: task for task in found}
-        self.key = _key(name, data, scratch)
+        self.key = key_of_set(name, data, scratch)
 
     def _step(self, vote: Vote | None, model: str = "") -> Step:
         tasks = self.tasks
@@ -147,38 +135,6 @@ class TaskSet:
         async with _wrap([step]) as coordinator:
             return await self._batch(coordinator)
 
-    async def bounds(self, draws: int, labels: int) -> dict[float, Draws]:
-        """Certify on samples with replacement, so that the whole set gives the true error rate."""
-        vote = Vote(voters=_ALL_VOTERS, key=self.key)
-        async with _wrap([self._step(vote)]) as coordinator:
-            await self._batch(coordinator)
-            audit = VoteAudit(coordinator.client, "tasks")
-            await audit.draw(
-                coordinator,
-                size=len(self.tasks),
-                compare=lambda output, known: not self.tasks[known].is_wrong(output),
-            )
-            outcomes = await audit.outcomes()
-        whole = outcomes.certify(_LIMITS[-1])
-        truth, rng = {policy.stages: policy for policy in whole.policies}, random.Random(0)
-        if bound := whole.bound:
-            async with _wrap([self._step(replace(vote, calibration=bound))]) as coordinator:
-                real = await self._batch(coordinator)
-            if (real.wrong, real.review) != (bound.wrong.count, bound.review.count):
-                raise RuntimeError(f"a batch must match its replay {bound}, got {real}")
-        samples = [rng.choices(range(len(self.tasks)), k=labels) for _ in range(draws)]
-        found = {}
-        for limit in _LIMITS:
-            bounds = (outcomes.take(rows).certify(limit).bound for rows in samples)
-            chosen = [truth[bound.stages] for bound in bounds if bound]
-            found[limit] = Draws(
-                len(chosen),
-                sum((policy.wrong.rate or 0) > limit for policy in chosen),
-                sum(policy.wrong.of for policy in chosen) / len(self.tasks) / draws,
-                sum(policy.cost for policy in chosen) / len(chosen) if chosen else None,
-            )
-        return found
-
 
 async def chains(
     sets: Sequence[TaskSet], policy: str, length: int, runs: int
@@ -194,8 +150,8 @@ async def chains(
             return pool[int(ctx.task.inputs["tasks"][at])][0].reply(ctx, "")
 
         def key(output: str, run: Task) -> object:
-            task, key_of_set = pool[run.inputs["tasks"][at]]
-            return key_of_set(output, Task(task.goal, task.inputs))
+            task, set_key = pool[run.inputs["tasks"][at]]
+            return set_key(output, Task(task.goal, task.inputs))
 
         # A single voter's rejected output waits for a review instead of failing the chain.
         return Step(str(at), answer, vote=_vote(policy, key) or Vote(voters=POLICIES[policy]))

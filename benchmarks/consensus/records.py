@@ -49,7 +49,7 @@ class FieldTotals:
     wrong: int = 0
 
 
-class _Labels:
+class Labels:
     """The data's own definition of a right answer. Only the reviewer and the score use it."""
 
     def __init__(self, folder: Path) -> None:
@@ -81,7 +81,7 @@ async def replay(folder: Path, name: str, limit: int | None) -> FieldTotals:
     """Run a set through a vote without a key, and answer only what the vote asks."""
     lines = gzip.decompress((folder / f"{name}.jsonl.gz").read_bytes())
     tasks = msgspec.json.Decoder(_Recorded).decode_lines(lines)[:limit]
-    labels, totals = _Labels(folder), FieldTotals(len(tasks))
+    labels, totals = Labels(folder), FieldTotals(len(tasks))
 
     async def read(ctx: StepContext) -> dict[str, Any] | list[Any] | str | None:
         return tasks[int(ctx.task.id)].samples[int(ctx.voter or "")].output  # type: ignore[no-any-return]
@@ -102,7 +102,7 @@ async def replay(folder: Path, name: str, limit: int | None) -> FieldTotals:
 
 
 async def _review(
-    coordinator: Coordinator, run_id: str, task: _Recorded, labels: _Labels
+    coordinator: Coordinator, run_id: str, task: _Recorded, labels: Labels
 ) -> tuple[Any, int]:
     """Return the output after a perfect review, and the number of fields that were read."""
     wait = await coordinator.client.wait_at(run_id, _STEP)

@@ -342,10 +342,6 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "coordinator/test_agentraft_sdk.py",
             "test_high_criticality_without_model_warns_or_raises",
         ),
-        "require_calibration": ShownBy(
-            "actors/test_verdict_costs.py",
-            "test_high_criticality_step_requires_calibration_on_cluster",
-        ),
         "keep_rejected": ShownBy(
             "engine/test_fork_resume.py",
             "test_run_resumes_after_keep_rejected_is_enabled",
@@ -588,7 +584,6 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "proxy_token": PROXY,
         "proxy_header": PROXY,
         "approvers": ShownBy(HTTP, "test_approvers_rule_can_require_two_reviewers"),
-        "calibrations": ShownBy(HTTP, "test_verifier_list_includes_calibrated_recall"),
         "max_body_bytes": TOO_MUCH,
         "max_streams": ShownBy(HTTP, "test_stream_limit_frees_slot_on_disconnect"),
         "max_runs": TOO_MUCH,

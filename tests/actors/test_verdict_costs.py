@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from agentraft_ray import Budget, Cost, Criticality, FreshCalibration, Step
+from agentraft_ray import Budget, Cost, Step
 from agentraft_ray._protocol.messages import VerdictReturned
 from agentraft_ray.actors.rpc import names
-from agentraft_ray.errors import ErrorType, InvalidConfig
+from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import Allowance, VerdictKind
 from agentraft_ray.verifier import (
-    CalibratedVerifier,
-    Calibration,
-    LabelledCase,
     QuorumVerifier,
 )
 from tests.actors import hosted
 from tests.actors.local_cluster import LocalCluster, until
+from tests.evaluation.audit.test_error_bound import bound_for, under
 from tests.verifier.scripted_models import Model, judge, verdict_json
 
 server = pytest.mark.server
@@ -121,20 +120,12 @@ async def test_run_records_the_cost_with_each_verdict(
 
 @server
 async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) -> None:
-    cases = [LabelledCase.of(f"right {n}", step="a") for n in range(9)]
-    calibration = await Calibration.measure(
-        judge(Model(verdict_json(confidence=0.9))), cases, max_false_alarm_rate=0.1
-    )
-    client, model = (
-        await cluster.client(),
-        Model(verdict_json(confidence=0.8), verdict_json(confidence=0.9)),
-    )
-    result = await client.run(
-        client.host([step("a")], CalibratedVerifier(judge(model), calibration)), "run"
-    )
-    assert (result.success, model.asked) == (True, 2)
-    assert result.steps[0].verification is not None
-    assert result.steps[0].verification.calibration == calibration.version
+    client = await cluster.client()
+    verifier = judge(Model(verdict_json(confidence=0.8), verdict_json(confidence=0.95)))
+    plain = replace(step("a"), version="1")
+    hosted = client.host([under(plain, bound_for(plain, (), 0.1, verifier=verifier))], verifier)
+    results = [await client.run(hosted, run_id) for run_id in ("doubted", "sure")]
+    assert [result.status for result in results] == ["waiting", "succeeded"]
 
 
 @server
@@ -229,17 +220,6 @@ async def test_verdict_in_flight_during_rollback_is_charged(
     assert (result.success, result.rollbacks > 0, model.cancelled) == (True, True, 1)
     assert (result.cost.usd, result.cost.tokens > 400) == (None, True)
     await cluster.check("run")
-
-
-@server
-async def test_high_criticality_step_requires_calibration_on_cluster(cluster: LocalCluster) -> None:
-    client = await cluster.client()
-    with pytest.raises(InvalidConfig, match="must be verified by calibrated models"):
-        client.host(
-            [step("a", criticality=Criticality.HIGH)],
-            judge(Model()),
-            require_calibration=FreshCalibration(),
-        )
 
 
 @server

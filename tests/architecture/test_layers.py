@@ -199,7 +199,6 @@ OURS = {
     "Budget",
     "Cost",
     "CostView",
-    "FreshCalibration",
     "Guard",
     "GuardTrace",
     "Limits",

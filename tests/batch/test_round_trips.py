@@ -78,9 +78,9 @@ async def test_results_and_notifications_agree_with_the_log() -> None:
         await batch.fork("reply", ids=[2])
         table = BatchTable(client.logs, batch.name)
         entries = await table.entries([0, 1, 2])
-        assert [(entry.attempts, entry.cost.tokens, entry.score > 0.5) for entry in entries] == [
-            (4, 14, True)
-        ] * 2 + [(5, 14, True)]
+        assert [(entry.attempts, entry.cost.tokens) for entry in entries] == [(4, 14)] * 2 + [
+            (5, 14)
+        ]
         for entry in entries:
             outcome = await read_outcome(client, table.run_id(entry))
             assert applied(entry, outcome, await table.head(), entry) == entry

@@ -96,9 +96,6 @@ def test_monitor_shows_live_runs_and_accepts_decisions(
     page.screenshot("rejected-output")
     page.click("dialog button[value=yes]")
 
-    page.driver.get(f"{server.url}/#/verifiers")
-    page.wait_for_text("HALLUCINATION")
-    page.screenshot("verifiers")
     page.driver.get(f"{server.url}/#/breakers")
     page.wait_for_text("shaky/say")
     page.screenshot("breakers")

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray.verifier import read_cases
 from tests.cli.test_batch_commands import Agentraft, run_command
 
 pytestmark = pytest.mark.server
@@ -24,30 +23,19 @@ def test_labels_are_kept_between_commands(
     monkeypatch.setattr("sys.stdin", io.StringIO("r\nmaybe\nw\n"))
     shown = agentraft("batch", "audit", "audited").out
     assert shown.count("Output:\n    shipped") == 3
-    assert "50.0 % (25.0 to 75.0) of 4 outputs are wrong." in shown
+    assert "50.0 % (1.3 to 98.7) of the results are wrong." in shown
 
-    unlabelled = agentraft("batch", "audit", "audited", "--json").document["unlabelled"]
-    labels = [word for item in unlabelled for word in ("--label", item["run_id"], "right")]
-    for _ in range(2):
-        assert (
-            "25.0 % (25.0 to 25.0)"
-            in agentraft("batch", "audit", "audited", *labels, "--cases", "audited.jsonl").out
-        )
-    assert sorted(case.is_right for case in read_cases(project / "audited.jsonl")) == [
-        False,
-        True,
-        True,
-        True,
-    ]
+    third, fourth = agentraft("batch", "audit", "audited", "--json").document["unlabelled"]
+    agentraft("batch", "audit", "audited", "--label", third["run_id"], "right")
+    (project / "known.csv").write_text(f"id,truth\n{fourth['row_id']},{fourth['output']}\n")
     (project / "judging.py").write_text(
-        "from agentraft_ray.verifier import CallableVerifier\nverifier = CallableVerifier(lambda "
-        "_: True)"
+        "from agentraft_ray.verifier import CallableVerifier\n"
+        "verifier = CallableVerifier(lambda _: True)"
     )
-    report = agentraft(
-        "verifier", "calibrate", "audited.jsonl", "--verifier", "judging:verifier"
-    ).out
-    assert "0/3" in report
-    assert "0/1" in report
+    options = "--answers", "known.csv", "truth", "--shadow", "judging:verifier"
+    report = agentraft("batch", "audit", "audited", *options).out
+    for text in ("4 labels (1 wrong)", "would stop 0/1", "and 0/3"):
+        assert text in report
     assert "no batch" in agentraft("batch", "audit", "unknown", code=None).err
 
 
@@ -79,12 +67,12 @@ def test_error_bound_applies_in_another_process(
     (project / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
     agentraft("batch", "run", "voting:pipeline", "sums.jsonl", "--name=sums", "--answer-column=sum")
     calibrate = ("verifier", "calibrate", "--out", "bound.json", "--max-error-rate")
-    assert "not a uniform sample" in agentraft(*calibrate, "0.4", code=2).err
+    assert "--all-voters" in agentraft(*calibrate, "0.4", "--batch=sums", code=2).err
 
     audit = ("batch", "audit", "sums", "--all-voters")
-    assert len(agentraft(*audit, "--json").document["unlabelled"]) == 2
-    monkeypatch.setattr("sys.stdin", io.StringIO("u\nu\n"))
-    assert "The sample is labelled" in agentraft(*audit).out
+    assert len(agentraft(*audit, "--json").document["unlabelled"]) == 1
+    monkeypatch.setattr("sys.stdin", io.StringIO('e\n{"value": 0}\n'))
+    assert "Rows left to label: 0 of 20" in agentraft(*audit).out
     assert "No policy" in agentraft(*calibrate, "0.01", "--batch=sums", code=1).out
     assert not (project / "bound.json").exists()
     shown = agentraft(*calibrate, "0.4", "--batch=sums", "--plot=bound.svg").out

@@ -1,12 +1,8 @@
-"""Run the commands in the verifier guides, and check their documented output."""
+"""Run the commands of the example in the guide to evaluations."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-import re
-import shlex
-import subprocess
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -15,88 +11,11 @@ from typing import Any, ClassVar
 
 import pytest
 
-from agentraft_ray import InMemoryCheckpointStore, Task, wrap
-from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.client import Client
 from tests.cli.conftest import CommandResult
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-# The shell expands loops and prints each command. The commands then run in this process, because
-# starting a process for each would take a second.
-_PRINT_COMMANDS = """agentraft() { echo "$(printf '%q ' "$@")"; }\n"""
 
 pytestmark = pytest.mark.server
-
-
-def follow(page: str, run: Callable[[list[str]], CommandResult], directory: Path) -> dict[str, Any]:
-    """Write a page's modules, run its commands and check their output.
-
-    Return the names that the page's other Python blocks define.
-    """
-    names: dict[str, Any] = {}
-    output: list[str] = []
-    checked = 0
-    with EmbeddedServer(directory / ".agentraft"):
-        for kind, text in _BLOCK.findall((DOCS / page).read_text()):
-            if kind == "python" and text.startswith("# "):
-                (directory / text.split(maxsplit=2)[1]).write_text(text)
-            elif kind == "python":
-                exec(compile(text, page, "exec"), names)
-            elif kind == "bash":
-                commands = subprocess.check_output(
-                    ["bash", "-ec", _PRINT_COMMANDS + text], text=True, timeout=120
-                )
-                output = [
-                    line
-                    for command in commands.splitlines()
-                    for line in run(shlex.split(command)).out.splitlines()
-                ]
-            else:
-                for line in filter(None, text.splitlines()):
-                    assert line in output, "\n".join(output)
-                    output = output[output.index(line) + 1 :]
-                    checked += 1
-    assert checked >= 5
-    return names
-
-
-@pytest.mark.slow
-def test_commands_in_wrong_verdicts_guide_run(
-    agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    follow("how-to/wrong-verdicts.md", lambda argv: agentraft(*argv), tmp_path)
-
-
-@pytest.mark.slow
-def test_commands_in_calibration_guide_run(
-    agentraft: Callable[..., CommandResult], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    names = follow(
-        "how-to/calibration.md",
-        lambda argv: agentraft(*argv, code=3 if "run" in argv[:2] else 0),
-        tmp_path,
-    )
-
-    async def approve_and_calibrate() -> Any:
-        store = InMemoryCheckpointStore()
-        coordinator = wrap(names["replies"].reviewed, verifier=names["replies"].rules, store=store)
-        for number in range(9):
-            await coordinator.run(
-                Task("Reply", {"number": number, "ticket": f"Order {number} is late"}, f"r{number}")
-            )
-            await Client(store).accept(f"r{number}", "reply")
-            await coordinator.resume(f"r{number}")
-        await wrap(
-            names["replies"].Pipeline([names["replies"].reply]),
-            verifier=names["replies"].rules,
-            store=store,
-        ).run(Task("Not reviewed", {"number": 1, "ticket": "Late"}))
-        return await names["calibrate"](Client(store))
-
-    assert asyncio.run(approve_and_calibrate()).calibration.steps["reply"].false_alarms.of == 9
 
 
 class _Payments(BaseHTTPRequestHandler):

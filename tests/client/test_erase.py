@@ -39,7 +39,7 @@ from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, KeyMismatch, RunExpired, RunNotFound
-from agentraft_ray.evaluation import BatchAudit, VoteAudit, evaluate
+from agentraft_ray.evaluation import Audit, evaluate
 from agentraft_ray.evaluation._faults import engine
 
 GONE, KEPT = "Erasable", "Neighbour"
@@ -220,18 +220,16 @@ async def test_audit_samples_are_erased(store: Any) -> None:
     pipeline = Pipeline([Step("reply", greet, vote=Vote(voters=[["a", "b"]]))])
     async with on(store, pipeline) as coordinator:
         await coordinator.batch(ROWS, name="rows", id_column="id").aio.run()
-        votes, audit = VoteAudit(coordinator.client, "rows"), BatchAudit(coordinator.client, "rows")
-        await votes.draw(coordinator)
-        await votes.draw(coordinator, again=True)
-        await audit.draw()
+        audit = Audit(coordinator.client, "rows")
+        await audit.draw(coordinator)
+        await audit.draw(coordinator, again=True)
         for item in await audit.unlabelled(2):
-            await audit.label(item.run_id, "right")
+            await audit.label(item.run_id, value=item.output)
+        await audit.add_answers({GONE: GONE})
         await coordinator.client.erase(batch="rows", row=GONE)
+        await audit.draw(coordinator)
         assert markers(store) == {KEPT}
-        assert len(await audit.cases(representative=False)) == 1
-        with pytest.raises(InvalidConfig, match="redraw"):
-            await votes.draw(coordinator)
-        await votes.draw(coordinator, again=True)
+        assert len(await audit.cases()) == (await audit.estimate()).labels == 1
 
 
 @pytest.mark.slow

@@ -12,7 +12,6 @@ from typing import Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from agentraft_ray.evaluation._audit.error_rate import BatchAudit
 from pydantic import BaseModel
 
 from agentraft_ray import Coordinator, File, Pipeline, Step, StepContext, Task, Vote, wrap
@@ -26,6 +25,7 @@ from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
+from agentraft_ray.evaluation import Audit
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier import CallableVerifier
 
@@ -365,7 +365,7 @@ async def test_audit_shows_an_output_that_was_overruled_in_bulk() -> None:
     await batch.run()
     await batch.accept(cause="rejected:refund", note="Checked")
     await batch.run()
-    audit = BatchAudit(coordinator.client, "b")
+    audit = Audit(coordinator.client, "b")
     await audit.draw()
     [item] = await audit.unlabelled()
     assert "voucher" in item.given

@@ -13,7 +13,6 @@ from agentraft_ray import (
     Cost,
     Criticality,
     ErrorType,
-    FreshCalibration,
     InMemoryCheckpointStore,
     MockVerifier,
     Pipeline,
@@ -202,29 +201,6 @@ def test_require_model_accepts_model_in_step_verifier() -> None:
     with pytest.raises(InvalidConfig, match="HIGH steps .send. are verified only by rules"):
         high.append(Step("send", Writer(), criticality=Criticality.HIGH))
         wrap(Pipeline(high), verifier=RulesVerifier(), store="memory", require_model=True)
-
-
-def test_require_calibration_applies_to_step_verifiers() -> None:
-    steps = [
-        Step("letter", Writer(), criticality=Criticality.HIGH, verifier=judge(Model())),
-        Step("send", Writer(), verifier=judge(Model())),
-    ]
-    with pytest.raises(
-        InvalidConfig, match=r"HIGH steps \(letter\) must be verified by calibrated models"
-    ):
-        wrap(
-            Pipeline(steps),
-            verifier=RulesVerifier(),
-            store="memory",
-            require_calibration=FreshCalibration(),
-        )
-    steps[0].criticality = Criticality.MEDIUM
-    assert wrap(
-        Pipeline(steps),
-        verifier=RulesVerifier(),
-        store="memory",
-        require_calibration=FreshCalibration(),
-    )
 
 
 class Forks:

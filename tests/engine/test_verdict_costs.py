@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -13,9 +11,7 @@ import pytest
 from agentraft_ray import (
     Budget,
     Cost,
-    Criticality,
     EventType,
-    FreshCalibration,
     InMemoryCheckpointStore,
     Limits,
     Pipeline,
@@ -23,17 +19,13 @@ from agentraft_ray import (
     Step,
     StepContext,
     Task,
-    TieredVerifier,
     Verifier,
     VerifyInput,
     wrap,
 )
-from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
+from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier import (
-    CalibratedVerifier,
-    Calibration,
-    LabelledCase,
     QuorumVerifier,
 )
 from tests.verifier.scripted_models import Model, judge, until, verdict_json
@@ -265,81 +257,3 @@ async def test_reverifying_blamed_step_stays_within_budget() -> None:
 
     result = await run([Step("a", text), Step("b", text)], Blaming(), budget=Budget(tokens=250))
     assert (result.error_kind, result.cost.tokens) == ("BudgetExhausted", 200)
-
-
-# --- calibrations ---
-
-
-async def calibration(model: Model, *, days_ago: float = 0.0) -> Calibration:
-    cases = [LabelledCase.of(f"{n}", step="a") for n in range(10)] + [
-        LabelledCase.of(f"{n}", "FORMAT", step="a") for n in range(10, 20)
-    ]
-    made = await Calibration.measure(judge(model), cases)
-    return replace(made, measured_at=datetime.now(UTC) - timedelta(days=days_ago))
-
-
-HIGH = [Step("a", text, criticality=Criticality.HIGH)]
-FRESH = FreshCalibration(max_age_days=30, min_cases=20)
-
-
-async def test_verdict_on_high_criticality_step_records_calibration_version() -> None:
-    made = await calibration(Model())
-    verifier = TieredVerifier(l3=CalibratedVerifier(judge(Model()), made))
-    result = await run(HIGH, verifier, require_calibration=FRESH)
-    assert result.success
-    assert result.steps[0].verification is not None
-    assert result.steps[0].verification.calibration == made.version
-
-
-async def test_wrap_rejects_missing_or_stale_calibration() -> None:
-    old, few = await calibration(Model(), days_ago=31), replace(FRESH, min_cases=21)
-    for verifier, wanted, lack in (
-        (judge(Model()), FRESH, "uses a model that has no calibration"),
-        (
-            CalibratedVerifier(judge(Model()), replace(old, steps={"b": old.steps["a"]})),
-            FRESH,
-            "does not cover step 'a'",
-        ),
-        (CalibratedVerifier(judge(Model()), old), FRESH, "within the last 30 days"),
-        (
-            CalibratedVerifier(judge(Model()), await calibration(Model())),
-            few,
-            "20 cases, fewer than 21",
-        ),
-    ):
-        with pytest.raises(InvalidConfig, match=lack) as refused:
-            wrap(
-                Pipeline(HIGH),
-                verifier=TieredVerifier(l3=verifier),
-                store="memory",
-                require_calibration=wanted,
-            )
-        assert "agentraft verifier calibrate" in str(refused.value)
-    with pytest.raises(InvalidConfig, match="verified only by rules"):
-        wrap(Pipeline(HIGH), verifier=TieredVerifier(), store="memory", require_calibration=FRESH)
-
-
-async def test_only_high_criticality_steps_need_calibration_for_every_tier() -> None:
-    assert (await run([Step("a", text)], judge(Model()), require_calibration=FRESH)).success
-    made = await calibration(Model())
-    tiers = TieredVerifier(l2=judge(Model()), l3=CalibratedVerifier(judge(Model()), made))
-    # The second tier also gives second opinions on HIGH steps.
-    with pytest.raises(InvalidConfig, match="must be verified by calibrated models"):
-        await run(HIGH, tiers, require_calibration=FRESH)
-
-
-async def test_calibration_that_expires_after_wrap_blocks_high_steps(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    model = Model()
-    verifier = CalibratedVerifier(judge(model), await calibration(Model()))
-    coordinator = wrap(
-        Pipeline(HIGH), verifier=verifier, store="memory", limits=QUICK, require_calibration=FRESH
-    )
-    now = time.time
-    monkeypatch.setattr("agentraft_ray._engine.judging.time.time", lambda: now() + 31 * 24 * 3600)
-    result = await coordinator.run(Task("t", id="r"))
-    assert (result.status, result.error_kind, model.asked) == ("waiting", "VerifierUnavailable", 0)
-    assert "within the last 30 days" in str(result.error)
-    with pytest.raises(VerifierUnavailable):
-        result.raise_for_error()

@@ -19,9 +19,6 @@ from agentraft_ray.testing._wire_formats import _guardrail_success
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from agentraft_ray.verifier import (
     BedrockGuardrailsVerifier,
-    CalibratedVerifier,
-    Calibration,
-    LabelledCase,
     Spending,
 )
 
@@ -133,27 +130,6 @@ async def test_scores_and_thresholds_decide_the_verdict(
         error_type,
         pytest.approx(confidence),
     )
-
-
-async def test_calibration_replaces_only_the_grounding_threshold(server: ModelServer) -> None:
-    server.script = lambda asked: Reply(scores=json.loads(asked.user))
-    right = [LabelledCase(request({"GROUNDING": 0.5 + n / 20})) for n in range(9)]
-    calibrated = CalibratedVerifier(
-        guardrail(server),
-        await Calibration.measure(guardrail(server), right, max_false_alarm_rate=0.1),
-    )
-    outputs = [
-        {"GROUNDING": 0.55},
-        {"GROUNDING": 0.45},
-        {"GROUNDING": 0.9, "RELEVANCE": 0.1},
-        {"RELEVANCE": 0.9},
-    ]
-    assert [(await calibrated.verify(request(output))).passed for output in outputs] == [
-        True,
-        False,
-        False,
-        False,
-    ]
 
 
 async def test_detect_only_filter_still_rejects(server: ModelServer) -> None:

@@ -6,7 +6,6 @@ import asyncio
 import json
 from contextlib import AsyncExitStack, nullcontext
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import httpx
@@ -18,7 +17,6 @@ from agentraft_ray import (
     Budget,
     Cost,
     InMemoryCheckpointStore,
-    LLMVerifier,
     Pipeline,
     RetryPolicy,
     Step,
@@ -42,7 +40,7 @@ from agentraft_ray.serve._auth import (
 from agentraft_ray.serve._services import LocalHost
 from agentraft_ray.serve.app import create_app
 from agentraft_ray.serve.settings import ServeSettings, tokens_of, with_token
-from agentraft_ray.verifier import CalibratedVerifier, Calibration, CallableVerifier, LabelledCase
+from agentraft_ray.verifier import CallableVerifier
 from tests.serve.served import (
     BOSS,
     HERE,
@@ -591,12 +589,6 @@ async def test_change_feed_lists_changed_runs() -> None:
                 if ended:
                     break
         assert ended == [["r", "succeeded", 6]]
-        verifiers = (await server.client.get("/v1/verifiers")).json()
-        assert [
-            (verifier["judged"], verifier["rejected"])
-            for verifier in verifiers
-            if verifier["verifier"] == "mock"
-        ] == [(3, 1)]
         breakers = (await server.client.get("/v1/breakers")).json()
         assert [
             (breaker["scope"], breaker["state"], breaker["failures"], breaker["outcomes"])
@@ -937,49 +929,6 @@ async def test_proxy_header_identifies_user() -> None:
 
 
 # Verifier scores.
-
-
-async def test_verifier_list_includes_calibrated_recall(
-    tmp_path: Path,
-) -> None:
-    def model(system: str, user: str) -> str:
-        judged = user.rpartition(" OUTPUT TO JUDGE\n")[2]
-        verdict_data = {
-            "verdict": "HALLUCINATION" if "made up" in judged else "PASS",
-            "confidence": 0.9,
-            "hint": "",
-            "reasoning": "",
-        }
-        return json.dumps(verdict_data)
-
-    cases = [LabelledCase.of(f"plain {number}", "NONE", step="say") for number in range(4)]
-    cases += [
-        LabelledCase.of(f"{kwargs} {number}", "HALLUCINATION", step="say")
-        for number in range(2)
-        for kwargs in ("made up", "hidden")
-    ]
-    calibration = await Calibration.measure(LLMVerifier(complete_fn=model), cases)
-    calibration.save(tmp_path / "calibration.json")
-    async with served(calibrations=(tmp_path / "calibration.json",)) as server:
-        pipeline = Pipeline(
-            [Step("say", lambda ctx: "made up" if not ctx.is_retry else "plain")], name="judged"
-        )
-        judge = CalibratedVerifier(LLMVerifier(complete_fn=model), calibration)
-        await wrap(pipeline, verifier=judge, store=server.services.client.store, limits=LIMITS).run(
-            Task("g")
-        )  # type: ignore[arg-type]
-        [score] = (await server.client.get("/v1/verifiers")).json()
-    assert (score["judged"], score["by_class"], score["calibration"]) == (
-        2,
-        {"HALLUCINATION": 1},
-        calibration.version,
-    )
-    assert (score["recall"]["rate"], score["recall"]["cases"]) == (0.5, 4)
-    assert score["recall"]["low"] < 0.5 < score["recall"]["high"]
-    assert score["false_positives"]["rate"] == 0.0
-    with pytest.raises(InvalidConfig, match="Cannot read .* as a calibration file"):
-        async with served(calibrations=(tmp_path / "none.json",)):
-            pass
 
 
 # Limits.

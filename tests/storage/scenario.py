@@ -34,7 +34,7 @@ from agentraft_ray.client import Client, Decision
 from agentraft_ray.coordinator._notify.destinations import NotifySettings
 from agentraft_ray.coordinator._notify.notifier import Notifier
 from agentraft_ray.errors import ActionBlocked, CallFailed
-from agentraft_ray.evaluation import BatchAudit, evaluate
+from agentraft_ray.evaluation import Audit, evaluate
 from tests.agents.plain_agent import agent_run
 
 CARD = SecretStr("MARKER_card")
@@ -166,7 +166,7 @@ async def batches(world: World) -> str:
             budget=Budget(tokens=1_000),
         ).aio
         assert (await batch.run()).succeeded == size
-    audit = BatchAudit(world.client, "rows")
+    audit = Audit(world.client, "rows")
     await audit.draw()
     [item] = await audit.unlabelled()
     await audit.label(item.run_id, "right")

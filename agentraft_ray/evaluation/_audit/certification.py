@@ -136,6 +136,7 @@ class PolicyOutcomes:
     def _result(self, policy: Policy, limit: float, risk: float) -> PolicyResult:
         size = len(rows := self.outcomes[policy])
         shipped, wrong, cost = map(sum, zip(*rows, strict=True))
+        passed_after = _passed_after(rows, limit, risk)
         return PolicyResult(
             ", ".join(name for name, named in self.names.items() if named == policy),
             tuple(tuple(seat.voter for seat in stage) for stage in policy.stages),
@@ -143,8 +144,8 @@ class PolicyOutcomes:
             Proportion(wrong, shipped),
             Proportion(size - shipped, size),
             cost / size,
-            # Withdraw a certificate that later labels contradict.
-            _certified_after(rows, limit, risk) if wrong <= limit * shipped else None,
+            passed_after,
+            passed_after is not None and wrong <= limit * shipped,
         )
 
     def _bound(self, result: PolicyResult, limit: float) -> ErrorBound:
@@ -162,12 +163,15 @@ class PolicyOutcomes:
         )
 
 
-def _certified_after(rows: Sequence[LabelledResult], limit: float, risk: float) -> int | None:
+def _passed_after(rows: Sequence[LabelledResult], limit: float, risk: float) -> int | None:
     """Return the number of rows after which the test first passes, or None."""
-    shipped = wrong = 0
-    for count, row in enumerate(rows, 1):
-        shipped, wrong = shipped + row.is_shipped, wrong + row.is_wrong
-        if shipped >= required_results(wrong, limit, risk):
+    shipped, wrong, required = 0, 0, required_results(0, limit, risk)
+    for count, (is_shipped, is_wrong, _) in enumerate(rows, 1):
+        shipped += is_shipped
+        if is_wrong:
+            wrong += 1
+            required = required_results(wrong, limit, risk)
+        elif shipped >= required:
             return count
     return None
 

@@ -11,7 +11,7 @@ from agentraft_ray._util.calibration_files import version_of
 from agentraft_ray._values.agreement import BLANK, Comparer, Node
 from agentraft_ray._values.alignment import align
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray._values.comparison import comparison_digest
+from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import path_text
 from agentraft_ray._values.output_type import OutputType
@@ -86,8 +86,8 @@ class _Comparison:
     correct: Any
 
     async def with_label(self) -> Grades:
-        forms = {*map(comparison_digest, self._forms())}
-        equal = {at for at, output in self.outputs.items() if comparison_digest(output) in forms}
+        forms = {*map(canonical_bytes, self._forms())}
+        equal = {at for at, output in self.outputs.items() if canonical_bytes(output) in forms}
         agreeing = {at for at, matches in (await self._matches(None)).items() if matches}
         # The labeller has changed something that the key ignores, so the key cannot judge this row.
         right = equal if self.shown in agreeing - equal else equal | agreeing

@@ -26,7 +26,8 @@ class PolicyResult:
         wrong: The wrong share of the shipped results.
         review: The share of rows that did not ship.
         cost: The mean cost of a row's samples and verdicts, in calls of the strongest model.
-        certified_after: The number of labels after which the policy passed its test, or None.
+        passed_after: The number of labels after which the policy first passed its test, or None.
+        is_certified: Whether it has passed, and all labels together are still within the limit.
     """
 
     name: str
@@ -35,12 +36,8 @@ class PolicyResult:
     wrong: Proportion
     review: Proportion
     cost: float
-    certified_after: int | None = None
-
-    @property
-    def is_certified(self) -> bool:
-        """Whether the policy passed its test."""
-        return self.certified_after is not None
+    passed_after: int | None
+    is_certified: bool
 
     def __str__(self) -> str:
         text = ", else ".join(" + ".join(stage) for stage in self.stages) or "the step"

@@ -27,9 +27,11 @@ def test_results_are_counted(tmp_path: Path) -> None:
                 file=file,
             )
     paths = [f"--data={tmp_path}", f"--json={tmp_path}/out.json", f"--plot={tmp_path}/out.svg"]
-    assert main(["consensus", "--set=math", "--draws=2", "--runs=1", *paths]) == 0
+    assert main(["consensus", "--set=math", "--runs=1", *paths]) == 0
     found = json.loads((tmp_path / "out.json").read_text())
     assert found["policies"]["all"]["staged"] == {"tasks": 4, "wrong": 1, "review": 1, "usd": 14}
+    assert main(["bounds", "--set=math", "--draws=2", *paths[:2]]) == 0
+    found = json.loads((tmp_path / "out.json").read_text())
     assert found["bounds"]["math"]["0.05"]["shipped"] == 0.75
 
 

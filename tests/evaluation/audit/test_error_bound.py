@@ -1,9 +1,8 @@
-"""Tests of `VoteAudit`, the replay of policies and `Vote(calibration=)`."""
+"""Tests of `Audit`, the replay of policies and `Vote(calibration=)`."""
 
 from __future__ import annotations
 
 import importlib
-import itertools
 import random
 import sys
 from collections.abc import AsyncIterator
@@ -13,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from scipy.stats import binom
 
 from agentraft_ray import (
     ErrorType,
@@ -27,16 +25,15 @@ from agentraft_ray import (
     keys,
     wrap,
 )
-from agentraft_ray._util.intervals import Proportion, binomial_cdf
+from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputRejected
-from agentraft_ray.evaluation import PolicyOutcomes, VoteAudit
-from agentraft_ray.evaluation._audit.certification import LabelledResult
-from agentraft_ray.evaluation._audit.policies import THRESHOLDS, candidates, replay, seats_of
+from agentraft_ray.evaluation import Audit
+from agentraft_ray.evaluation._audit.policies import candidates, replay
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
 from agentraft_ray.pipeline import ErrorBound
 from agentraft_ray.taxonomy import Cost
-from agentraft_ray.verifier import CallableVerifier
+from agentraft_ray.verifier import CallableVerifier, Verifier
 
 RULES = RulesVerifier()
 VOTE = Vote(voters=[["a", "b"], ["big"]], key=keys.number)
@@ -54,7 +51,7 @@ async def count(ctx: StepContext) -> str:
     _calls.append(ctx.voter)
     ctx.spend(usd=1 if ctx.voter == "big" else 0.01)
     number = ctx.outputs.get("read", ctx.task.inputs["n"])
-    return "no idea" if number < 0 else str(number + (ctx.voter == "a" and number % 2))
+    return "no idea" if number < 0 else str(number + (ctx.voter in ("a", None) and number % 2))
 
 
 STEP = Step("count", count, vote=VOTE)
@@ -65,11 +62,14 @@ def coordinator_for(*steps: Step, **options: Any) -> Any:
 
 
 def under(step: Step, bound: Any) -> Step:
-    assert step.vote is not None
+    if step.vote is None:
+        return replace(step, calibration=bound)
     return replace(step, vote=replace(step.vote, calibration=bound))
 
 
-def bound_for(step: Step, stages: Any, threshold: float | None = None) -> ErrorBound:
+def bound_for(
+    step: Step, stages: Any, threshold: float | None = None, **options: Any
+) -> ErrorBound:
     return ErrorBound(
         step=step.name,
         max_error_rate=0.1,
@@ -78,20 +78,18 @@ def bound_for(step: Step, stages: Any, threshold: float | None = None) -> ErrorB
         threshold=threshold,
         wrong=Proportion(0, 100),
         review=Proportion(0, 100),
-        digests=coordinator_for(step).compiled.bound_digests(step),
+        digests=coordinator_for(step, **options).compiled.bound_digests(step),
     )
 
 
 @asynccontextmanager
-async def audited(
-    numbers: Any, *steps: Step, **options: Any
-) -> AsyncIterator[tuple[Any, VoteAudit]]:
+async def audited(numbers: Any, *steps: Step, **options: Any) -> AsyncIterator[tuple[Any, Audit]]:
     rows = [{"n": number, "truth": number} for number in numbers]
     options = {"answer_column": "truth", "max_failure_rate": 1, **options}
     async with coordinator_for(*(steps or [STEP])) as coordinator:
         await coordinator.batch(rows, name="rows", id_column="n", goal="Count", **options).aio.run()
         _calls.clear()
-        yield coordinator, VoteAudit(coordinator.client, "rows")
+        yield coordinator, Audit(coordinator.client, "rows")
 
 
 async def erratic(ctx: StepContext) -> str:
@@ -120,10 +118,10 @@ def moody(request: Any) -> VerificationResult:
 async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | None) -> None:
     vote = Vote(voters=voters, margin=margin, key=keys.number)
     step = Step("count", erratic, vote=vote, verifier=CallableVerifier(moody))
-    recorder = VoteRecorder(coordinator_for(step).compiled, None)
+    recorder = VoteRecorder(coordinator_for(step).compiled, 0)
     tasks = [Task("Count", id=f"t{number}") for number in range(20)]
-    rows = [await recorder.record(task, {}) for task in tasks]
-    for policy in dict(itertools.chain(*candidates(recorder.seats, (0.1, 0.3)))):
+    rows = [await recorder.record(task, {}, {}) for task in tasks]
+    for policy in candidates(recorder.seats, (0.1, 0.3)).policies:
         stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
         certified, unknown = under(step, bound_for(step, stages, policy.threshold)), 0
         async with coordinator_for(certified, failure_threshold=1000) as coordinator:
@@ -160,49 +158,17 @@ async def test_audit_replays_votes_by_field(voters: Any, margin: int | None) -> 
         async with coordinator_for(under(step, bound_for(step, stages))) as coordinator:
             real = [await coordinator.run(Task("Count", {"n": n})) for n in range(30)]
         expected = [(one.success, one.success and one.output["x"] == 1) for one in real]
-        assert [one[:2] for one in replayed] == expected, stages
-
-
-@pytest.mark.parametrize("thresholds", [(), THRESHOLDS])
-@pytest.mark.parametrize("voters", [[["a"]], [["a", "a"]], *(voters for voters, _ in SHAPES)])
-def test_candidates_share_one_risk(voters: Any, thresholds: Any) -> None:
-    shares = [share for _, share in itertools.chain(*candidates(seats_of(voters), thresholds))]
-    assert sum(shares) == pytest.approx(1)
-
-
-def test_binomial_test_is_exact() -> None:
-    for case in itertools.product((0, 3, 24, 500), (0, 3, 500, 20_000), (0.001, 0.05, 0.7)):
-        assert binomial_cdf(*case) == pytest.approx(binom.cdf(*case))
-
-
-@pytest.mark.parametrize(
-    ("errors", "tries", "certified"),
-    [((4, 4), 1, [1, 1]), ((4, 5), 1, [1, 0]), ((5, 0), 1, [0, 0]), ((4, 4), 3, [0, 0])],
-)
-def test_sequence_stops_at_its_first_failure(errors: Any, tries: int, certified: Any) -> None:
-    policies = [policy for policy, _ in candidates(seats_of([["a", "b"]]), ())[0]]
-    outcomes = PolicyOutcomes(
-        step="s",
-        digests={},
-        names={},
-        is_priced=True,
-        sequences=[list(zip(policies, (1.0, 0.0), strict=True))],
-        outcomes={
-            policy: [LabelledResult(True, row < wrong, 1) for row in range(100)]
-            for policy, wrong in zip(policies, errors, strict=True)
-        },
-    )
-    assert [item.is_certified for item in outcomes.certify(0.1, tries=tries).policies] == certified
+        assert sorted(one[:2] for one in replayed) == sorted(expected), stages
 
 
 async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
     async with audited(range(-2, 20)) as (coordinator, audit):
         for _ in range(2):
             await audit.draw(coordinator)
-        assert len(_calls) == 3 * 22
+        assert _calls.count("big") == 10  # The batch has called it for the other rows.
         report, none = await audit.calibrate(0.25), await audit.calibrate(0.01)
-        again = await VoteAudit(coordinator.client, "rows").calibrate(0.25, review_cost=0)
-    assert (report.risk, none.risk, again.risk) == (0.05, 0.025, 0.05)
+        again = await Audit(coordinator.client, "rows").calibrate(0.25, review_cost=0)
+    assert (report.risk, none.risk, again.risk) == (0.08, 0.08, 0.08)
     assert none.bound is None
     for text in ("No policy can be certified", "cheapest model alone", "strongest model alone"):
         assert text in str(none)
@@ -216,14 +182,16 @@ async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
         under(STEP, path)
 
 
-async def test_threshold_is_certified() -> None:
+@pytest.mark.parametrize("vote", [None, Vote(["a"])])
+async def test_threshold_is_certified(vote: Vote | None) -> None:
     def doubt(request: Any) -> VerificationResult:
         return VerificationResult.ok(confidence=0.7 if request.task.inputs["n"] % 2 else 0.93)
 
-    step = Step("count", count, vote=Vote(voters=["a"]), verifier=CallableVerifier(doubt))
+    step = Step("count", count, vote=vote, verifier=CallableVerifier(doubt))
     async with audited(range(40), step) as (plain, audit):
         await audit.draw(plain)
         bound = (await audit.calibrate(0.3)).bound
+    assert not _calls
     async with coordinator_for(under(step, bound)) as certified:
         results = [await certified.run(Task("Count", {"n": number})) for number in (2, 3)]
     assert [result.status for result in results] == ["succeeded", "waiting"]
@@ -237,7 +205,7 @@ async def test_only_audit_labels_count() -> None:
         with pytest.raises(InvalidConfig, match="--all-voters"):
             await audit.calibrate(0.9)
         await audit.draw(coordinator)
-        with pytest.raises(InvalidConfig, match="got 6 without"):
+        with pytest.raises(InvalidConfig, match="Label more rows"):
             await audit.calibrate(0.9)
         for label, tries in (("unsure", 1), ("right", 2)):
             if tries == 1:
@@ -248,19 +216,168 @@ async def test_only_audit_labels_count() -> None:
             assert (report.tries, report.bound is None) == (tries, label == "unsure")
 
 
-async def test_new_sample_has_fresh_rows() -> None:
-    async with audited(range(6)) as (coordinator, audit):
-        await audit.draw(coordinator, size=4)
-        await audit.calibrate(0.5)
-        with pytest.raises(InvalidConfig, match="size"):
-            await audit.draw(coordinator, size=5)
-        with pytest.raises(InvalidConfig, match="version"):
-            await audit.draw(coordinator_for(replace(STEP, version="2")))
-        await audit.draw(coordinator, again=True)
-        report = await audit.calibrate(0.5)
-        assert (report.tries, report.policies[0].review.of) == (2, 2)
-        with pytest.raises(InvalidConfig, match="Add new rows"):
+async def counted(audit: Audit) -> tuple[int, int]:
+    """Return the number of the try, and the number of rows that it tests."""
+    report = await audit.calibrate(0.5)
+    return report.tries, report.policies[0].review.of
+
+
+async def label_rows(audit: Audit, count: int | None = None) -> None:
+    for item in await audit.unlabelled(count):
+        await audit.label(item.run_id, value=item.inputs["n"])
+
+
+async def test_sample_grows_within_one_try() -> None:
+    async with audited(range(12)) as (coordinator, audit):
+        await audit.draw(coordinator, size=2)
+        assert "About 10 more labels" in str(await audit.calibrate(0.4))
+        await audit.draw(coordinator, size=12)
+        assert await counted(audit) == (1, 12)
+        assert (await audit.calibrate(0.4)).bound
+        for _ in range(2):  # A discarded sample counts even if it was not tested.
             await audit.draw(coordinator, again=True)
+        assert await counted(audit) == (3, 12)
+    assert _calls == ["big"] * 6
+
+
+async def test_labels_count_up_to_the_first_gap() -> None:
+    async with audited(range(4), answer_column=None) as (coordinator, audit):
+        await audit.draw(coordinator)
+        first, _, *rest = await audit.unlabelled(None)
+        await audit.add_answers({item.row_id: item.inputs["n"] for item in (first, *rest)})
+        assert (await counted(audit), (await audit.estimate()).waiting) == ((1, 1), 2)
+        await label_rows(audit)
+        assert await counted(audit) == (1, 4)
+
+
+async def test_labels_from_before_a_change_do_not_certify() -> None:
+    changed = coordinator_for(replace(STEP, version="2"))
+    async with audited(range(6), answer_column=None) as (coordinator, audit):
+        await audit.draw(coordinator)
+        await label_rows(audit, 4)
+        with pytest.raises(InvalidConfig, match="version"):
+            await audit.draw(changed)
+        await audit.draw(changed, again=True)
+        await label_rows(audit)
+        assert await counted(audit) == (2, 2)
+
+
+async def test_answers_from_before_a_change_do_not_certify() -> None:
+    async with audited(range(2)) as (coordinator, audit):
+        changed = coordinator_for(replace(STEP, version="2"), store=coordinator.client.store)
+        await changed.batch(name="rows").aio.retry(status="succeeded")
+        await audit.draw(changed)
+        with pytest.raises(InvalidConfig, match="run new rows"):
+            await audit.calibrate(0.5)
+
+
+async def test_training_rows_do_not_certify() -> None:
+    async with audited(range(6), answer_column=None) as (coordinator, audit):
+        await audit.draw(coordinator)
+        await label_rows(audit, 4)
+        await audit.mark_trained((await audit.cases())[:1])
+        await label_rows(audit)
+        assert await counted(audit) == (1, 2)
+
+
+async def test_training_on_selected_rows_excludes_the_whole_batch() -> None:
+    async with audited(range(4), answer_column=None) as (coordinator, audit):
+        await audit.add_answers({1: 1})
+        cases = await audit.cases()
+        assert {case.request.output: case.is_right for case in cases} == {"1": True, "2": False}
+        await audit.mark_trained(cases)
+        await audit.draw(coordinator)
+        await label_rows(audit)
+        with pytest.raises(InvalidConfig, match="trained no verifier"):
+            await audit.calibrate(0.5)
+
+
+@pytest.mark.parametrize("vote", [None, Vote(["a"])])
+async def test_corrections_neither_certify_nor_become_cases(vote: Vote | None) -> None:
+    step = Step("count", count, vote=vote, needs_approval=True)
+    async with audited([1], step) as (coordinator, audit):
+        batch = coordinator.batch(name="rows").aio
+        await coordinator.accept((await batch.rows())[0].run_id, "count", "1")
+        await batch.run()
+        for _ in range(2):
+            await audit.draw(coordinator, again=True)
+            assert (await audit.estimate()).rate.value == 0
+            assert (await audit.calibrate(0.5)).policies[0].wrong == Proportion(1, 1)
+            assert [case.request.output for case in await audit.cases()] == ["2"]
+            await batch.fork("count")
+
+
+async def test_label_of_another_process_is_compared_by_the_key() -> None:
+    step = replace(STEP, fn=lambda ctx: f"{ctx.voter}: 1")
+    async with audited([1], step, answer_column=None) as (coordinator, audit):
+        await audit.draw(coordinator)
+        [item] = await audit.unlabelled(None)
+        await Audit(coordinator.client, "rows").label(item.run_id, "right")
+        with pytest.raises(InvalidConfig, match="compared by the pipeline"):
+            await audit.calibrate(0.5)
+        await audit.draw(coordinator)
+        assert {one.wrong.count for one in (await audit.calibrate(0.5)).policies} == {0}
+        await audit.label(item.run_id, value="1 EUR")  # The key ignores this change.
+        assert {one.wrong.count for one in (await audit.calibrate(0.5)).policies} == {1}
+
+
+async def test_report_names_the_worst_field_and_a_missed_class() -> None:
+    def record(kind: str = "ok", price: int = 1) -> dict[str, Any]:
+        return {"kind": kind, "lines": [{"item": name, "price": price} for name in "xy"]}
+
+    step = Step("read", lambda _: record())
+    answers = [record("fraud")] * 2 + [record(price=2)] + [record()] * 17
+    async with audited(range(20), step, answer_column=None) as (coordinator, audit):
+        await audit.draw(coordinator)
+        await audit.add_answers(dict(enumerate(answers)))
+        errors, report = (await audit.estimate()).errors, await audit.calibrate(0.5)
+    assert [*errors.fields.items()] == [
+        ("kind", Proportion(2, 20)),
+        ("lines.price", Proportion(1, 20)),
+    ]
+    assert errors.classes == {"kind = fraud": Proportion(2, 2), "kind = ok": Proportion(0, 18)}
+    assert "misses 'kind = fraud' in 2 of 2 rows" in str(report)
+
+
+async def test_flat_list_is_staged_by_price() -> None:
+    async with audited(range(16), replace(STEP, vote=Vote(["big", "a", "b"]))) as (plain, audit):
+        await audit.draw(plain)
+        assert str((await audit.calibrate(0.4)).selected) == "a + b, else big"
+
+
+async def test_stored_sample_keeps_its_calls_and_cost() -> None:
+    async def ask(ctx: StepContext) -> str:
+        async def model() -> str:
+            return await count(ctx)
+
+        return await ctx.call(model, kind="model")
+
+    step = replace(STEP, fn=ask, verifier=CallableVerifier(lambda it: len(it.calls) == 1))
+    async with audited([2], step) as (coordinator, audit):
+        await audit.draw(coordinator, thresholds=())
+        outcomes = await audit.outcomes()
+    assert _calls == ["big"]
+    assert outcomes.outcomes[outcomes.names["as declared"]] == [(True, False, 0.02)]
+
+
+async def test_threshold_covers_one_version_of_a_deployed_verifier() -> None:
+    class Deployed(Verifier):
+        async def verify(self, request: Any) -> VerificationResult:
+            return VerificationResult.ok(
+                verifier=f"fleet:judge:v{request.task.inputs['n'] // 10}:x"
+            )
+
+    step = Step("count", count, verifier=Deployed())
+    async with audited([2, 4, 6], step) as (coordinator, audit):
+        await audit.draw(coordinator, thresholds=())
+        bound = (await audit.calibrate(0.9)).bound
+    async with coordinator_for(under(step, bound)) as certified:
+        results = [await certified.run(Task("Count", {"n": number})) for number in (8, 10)]
+    assert [result.status for result in results] == ["succeeded", "waiting"]
+    async with audited([8, 10], step) as (coordinator, audit):
+        await audit.draw(coordinator)
+        with pytest.raises(InvalidConfig, match="One version"):
+            await audit.calibrate(0.9)
 
 
 async def act(ctx: StepContext) -> int:
@@ -271,7 +388,7 @@ async def act(ctx: StepContext) -> int:
 async def test_other_steps_do_not_run() -> None:
     async with audited([1], Step("read", act), STEP, Step("send", act)) as (coordinator, audit):
         await audit.draw(coordinator)
-        assert _calls == ["a", "b", "big"]
+        assert _calls == ["big"]
         assert [item.output for item in await audit.unlabelled(None)] == ["100"]
 
 
@@ -302,13 +419,13 @@ CHILD = Pipeline([act])
         ({"fn": act}, "no effects"),
         ({"fn": delegate}, "no effects"),
         ({"fn": refuse}, "failed on every sampled row.*no key"),
-        ({"vote": None}, "voters="),
+        ({"vote": None}, "must have run with this version"),
         ({"vote": Vote(voters=[["a", "b"], ["a", "b"]])}, "one stage"),
         ({"needs_approval": bool}, "needs_approval"),
     ],
 )
 async def test_step_that_cannot_be_replayed_is_rejected(change: Any, message: str) -> None:
-    async with audited([1]) as (_, audit):
+    async with audited([1], answer_column=None) as (_, audit):
         with pytest.raises(InvalidConfig, match=message):
             await audit.draw(coordinator_for(replace(STEP, **change)))
     assert not _calls
@@ -324,7 +441,7 @@ async def test_interrupted_audit_continues() -> None:
         with pytest.raises(InvalidConfig, match="complete sample"):
             await audit.calibrate(0.5)
         await audit.draw(coordinator)
-    assert len(_calls) == 3 * 3
+    assert _calls == ["big"] * 2
 
 
 SOURCE = """

@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import io
 from pathlib import Path
 
-import pytest
-
-from agentraft_ray import Coordinator, ErrorType, Step, Task
+from agentraft_ray import Coordinator, Step, Task
 from agentraft_ray.client import Decision
-from agentraft_ray.evaluation import BatchAudit
+from agentraft_ray.evaluation import Audit
 from agentraft_ray.evaluation._training.dataset import examples_of, read_outputs, split
 from agentraft_ray.evaluation._training.train import _usable
-from agentraft_ray.verifier import LabelledCase, read_cases
-from agentraft_ray.verifier.calibration._cases import save_cases, save_label
+from agentraft_ray.verifier import LabelledCase
+from agentraft_ray.verifier.calibration._cases import write_cases
 from tests.batch.shop import batch_of, coordinator_of, tickets
-from tests.evaluation.training.command import verifier_command
 
 WRONG, RIGHT = "The parcel is in Rome.", "The parcel is in Oslo."
 STEPS = [Step("reply", lambda _: WRONG, needs_approval=True), Step("send", lambda _: "Sent.")]
@@ -36,10 +32,8 @@ async def edited_cases(runs: int) -> list[LabelledCase]:
         return await shop.client.labelled_cases(trust_verifiers=True)
 
 
-def test_decisions_train_a_verifier_but_certify_no_bound(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    save_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(5)))
+def test_decisions_train_a_verifier(tmp_path: Path) -> None:
+    write_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(5)))
     training, held_out = split(_usable(read_outputs(file), trust_verifiers=False), 0.2)
     assert len(training) == 8
     assert len({output.case.request.task.id for output in held_out}) == 1
@@ -49,27 +43,6 @@ def test_decisions_train_a_verifier_but_certify_no_bound(
         for example in examples_of(output)
         for pair in example.pairs
     } == {(WRONG, True, True), (RIGHT, True, False)}
-    for source in ([str(file)], [str(file), "--batch", "b"], ["--runs", "r0", "--batch", "b"], []):
-        assert verifier_command(["calibrate", "--max-error-rate", "0.05", *source]) != 0
-        assert "not a uniform sample" in capsys.readouterr().err
-
-
-def test_label_of_an_edit_does_not_move_to_its_original(tmp_path: Path) -> None:
-    cases = asyncio.run(edited_cases(1))[:2]
-    save_cases(file := tmp_path / "cases.jsonl", cases)
-    save_label(file, "r0", "reply", ErrorType.NONE)
-    save_cases(file, cases)
-    found = [(case.request.output, case.is_right) for case in read_cases(file)]
-    assert found == [(WRONG, False), (RIGHT, True)]
-
-
-def test_review_labels_the_displayed_output(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    save_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(1))[:2])
-    monkeypatch.setattr("sys.stdin", io.StringIO("h\nq\n"))
-    assert verifier_command(["cases", str(file), "--review", "all"]) == 0
-    assert [case.expected for case in read_cases(file)] == [ErrorType.HALLUCINATION, ErrorType.NONE]
 
 
 async def test_forks_do_not_repeat_copied_cases() -> None:
@@ -94,7 +67,7 @@ async def test_forks_do_not_repeat_copied_cases() -> None:
 async def test_wrong_outputs_of_an_audit_train_a_verifier(tmp_path: Path) -> None:
     async with coordinator_of(Step("reply", lambda _: WRONG)) as shop:
         await batch_of(shop, tickets(1)).run()
-        await (audit := BatchAudit(shop.client, "tickets")).draw()
+        await (audit := Audit(shop.client, "tickets")).draw()
         await audit.label((await audit.unlabelled())[0].run_id, "wrong")
-        save_cases(file := tmp_path / "cases.jsonl", await audit.cases(representative=False))
+        write_cases(file := tmp_path / "cases.jsonl", await audit.cases())
     assert len(_usable(read_outputs(file), trust_verifiers=False)) == 1

@@ -14,15 +14,16 @@ from agentraft_ray import (
     ErrorType,
     InMemoryCheckpointStore,
     Pipeline,
+    RulesVerifier,
     Step,
     StepContext,
     Task,
     VerificationResult,
+    Vote,
     wrap,
 )
 from agentraft_ray.client import Client
 from agentraft_ray.verifier import (
-    Calibration,
     CallableVerifier,
     FaithfulnessVerifier,
     LabelledCase,
@@ -114,34 +115,6 @@ async def test_rollback_does_not_override_human_approval_label() -> None:
     assert ("in Rome", "NONE", "log:approved") in await cases_in(store)
 
 
-async def test_unsure_or_conflicting_verdicts_flag_case_for_review() -> None:
-    store, drafts = InMemoryCheckpointStore(), iter(["in Rome", "in Oslo"])
-
-    def judge(request: VerifyInput) -> VerificationResult:
-        if request.step.name == "check" and "Rome" in dict(request.history)["draft"]:
-            return VerificationResult.fail(ErrorType.CONTRADICTION, blame="draft")
-        if request.is_suspect:
-            return VerificationResult.fail(ErrorType.CONTRADICTION)
-        return VerificationResult.ok(confidence=0.6 if request.step.name == "check" else 1.0)
-
-    steps = [
-        Step("draft", lambda ctx: next(drafts)),
-        Step("check", lambda ctx: "checked"),
-        Step("send", lambda ctx: "To Bern", needs_approval=True),
-    ]
-    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge, name="known"), store=store)
-    assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
-    await coordinator.reject("r", "send", by="ann")
-    assert (await coordinator.resume("r")).status == "failed"  # the step repeats the same output
-    doubts = {case.request.output: case.doubt for case in await all_cases(store)}
-    assert doubts == {
-        "in Rome": "known returned pass, known reject",
-        "in Oslo": "",
-        "checked": "known returned pass with only 60% confidence",
-        "To Bern": "known returned pass, human:ann reject",
-    }
-
-
 async def test_cases_with_different_history_are_in_different_groups() -> None:
     store, fetched, drafts = (
         InMemoryCheckpointStore(),
@@ -215,10 +188,20 @@ async def test_verifier_can_read_case_outputs_as_attributes(tmp_path: Path) -> N
         await wrap(Pipeline(steps), verifier=judge, store=store, keep_rejected=True).run(Task("Do"))
     ).success
     write_cases(tmp_path / "cases.jsonl", await all_cases(store))
-    measured = await Calibration.measure(judge, read_cases(tmp_path / "cases.jsonl"))
-    assert [
-        (step.recall.rate, step.false_alarms.rate, step.faults) for step in measured.steps.values()
-    ] == [(1, 0, 0), (None, 0, 0)]
+    cases = read_cases(tmp_path / "cases.jsonl")
+    assert [(await judge.verify(case.request)).passed for case in cases] == [False, True, True]
+
+
+async def test_case_of_a_typed_step_is_not_checked_as_prose() -> None:
+    def read(ctx: StepContext) -> dict[str, str]:
+        return {"error": "Traceback (most recent call last):"}
+
+    store, rules = InMemoryCheckpointStore(), RulesVerifier()
+    await wrap(Step("read", read, vote=Vote(["a"])), verifier=rules, store=store).run(Task("Read"))
+    [case] = await all_cases(store)
+    for request in (case.request, LabelledCase.from_dict(case.to_dict()).request):
+        assert request.step.is_typed
+        assert (await rules.verify(request)).passed
 
 
 @dataclass

@@ -16,7 +16,6 @@ from agentraft_ray.taxonomy import (
     VerifierFault,
 )
 from agentraft_ray.verifier import (
-    CalibratedVerifier,
     CallableVerifier,
     QuorumVerifier,
     RulesVerifier,
@@ -24,6 +23,7 @@ from agentraft_ray.verifier import (
     TieredVerifier,
     Verifier,
 )
+from agentraft_ray.verifier.calibration._verifier import ScoreLimit
 from tests.verifier.scripted_models import Model, judge, request, until, verdict_json
 
 DOWN = VerifierFault(FaultKind.CONNECTION, "no route", "p:m")
@@ -37,7 +37,7 @@ def test_wrappers_implement_every_verifier_method() -> None:
         every = {name for name in vars(Verifier) if not name.startswith("_")}
         return every.difference(*map(vars, bases))
 
-    assert not_forwarded(TieredVerifier) == not_forwarded(CalibratedVerifier) == set()
+    assert not_forwarded(TieredVerifier) == not_forwarded(ScoreLimit) == set()
     assert not_forwarded(QuorumVerifier) == {"verify_now", "second_opinion"}
 
 

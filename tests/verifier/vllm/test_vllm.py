@@ -42,7 +42,7 @@ from agentraft_ray.verifier import (
 from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier._prompt import LABELS, RENDERING_VERSION, classifier_texts
 from agentraft_ray.verifier.base import Spending
-from agentraft_ray.verifier.calibration import CalibratedVerifier, Calibration, LabelledCase
+from agentraft_ray.verifier.calibration import CalibratedVerifier
 from agentraft_ray.verifier.vllm._prompts import (
     LABEL_SYSTEM,
     LETTERS,
@@ -238,34 +238,6 @@ def test_composite_verifiers_list_member_engines(judge: VLLMVerifier) -> None:
     ):
         assert composite.engines() == (engine,)
     assert RulesVerifier().engines() == ()
-
-
-def test_calibration_sets_threshold_for_one_model_only(judge: VLLMVerifier, tmp_path: Path) -> None:
-    def answer(texts: Sequence[str]) -> Scores:
-        return scores(
-            *[
-                shares(0.9 if "answer: right" in text else 0.7 if "answer: nearly" in text else 0.2)
-                for text in texts
-            ]
-        )
-
-    async def measure() -> Calibration:
-        with in_verdict_scope(VerdictScope(ProviderConnections(engines=Scripted(answer)))):
-            cases = [LabelledCase.of(f"right {n}") for n in range(40)] + [
-                LabelledCase.of(f"nearly {n}", "INCOMPLETE") for n in range(40)
-            ]
-            return await Calibration.measure(judge, cases, max_false_alarm_rate=0.05)
-
-    measured = asyncio.run(measure())
-    assert measured.steps["step"].threshold == pytest.approx(0.1)
-    calibrated = CalibratedVerifier(judge, measured)
-    assert calibrated.engines() == judge.engines()
-    verdict = ask(calibrated, scores(shares(0.75)), LabelledCase.of("other").request)
-    assert verdict.kind is VerdictKind.REJECT
-    assert verdict.calibration == measured.version
-    assert calibrated.calibrations(Criticality.HIGH) == (measured,)
-    with pytest.raises(InvalidConfig, match="another verifier"):
-        CalibratedVerifier(VLLMVerifier(model(tmp_path / "other"), max_prompt_tokens=199), measured)
 
 
 def test_vllm_verifier_works_as_second_tier(judge: VLLMVerifier) -> None:

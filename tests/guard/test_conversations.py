@@ -1,51 +1,21 @@
-"""`agentraft eval --chats`, its converter, and the example airline guard."""
+"""Guards on recorded conversations, including the example airline guard."""
 
 from __future__ import annotations
 
 import gzip
 import json
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import pytest
-from agentraft_ray.evaluation._training.guard_replay import checks_of
 
-from agentraft_ray import Guard, GuardTrace, LLMVerifier
-from agentraft_ray._cli.main import main
-from benchmarks.verifiers.actions.chats import Chat, trace_of_chat
+from agentraft_ray import Guard, GuardTrace, LLMVerifier, Task
+from agentraft_ray._util.numbered_lines import numbered_lines
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.trace import TracedCall
+from benchmarks.verifiers.actions.chats import trace_of_chat
 from examples import airline_guard
 from tests.guard.chats import answer, tool_call, user
-
-
-@dataclass
-class Order:
-    total: float
-
-
-def get_order(order_id: str, currency: str = "EUR") -> Order:
-    raise AssertionError("a replay must not call tools")
-
-
-guard = Guard(effects=["refund"])
-
-
-@guard.before("refund")
-async def within_total(trace: GuardTrace, order_id: str, amount: float) -> bool:
-    """A refund cannot exceed the total."""
-    try:
-        return amount <= (await trace.read(get_order, order_id)).total
-    except LookupError:
-        return True
-
-
-@guard.before("refund")
-def is_positive(amount: float) -> bool:
-    return amount > 0
-
-
-def look_up(total: Any, order_id: str = "A", **options: Any) -> list[dict[str, Any]]:
-    return tool_call("get_order", {"total": total}, order_id=order_id, **options)
 
 
 def refund(amount: Any) -> list[dict[str, Any]]:
@@ -53,27 +23,10 @@ def refund(amount: Any) -> list[dict[str, Any]]:
 
 
 async def outcomes(checked: Guard, messages: list[Any]) -> list[tuple[str, str]]:
-    return [
-        (check.rule, check.outcome)
-        async for check in checks_of(checked, Chat(1, {}, trace_of_chat(messages, checked.effects)))
-    ]
-
-
-@pytest.mark.parametrize(
-    ("messages", "outcome"),
-    [
-        ([*look_up(60), *refund(50)], "passed"),
-        ([*look_up(60), *look_up(40, currency="EUR"), *refund(50), *look_up(60)], "blocked"),
-        ([*refund(50), *look_up(60)], "not_evaluable"),
-        ([*look_up(60, "B"), *look_up(60, currency="USD"), *refund(50)], "not_evaluable"),
-        ([*look_up(60), *look_up(60, error=True), *refund(50)], "not_evaluable"),
-        ([*look_up("much"), *refund(50)], "not_evaluable"),
-    ],
-)
-async def test_replayed_rule_reads_latest_result_recorded_before_the_call(
-    messages: list[Any], outcome: str
-) -> None:
-    assert await outcomes(guard, messages) == [("within_total", outcome), ("is_positive", "passed")]
+    *earlier, last = trace_of_chat(messages, checked.effects)
+    proposed = TracedCall(kind="effect", name=last.name, arguments=last.arguments)
+    verdicts = await checked.check(GuardTrace(proposed, earlier, Task("Help")))
+    return [(verdict.rule, verdict.outcome) for verdict in verdicts]
 
 
 async def test_model_verifies_a_proposed_call_with_rubric_and_dialogue() -> None:
@@ -99,51 +52,14 @@ async def test_model_verifies_a_proposed_call_with_rubric_and_dialogue() -> None
     )
     assert await outcomes(
         judged, [user("Hello."), answer("Hi."), user("Just asking."), *refund(50)]
-    ) == [("policy", "blocked")]
-    assert await outcomes(judged, [user("Refund me."), *refund(50)]) == [("policy", "passed")]
+    ) == [("policy", "block")]
+    assert await outcomes(judged, [user("Refund me."), *refund(50)]) == [("policy", "pass")]
 
 
-def eval_command(arguments: list[str]) -> int:
-    with pytest.raises(SystemExit) as ended:
-        main(["eval", *arguments])
-    return int(ended.value.code or 0)
-
-
-def test_replay_command_reports_blocked_calls_and_invalid_lines(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    chat = {"id": "t-\x1b7", "messages": [*look_up(60), *refund(50), *refund(70)]}
-    lines = [json.dumps(chat), "", "{", json.dumps([{"role": "tool"}]), json.dumps(refund("x"))]
-    (tmp_path / "chats.gz").write_bytes(gzip.compress("\n".join(lines).encode()))
-    command = [f"{__name__}:guard", "--chats", str(tmp_path / "chats.gz")]
-    assert eval_command(command) == 1
-    printed = capsys.readouterr()
-    assert (
-        "line 1 (t-[U+001B]7), call 2: within_total: blocked (read a result from before "
-        "another effect)"
-    ) in printed.out
-    assert "2 of 3 guarded calls in 2 conversations would have been blocked" in printed.out
-    assert [line.split(": ")[1] for line in printed.err.splitlines()] == ["line 3", "line 4"]
-    assert eval_command([*command, "--json"]) == 1
-    rules = json.loads(capsys.readouterr().out)["rules"]
-    assert [
-        (rule["passed"], rule["blocked"], rule["error"], rule["not_evaluable"]) for rule in rules
-    ] == [(1, 1, 0, 1), (2, 0, 1, 0)]
-
-
-@pytest.mark.parametrize(
-    "options", [["a:b", "--chats", "x", "--detect"], [f"{__name__}:refund", "--chats", "x"]]
-)
-def test_invalid_options_are_rejected(options: list[str]) -> None:
-    assert eval_command(options) == 2
-
-
-def test_truncated_gzip_file_is_an_error(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_truncated_gzip_file_is_an_error(tmp_path: Path) -> None:
     (tmp_path / "chats.gz").write_bytes(gzip.compress(json.dumps(refund(5)).encode())[:-10])
-    assert eval_command([f"{__name__}:guard", "--chats", str(tmp_path / "chats.gz")]) == 2
-    assert "complete gzip file" in capsys.readouterr().err
+    with pytest.raises(InvalidConfig, match="complete gzip file"):
+        list(numbered_lines(tmp_path / "chats.gz"))
 
 
 def test_chat_converter_matches_tool_results_by_id() -> None:
@@ -257,6 +173,6 @@ async def test_airline_guard_blocks_policy_violations(
         *tool_call(tool, "ok", reservation_id="R", **arguments),
     ]
     failed = [
-        check for check in await outcomes(airline_guard.guard, messages) if check[1] != "passed"
+        check for check in await outcomes(airline_guard.guard, messages) if check[1] != "pass"
     ]
-    assert failed == ([(rule, "blocked")] if rule else [])
+    assert failed == ([(rule, "block")] if rule else [])
