@@ -221,7 +221,9 @@ class RunningStep:
                 self._interceptor is not None
                 and (substitute := self._interceptor.output(ctx)) is not None
             ):
-                return StepReturned(self.call, substitute, self.bill())
+                is_sample = self._interceptor.supplies_samples and self._function.output_type.votes
+                key = await self._key(substitute) if is_sample else (b"", False)
+                return StepReturned(self.call, substitute, self.bill(), *key)
             if self._replay.budget is not None and ctx.task.parent:
                 await self.journal.execution.budget.check()
             if self.is_async:

@@ -27,7 +27,7 @@ def test_labels_are_kept_between_commands(
 
     third, fourth = agentraft("batch", "audit", "audited", "--json").document["unlabelled"]
     agentraft("batch", "audit", "audited", "--label", third["run_id"], "right")
-    (project / "known.csv").write_text(f"id,truth\n{fourth['row_id']},{fourth['output']}\n")
+    (project / "known.csv").write_text(f"order,truth\n{fourth['row_id']},{fourth['output']}\n")
     (project / "judging.py").write_text(
         "from agentraft_ray.verifier import CallableVerifier\n"
         "verifier = CallableVerifier(lambda _: True)"

@@ -100,6 +100,9 @@ class Interceptor(Protocol):
     def verifies(self) -> bool:
         """True if verifiers attached to individual calls are run."""
 
+    supplies_samples: bool
+    """Whether the results of `output` vote by their keys, instead of by their bytes."""
+
     def output(self, ctx: StepContext) -> bytes | None:
         """Return an encoded output to use for this attempt, or None to run the step.
 

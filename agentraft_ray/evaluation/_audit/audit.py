@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import json
 import statistics
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -10,7 +11,7 @@ from typing import Any, get_args
 
 from agentraft_ray._util.calibration_files import version_of
 from agentraft_ray._util.intervals import Proportion
-from agentraft_ray._values.codec import encode_output
+from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._input import encoded_answer, text_of_id
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry
@@ -33,8 +34,8 @@ from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.policies import STRONGEST, Policy
 from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.report import BoundReport
-from agentraft_ray.evaluation._audit.rows import AuditItem, RowReader
-from agentraft_ray.evaluation._audit.sample import Judgment, Row, Sample, SampleStore
+from agentraft_ray.evaluation._audit.rows import AuditItem, AuditReader
+from agentraft_ray.evaluation._audit.sample import AuditRow, Judgment, Sample, SampleStore
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration import LabelledCase
 
@@ -63,7 +64,7 @@ class Audit:
         compiled = None if isinstance(client, Client) else client.compiled
         self._client = client if isinstance(client, Client) else client.client
         self._table = BatchTable(self._client.logs, name)
-        self._store, self._reader = SampleStore(self._table), RowReader(self._client, self._table)
+        self._store, self._reader = SampleStore(self._table), AuditReader(self._client, self._table)
         self._grader = RowGrader(self._client.logs, compiled)
 
     async def is_drawn(self) -> bool:
@@ -136,7 +137,7 @@ class Audit:
             )
         return drawn
 
-    async def _read(self) -> tuple[Sample, list[Row]]:
+    async def _read(self) -> tuple[Sample, list[AuditRow]]:
         if not (sample := await self._store.sample()).id:
             raise InvalidConfig(
                 f"batch {self._table.name!r} has no audit sample yet. Draw a sample first, with "
@@ -174,16 +175,13 @@ class Audit:
                 f"a label must be one of right, wrong and unsure, or else a value=, got "
                 f"{label!r:.50}."
             )
-        data = None if value is ... else encode_output(value)
         known, positions = await self._store.sample(), await self._positions([run_id])
 
-        async def store(sample: Sample, rows: dict[int, Row]) -> None:
+        async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
             row = next((row for row in rows.values() if row.shown and row.run_id == run_id), None)
             if row is None or row.sample != sample.id:
                 raise InvalidConfig(f"run_id must be in the audit sample, got {run_id!r:.150}.")
-            if row.effects and label is None:
-                raise InvalidConfig("A run with effects must be labelled right, wrong or unsure.")
-            row.judgment, row.value = label, data
+            row.judgment, row.value = label, None if label else _encoded_value(value, row)
             await self._grader.grade(row, *await self._table.entries(positions))
             sample.see(positions, await self._table.head())
 
@@ -208,11 +206,11 @@ class Audit:
                 f"{min(map(str, unknown))!r:.100}."
             )
 
-        async def store(sample: Sample, rows: dict[int, Row]) -> None:
+        async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
             if head.version != sample.version:
                 sample.ledger.measure(version=head.version)
             for entry in chunk.values():
-                row = rows.setdefault(entry.position, Row(entry.position, entry.content))
+                row = rows.setdefault(entry.position, AuditRow(entry.position, entry.content))
                 row.answer = entry.content, given[entry.id] or b""
                 await self._grader.grade(row, entry)
             sample.see(chunk, head)
@@ -252,7 +250,9 @@ class Audit:
             shadow=None if shadow is None else await self._shadow(shadow, sample, results),
         )
 
-    async def _shadow(self, verifier: Verifier, sample: Sample, rows: list[Row]) -> ShadowResult:
+    async def _shadow(
+        self, verifier: Verifier, sample: Sample, rows: list[AuditRow]
+    ) -> ShadowResult:
         cases = []
         for row in rows:
             if row.position not in sample.ledger.spent:
@@ -294,7 +294,7 @@ class Audit:
         if positions := await self._positions(case.request.task.id for case in cases):
             await self._store.change(await self._store.sample(), store)
 
-    async def _certifying(self) -> tuple[Sample, list[Row]]:
+    async def _certifying(self) -> tuple[Sample, list[AuditRow]]:
         sample, rows = await self._read()
         fresh = [row for row in rows if row.position not in sample.ledger.spent]
         rows = _counted([row for row in fresh if row.results != []])
@@ -351,12 +351,24 @@ class Audit:
         return replace(report, errors=breakdown_of(shipped))
 
 
-def _counted(rows: list[Row]) -> list[Row]:
+def _encoded_value(value: Any, row: AuditRow) -> bytes:
+    """Return a labeller's correct value. A record or list may be given as JSON text."""
+    if row.effects:
+        raise InvalidConfig("A run with effects must be labelled right, wrong or unsure.")
+    if isinstance(value, str) and isinstance(decode_output(row.outputs[row.shown]), dict | list):
+        try:
+            value = json.loads(value)
+        except (ValueError, RecursionError) as error:
+            raise InvalidConfig(f"The value of a record or list must be JSON. {error}.") from None
+    return encode_output(value)
+
+
+def _counted(rows: list[AuditRow]) -> list[AuditRow]:
     """Return the rows before the first unlabelled row, because skipping hard rows is a bias."""
     return list(itertools.takewhile(lambda row: not row.needs_label, rows))
 
 
-def _outcomes(sample: Sample, rows: list[Row]) -> PolicyOutcomes:
+def _outcomes(sample: Sample, rows: list[AuditRow]) -> PolicyOutcomes:
     assert sample.candidates is not None
     policies, names, uncovered = sample.candidates
     strongest = names[STRONGEST].stages[0][0].number if STRONGEST in names else 0

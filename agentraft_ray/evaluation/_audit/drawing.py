@@ -16,8 +16,8 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.policies import Candidates
 from agentraft_ray.evaluation._audit.replayer import Replayer
-from agentraft_ray.evaluation._audit.rows import RowReader
-from agentraft_ray.evaluation._audit.sample import Row, Sample, SampleStore
+from agentraft_ray.evaluation._audit.rows import AuditReader
+from agentraft_ray.evaluation._audit.sample import AuditRow, Sample, SampleStore
 
 __all__ = ["MAX_SIZE", "Drawing", "progress_of"]
 
@@ -36,7 +36,7 @@ def progress_of(head: Head) -> tuple[int, ...]:
 class Drawing:
     """One call of `Audit.draw`, which describes the attributes and arguments."""
 
-    reader: RowReader
+    reader: AuditReader
     store: SampleStore
     grader: RowGrader
     max_concurrency: int = 1
@@ -102,7 +102,7 @@ class Drawing:
         if size > known.size and head.version != known.version:
             raise InvalidConfig(f"The pipeline has changed since the sample was drawn. {_REDRAW}")
 
-        async def add(sample: Sample, rows: dict[int, Row]) -> None:
+        async def add(sample: Sample, rows: dict[int, AuditRow]) -> None:
             for entry in await table.entries(positions):
                 if not entry.is_erased:
                     if (row := rows.get(entry.position)) is None or row.sample != sample.id:
@@ -123,7 +123,7 @@ class Drawing:
         new = [row for row in rows if row.digests != sample.digests]
         finished, has_answers = itertools.count(1), head.settings.answer_column is not None
 
-        async def record(row: Row, entry: Entry) -> None:
+        async def record(row: AuditRow, entry: Entry) -> None:
             await replayer.record(row, entry, has_answers=has_answers)
             await self._save(sample, row, entry)
             if self.progress is not None:
@@ -139,14 +139,14 @@ class Drawing:
 
         policies = (await self.store.change(sample, fix)).policies
 
-        async def replay(row: Row, entry: Entry) -> None:
+        async def replay(row: AuditRow, entry: Entry) -> None:
             await replayer.replay(row, entry, policies)
             await self._save(sample, row, entry)
 
         await self._for_each(rows, replay)
 
     async def _for_each(
-        self, rows: Sequence[Row], work: Callable[[Row, Entry], Awaitable[None]]
+        self, rows: Sequence[AuditRow], work: Callable[[AuditRow, Entry], Awaitable[None]]
     ) -> None:
         pending = iter(rows)
 
@@ -162,10 +162,10 @@ class Drawing:
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    async def _save(self, known: Sample, row: Row, entry: Entry) -> None:
+    async def _save(self, known: Sample, row: AuditRow, entry: Entry) -> None:
         """Store a row with any label that it has received meanwhile. Its first results stay."""
 
-        async def save(_: Sample, rows: dict[int, Row]) -> None:
+        async def save(_: Sample, rows: dict[int, AuditRow]) -> None:
             if (stored := rows.get(row.position)) is not None and stored.results is None:
                 row.judgment, row.value, row.answer = stored.judgment, stored.value, stored.answer
                 rows[row.position] = row

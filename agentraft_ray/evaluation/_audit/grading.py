@@ -20,7 +20,7 @@ from agentraft_ray.batch._answers import Compare, matches_answer, readings_of
 from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.checkpoint._log.outputs import PastType, task_copy
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.evaluation._audit.sample import Grades, Row
+from agentraft_ray.evaluation._audit.sample import AuditRow, Grades
 from agentraft_ray.pipeline import Task
 
 __all__ = ["RowGrader"]
@@ -37,7 +37,7 @@ class RowGrader:
     compiled: CompiledPipeline | None = None
     compare: Compare | None = None
 
-    async def grade(self, row: Row, entry: Entry) -> None:
+    async def grade(self, row: AuditRow, entry: Entry) -> None:
         """Update the grades of a row, unless they are current."""
         known = row.known = entry.answer if entry.content == row.content else row.known
         added = row.answer[1] if row.answer and row.answer[0] == row.content else None
@@ -66,7 +66,7 @@ class RowGrader:
             return _UNKNOWN_STEP
         return self.compiled.functions[at % self.compiled.plan.width]
 
-    async def _comparison(self, row: Row, step: StepFunction, correct: bytes) -> _Comparison:
+    async def _comparison(self, row: AuditRow, step: StepFunction, correct: bytes) -> _Comparison:
         # Only a key reads the task.
         task = task_copy((await self.logs.first_record(row.run_id)).task) if step.key else Task("")
         decode = PastType(step.output_type).decode

@@ -28,7 +28,7 @@ from agentraft_ray._worker.journal.interception import (
 )
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, seats_of
-from agentraft_ray.evaluation._audit.step_log import Reply
+from agentraft_ray.evaluation._audit.step_log import StoredReply
 from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
 from agentraft_ray.evaluation._faults.sandbox import (
     NoVerifier,
@@ -80,10 +80,11 @@ class _Rejecting(CompiledPipeline):
 class _WithoutEffects(TrialInterceptor):
     """An interceptor that supplies earlier outputs and stored samples, and stops at an effect."""
 
-    def __init__(self, earlier: dict[str, bytes], stored: Sequence[Reply] = ()) -> None:
+    def __init__(self, earlier: dict[str, bytes], stored: Sequence[StoredReply] = ()) -> None:
         super().__init__(Safety(allowed=None))
         self.is_quiet, self.has_effect, self._earlier = True, False, earlier
         self.stored = dict(enumerate(stored))  # By attempt.
+        self.supplies_samples = bool(stored)
 
     def output(self, ctx: StepContext) -> bytes | None:
         if ctx.run_id != _RUN_ID:
@@ -143,11 +144,11 @@ class VoteRecorder:
         ]
 
     async def record(
-        self, task: Task, earlier: dict[str, bytes], stored: Mapping[tuple[str, int], Reply]
+        self, task: Task, earlier: dict[str, bytes], stored: Mapping[tuple[str, int], StoredReply]
     ) -> tuple[list[Draw], dict[bytes, bytes]]:
         """Return the sample of each seat, and the encoded outputs by digest.
 
-        A voter is not called if its sample is among the `stored` replies, by `Reply.seat`.
+        A voter is not called if its sample is among the `stored` replies, by `StoredReply.seat`.
 
         Raises:
             InvalidConfig: The step has an effect, or a service or the budget stopped a sample.

@@ -29,8 +29,8 @@ from agentraft_ray.evaluation._audit.policies import (
     replay,
 )
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
-from agentraft_ray.evaluation._audit.sample import Row
-from agentraft_ray.evaluation._audit.step_log import Reply, StepLog, read_step
+from agentraft_ray.evaluation._audit.sample import AuditRow
+from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, read_step
 from agentraft_ray.pipeline import Step
 from agentraft_ray.pipeline._error_bound import fleet_versions
 
@@ -81,7 +81,7 @@ class Replayer:
             raise InvalidConfig(f"thresholds must be at least 0 and below 1, got {given}.")
         return sorted({*map(float, given)})
 
-    async def record(self, row: Row, entry: Entry, *, has_answers: bool) -> None:
+    async def record(self, row: AuditRow, entry: Entry, *, has_answers: bool) -> None:
         """Set a row's `draws`, or its `results` to an empty list if it cannot certify."""
         log = await read_step(self._client, row.run_id, self.step.name)
         if log.earlier is None and (
@@ -128,7 +128,7 @@ class Replayer:
                 logs.append(await read_step(self._client, earlier, self.step.name))
         return logs
 
-    def candidates(self, rows: Sequence[Row], thresholds: Sequence[float]) -> Candidates:
+    def candidates(self, rows: Sequence[AuditRow], thresholds: Sequence[float]) -> Candidates:
         """Return the policies to test. The recorded rows supply only the voters' prices."""
         if self._recorder is None:
             policies = [Policy((), threshold) for threshold in (None, *thresholds)]
@@ -150,7 +150,7 @@ class Replayer:
         key = self.step.vote and self.step.vote.key
         return tuple(key.uncompared()) if isinstance(key, FieldKeys) else ()
 
-    async def replay(self, row: Row, entry: Entry, policies: Sequence[Policy]) -> None:
+    async def replay(self, row: AuditRow, entry: Entry, policies: Sequence[Policy]) -> None:
         """Set the `results` of a recorded row, merging its samples as each policy would."""
         if self._recorder is None:
             [draw] = row.draws
@@ -175,7 +175,7 @@ def _inputs(log: StepLog) -> object:
     return task.goal, task.identity or task.inputs, log.earlier
 
 
-def _verified(row: Row, replies: Sequence[Reply]) -> Draw:
+def _verified(row: AuditRow, replies: Sequence[StoredReply]) -> Draw:
     """Return the first output that ended the attempts of a step without voters, if it passed."""
     last = next((reply for reply in replies if reply.verdict), None)
     if last is None or last.data is None or last.verdict is None or not last.verdict.passed:

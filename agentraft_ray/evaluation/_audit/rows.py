@@ -12,12 +12,12 @@ from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
 from agentraft_ray.errors import ErrorType, InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.evaluation._audit.grading import RowGrader
-from agentraft_ray.evaluation._audit.sample import Row, Sample
+from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
 from agentraft_ray.verifier._prompt import compact, request_text
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
-__all__ = ["AuditItem", "RowReader"]
+__all__ = ["AuditItem", "AuditReader"]
 
 _MAX_GIVEN_CHARS = 100_000
 
@@ -44,13 +44,13 @@ class AuditItem:
 
 
 @dataclass(frozen=True)
-class RowReader:
+class AuditReader:
     """A reader of the rows of one batch."""
 
     client: Client
     table: BatchTable
 
-    async def _log(self, row: Row) -> StepLog | None:
+    async def _log(self, row: AuditRow) -> StepLog | None:
         with suppress(RunExpired, RunNotFound):
             return await read_step(self.client, row.run_id, row.step)
         return None
@@ -61,11 +61,11 @@ class RowReader:
         if (await self.client.logs.fold(self.table.run_id(entry))).plan.index_of(name) is None:
             raise InvalidConfig(f"step must be a step of batch {self.table.name!r}, got {name!r}.")
 
-    async def drawn(self, entry: Entry, sample: Sample, old: Row | None) -> Row:
+    async def drawn(self, entry: Entry, sample: Sample, old: AuditRow | None) -> AuditRow:
         """Return a row as it is now, with the label and samples of `old` that still apply."""
         result = entry.result
         run_id = self.table.run_id(entry, result.generation if result else None)
-        row = Row(entry.position, entry.content, sample.id, run_id, sample.step)
+        row = AuditRow(entry.position, entry.content, sample.id, run_id, sample.step)
         output, replies = result.output if result else None, []
         if (log := await self._log(row)) is not None:
             plan, replies = log.state.plan, log.replies
@@ -87,7 +87,7 @@ class RowReader:
             _inherit(row, old)
         return row
 
-    async def item(self, row: Row) -> AuditItem:
+    async def item(self, row: AuditRow) -> AuditItem:
         """Return the item of a row that has an output."""
         [entry], data = await self.table.entries([row.position]), row.outputs[row.shown]
         log = await self._log(row)
@@ -103,7 +103,7 @@ class RowReader:
         )
 
     async def cases(
-        self, row: Row, entry: Entry, grader: RowGrader, *, only_shown: bool = False
+        self, row: AuditRow, entry: Entry, grader: RowGrader, *, only_shown: bool = False
     ) -> list[LabelledCase]:
         """Return the models' distinct outputs for a row, as far as its label decides them."""
         if row.judgment == "unsure" or (log := await self._log(row)) is None:
@@ -130,7 +130,7 @@ class RowReader:
         ]
 
 
-def _inherit(row: Row, old: Row) -> None:
+def _inherit(row: AuditRow, old: AuditRow) -> None:
     row.answer = old.answer
     if (row.content, row.step) != (old.content, old.step):
         return

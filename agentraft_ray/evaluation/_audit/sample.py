@@ -20,7 +20,7 @@ from agentraft_ray.checkpoint._batches.table import (
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._audit.policies import Candidates, Draw, Replayed
 
-__all__ = ["Grades", "Judgment", "Ledger", "Row", "Sample", "SampleStore"]
+__all__ = ["AuditRow", "Grades", "Judgment", "Ledger", "Sample", "SampleStore"]
 
 T = TypeVar("T")
 Judgment = Literal["right", "wrong", "unsure"]
@@ -128,7 +128,7 @@ class Grades(msgspec.Struct, frozen=True):
     is_final: bool = True
 
 
-class Row(msgspec.Struct, omit_defaults=True):
+class AuditRow(msgspec.Struct, omit_defaults=True):
     """A row as it was when it was drawn, with its label.
 
     Attributes:
@@ -192,20 +192,22 @@ class SampleStore:
         data = (await self._table.read([_FIELD]))[1].get(_FIELD)
         return msgpack.decode(data, type=Sample) if data else Sample()
 
-    async def rows(self, positions: Sequence[int]) -> dict[int, Row]:
+    async def rows(self, positions: Sequence[int]) -> dict[int, AuditRow]:
         """Return the stored rows among these positions, in the same order."""
         rows = []
         for start in range(0, len(positions), CHUNK_ROWS):
             fields = list(map(audit_field, positions[start : start + CHUNK_ROWS]))
             _, found = await self._table.read(fields)
-            rows += [msgpack.decode(found[name], type=Row) for name in fields if found.get(name)]
+            rows += [
+                msgpack.decode(found[name], type=AuditRow) for name in fields if found.get(name)
+            ]
             await asyncio.sleep(0)
         return {row.position: row for row in rows}
 
     async def change(
         self,
         known: Sample,
-        work: Callable[[Sample, dict[int, Row]], Awaitable[T]],
+        work: Callable[[Sample, dict[int, AuditRow]], Awaitable[T]],
         positions: Sequence[int] = (),
     ) -> T:
         """Let `work` change the sample and some rows atomically. It is repeated on a conflict.
@@ -229,6 +231,6 @@ class SampleStore:
         return await self._table.transact(write)
 
 
-def _encoded(sample: Sample, rows: dict[int, Row]) -> dict[str, bytes]:
+def _encoded(sample: Sample, rows: dict[int, AuditRow]) -> dict[str, bytes]:
     fields = {audit_field(position): msgpack.encode(row) for position, row in rows.items()}
     return fields | {_FIELD: msgpack.encode(sample)}

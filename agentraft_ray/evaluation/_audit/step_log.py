@@ -30,10 +30,10 @@ from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import placeholder_step, with_attributes
 
-__all__ = ["Reply", "StepLog", "read_step"]
+__all__ = ["StepLog", "StoredReply", "read_step"]
 
 
-class Reply(NamedTuple):
+class StoredReply(NamedTuple):
     """A sample of a vote, or an output with a verdict.
 
     Attributes:
@@ -75,7 +75,7 @@ class StepLog:
     first_version: str = ""
     last_version: str = ""
     earlier: dict[str, bytes] | None = None
-    replies: list[Reply] = field(default_factory=list)
+    replies: list[StoredReply] = field(default_factory=list)
     committed: bytes | None = None
 
     def request(self, data: bytes) -> VerifyInput:
@@ -125,7 +125,7 @@ class _Reader:
 
     def __init__(self, step: int, ancestors: set[int]) -> None:
         self.version = ""
-        self.replies: list[tuple[Payload | None, Reply]] = []
+        self.replies: list[tuple[Payload | None, StoredReply]] = []
         self._step, self._ancestors = step, ancestors
         self._reported: dict[int, Cost] = defaultdict(lambda: FREE)
 
@@ -150,8 +150,10 @@ class _Reader:
                     (record.output, self._reply(state, last)._replace(verdict=last))
                 )
 
-    def _reply(self, state: RunState, source: Certificate | SampleRecorded) -> Reply:
-        return Reply(None, source.attempt, self.version, state.trace_of(self._step, source.sample))
+    def _reply(self, state: RunState, source: Certificate | SampleRecorded) -> StoredReply:
+        return StoredReply(
+            None, source.attempt, self.version, state.trace_of(self._step, source.sample)
+        )
 
     def _sample(self, state: RunState, record: SampleRecorded) -> None:
         stage, stages = state.stage(self._step), state.plan.step(self._step).voters

@@ -120,6 +120,8 @@ class TrialInterceptor:
         run_id: The id of the run, once it has started.
     """
 
+    supplies_samples = False
+
     def __init__(
         self,
         safety: Safety,

@@ -31,6 +31,7 @@ from agentraft_ray.errors import InvalidConfig, NonRetryableError, OutputRejecte
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.evaluation._audit.policies import candidates, replay
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
+from agentraft_ray.evaluation._audit.step_log import read_step
 from agentraft_ray.pipeline import ErrorBound
 from agentraft_ray.taxonomy import Cost
 from agentraft_ray.verifier import CallableVerifier, Verifier
@@ -137,6 +138,19 @@ async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | No
         assert unknown <= (len(tasks) / 4 if stages[1:] == (("x",), ("x",)) else 0)
 
 
+@pytest.mark.parametrize(("voters", "margin"), SHAPES)
+async def test_stored_samples_give_the_draws_of_new_calls(voters: Any, margin: int | None) -> None:
+    vote = Vote(voters=voters, margin=margin, key=keys.number)
+    step = Step("count", erratic, vote=vote, verifier=CallableVerifier(moody))
+    async with coordinator_for(step, failure_threshold=1000) as coordinator:
+        recorder = VoteRecorder(coordinator.compiled, 0)
+        for task in (Task("Count", id=f"t{number}") for number in range(12)):
+            await coordinator.run(task)
+            replies = (await read_step(coordinator.client, task.id, "count")).replies
+            stored = {reply.seat: reply for reply in replies if reply.seat}
+            assert await recorder.record(task, {}, stored) == await recorder.record(task, {}, {})
+
+
 async def misread(ctx: StepContext) -> dict[str, Any]:
     rng = random.Random(f"{ctx.task.inputs['n']}{ctx.voter}")
     return {"why": ctx.voter} | {name: int(rng.random() < 0.2) for name in "wxyz"}
@@ -151,7 +165,7 @@ async def test_audit_replays_votes_by_field(voters: Any, margin: int | None) -> 
     )
     async with audited(range(30), step) as (coordinator, audit):
         await audit.draw(coordinator, compare=lambda output, _: not output["x"], thresholds=())
-        outcomes, report = await audit.outcomes(), await audit.calibrate(0.5)
+        outcomes, report = await audit.outcomes(), await audit.calibrate(0.8)
     assert "not covered: why." in str(report)
     for policy, replayed in outcomes.outcomes.items():
         stages = tuple(tuple(seat.voter for seat in stage) for stage in policy.stages)
@@ -166,8 +180,8 @@ async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
         for _ in range(2):
             await audit.draw(coordinator)
         assert _calls.count("big") == 10  # The batch has called it for the other rows.
-        report, none = await audit.calibrate(0.25), await audit.calibrate(0.01)
-        again = await Audit(coordinator.client, "rows").calibrate(0.25, review_cost=0)
+        report, none = await audit.calibrate(0.3), await audit.calibrate(0.01)
+        again = await Audit(coordinator.client, "rows").calibrate(0.3, review_cost=0)
     assert (report.risk, none.risk, again.risk) == (0.08, 0.08, 0.08)
     assert none.bound is None
     for text in ("No policy can be certified", "cheapest model alone", "strongest model alone"):
@@ -177,7 +191,7 @@ async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
     report.bound.save(path := tmp_path / "bound.json")
     async with coordinator_for(under(STEP, path)) as coordinator:
         assert (await coordinator.run(Task("Count", {"n": 3}))).output == "3"
-    path.write_text(path.read_text().replace("0.25", "0.01"))
+    path.write_text(path.read_text().replace("0.3", "0.01"))
     with pytest.raises(InvalidConfig, match="edited"):
         under(STEP, path)
 
@@ -350,7 +364,7 @@ async def test_stored_sample_keeps_its_calls_and_cost() -> None:
         async def model() -> str:
             return await count(ctx)
 
-        return await ctx.call(model, kind="model")
+        return await ctx.call(model, name="model", kind="model")
 
     step = replace(STEP, fn=ask, verifier=CallableVerifier(lambda it: len(it.calls) == 1))
     async with audited([2], step) as (coordinator, audit):
