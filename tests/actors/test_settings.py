@@ -481,6 +481,9 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "isolate": ShownBy("ray/test_runs.py", "test_worker_traceback_is_in_the_result"),
         "num_cpus": ShownBy("ray/test_runs.py", "test_child_pipeline_can_use_its_parents_worker"),
         "num_gpus": SPREAD,
+        "calibration": ShownBy(
+            "actors/test_verdict_costs.py", "test_calibrated_threshold_applies_on_a_cluster"
+        ),
         "ray_options": ShownBy(
             "ray/test_nodes.py", "test_steps_follow_labels_and_leave_a_draining_node"
         ),

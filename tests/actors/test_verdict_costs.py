@@ -18,7 +18,7 @@ from agentraft_ray.verifier import (
     QuorumVerifier,
 )
 from tests.actors import hosted
-from tests.actors.local_cluster import LocalCluster, until
+from tests.actors.local_cluster import WAIT_S, LocalCluster, until
 from tests.evaluation.audit.test_error_bound import bound_for, under
 from tests.verifier.scripted_models import Model, judge, verdict_json
 
@@ -124,8 +124,12 @@ async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) 
     verifier = judge(Model(verdict_json(confidence=0.8), verdict_json(confidence=0.95)))
     plain = replace(step("a"), version="1")
     hosted = client.host([under(plain, bound_for(plain, (), 0.1, verifier=verifier))], verifier)
-    results = [await client.run(hosted, run_id) for run_id in ("doubted", "sure")]
-    assert [result.status for result in results] == ["waiting", "succeeded"]
+    await client.submit(hosted, "doubted")
+    async with asyncio.timeout(WAIT_S):
+        while not (waits := (await cluster.state("doubted")).parked):
+            await asyncio.sleep(0.01)
+    assert "above the certified threshold" in str(waits[0])
+    assert (await client.run(hosted, "sure")).success
 
 
 @server

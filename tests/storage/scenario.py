@@ -168,9 +168,12 @@ async def batches(world: World) -> str:
         assert (await batch.run()).succeeded == size
     audit = Audit(world.client, "rows")
     await audit.draw()
-    [item] = await audit.unlabelled()
-    await audit.label(item.run_id, "right")
-    world.export([item, await audit.cases(), await batch.report(), await batch.rows()])
+    first, *_ = await batch.rows()
+    await audit.add_answers({first.id: "MARKER_known"})
+    await audit.label(first.run_id, "right")
+    world.export(
+        [await audit.estimate(), await audit.cases(), await batch.report(), await batch.rows()]
+    )
     for suffix in ("csv", "jsonl", "parquet"):
         await batch.export(world.exports / f"rows.{suffix}")
     await batch.pause("MARKER_pause")

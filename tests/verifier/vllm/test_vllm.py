@@ -42,7 +42,6 @@ from agentraft_ray.verifier import (
 from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier._prompt import LABELS, RENDERING_VERSION, classifier_texts
 from agentraft_ray.verifier.base import Spending
-from agentraft_ray.verifier.calibration import CalibratedVerifier
 from agentraft_ray.verifier.vllm._prompts import (
     LABEL_SYSTEM,
     LETTERS,
@@ -89,7 +88,7 @@ def request(output: Any = "8", **fields: Any) -> VerifyInput:
 
 
 def ask(
-    verifier: VLLMVerifier | CalibratedVerifier, answer: Any, asked: VerifyInput | None = None
+    verifier: VLLMVerifier, answer: Any, asked: VerifyInput | None = None
 ) -> VerificationResult:
     async def go() -> VerificationResult:
         engines = answer if isinstance(answer, Scripted) else Scripted(answer)
