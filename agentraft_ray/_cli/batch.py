@@ -21,6 +21,7 @@ from agentraft_ray._cli.options import (
     RunOptions,
     by_option,
     cluster_option,
+    discard_option,
     fresh_option,
     input_options,
     json_option,
@@ -61,6 +62,7 @@ from agentraft_ray.batch import (
 )
 from agentraft_ray.batch._display import leftovers, progress_text
 from agentraft_ray.batch._plan import RISKS, BatchPlan, Risk
+from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.cluster._pipeline_references import budget_of
 from agentraft_ray.errors import BatchNotFound, InvalidConfig
 from agentraft_ray.pipeline import Pipeline
@@ -238,6 +240,7 @@ def run(
 @pipeline_option
 @click.option("--step", help="Also run this committed step again, and the steps that depend on it.")
 @fresh_option
+@discard_option
 @by_option
 @_execution_options
 def retry(
@@ -247,6 +250,7 @@ def retry(
     pipeline: str,
     step: str | None,
     fresh: bool,
+    discard: Discard,
     by: str,
     **options: Any,
 ) -> int:
@@ -268,11 +272,13 @@ def retry(
 
     def start(opened: AsyncBatch, shared: _Options) -> Awaitable[BatchStatus]:
         if step is None:
-            return opened.retry(fresh=fresh, by=by, **shared, **filters)
-        return opened.fork(step, by=by, **shared, **filters)
+            return opened.retry(fresh=fresh, discard=discard, by=by, **shared, **filters)
+        return opened.fork(step, discard=discard, by=by, **shared, **filters)
 
     def plan(opened: AsyncBatch) -> Awaitable[BatchPlan]:
-        return opened.plan("fork" if step else "retry", step or "", allow=job.allow, **filters)
+        return opened.plan(
+            "fork" if step else "retry", step or "", discard=discard, allow=job.allow, **filters
+        )
 
     return job.execute(pipeline, plan, start, rows=rows)
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from agentraft_ray._cli.output import Printer
+from agentraft_ray.checkpoint._log.inherited_decisions import DISCARDABLE
 from agentraft_ray.errors import InvalidConfig
 
 if TYPE_CHECKING:
@@ -31,6 +32,7 @@ __all__ = [
     "check_outputs",
     "client_of",
     "cluster_option",
+    "discard_option",
     "fresh_option",
     "given_store_options",
     "impatient",
@@ -152,6 +154,13 @@ verifier_option = click.option(
     default="",
     metavar="MODULE:VERIFIER",
     help="The verifier (default: as recorded or configured, else the default of `wrap`).",
+)
+discard_option = click.option(
+    "--discard",
+    type=click.Choice(DISCARDABLE),
+    multiple=True,
+    help="Draw the samples of votes again, or ignore the decisions of reviewers. An error bound "
+    "does not cover the result.",
 )
 fresh_option = click.option(
     "--fresh",

@@ -15,6 +15,7 @@ from agentraft_ray._cli.options import (
     RunOptions,
     by_option,
     cluster_option,
+    discard_option,
     fresh_option,
     json_option,
     pair,
@@ -45,6 +46,7 @@ from agentraft_ray._util.identity import check_run_id
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.cluster._pipeline_references import budget_of, keep, load_pipeline
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.pipeline import Task
@@ -190,6 +192,7 @@ def resume(
     help="Give the copy new idempotency keys, so that external effects happen again.",
 )
 @fresh_option
+@discard_option
 @pipeline_option
 @verifier_option
 @by_option
@@ -204,6 +207,7 @@ def retry(
     new_id: str | None,
     new_keys: bool,
     fresh: bool,
+    discard: Discard,
     pipeline: str,
     verifier: str,
     by: str,
@@ -240,12 +244,14 @@ def retry(
 
     async def fork(client: Client, step: str) -> str:
         plan = await _current_plan(client, definition) if pipeline else None
-        return await client.fork(run_id, step, new_id=new_id, plan=plan, new_keys=new_keys, by=by)
+        return await client.fork(
+            run_id, step, new_id=new_id, plan=plan, new_keys=new_keys, discard=discard, by=by
+        )
 
     async def start(coordinator: Coordinator, started: str) -> RunResult:
         if step is not None:
             return await coordinator.resume(started)
-        return await coordinator.retry(started, budget=budget, by=by, fresh=fresh)
+        return await coordinator.retry(started, budget=budget, by=by, fresh=fresh, discard=discard)
 
     started = run_id
     if step is not None:

@@ -1,14 +1,23 @@
-"""Execution of the command `CountFields`, outside the owner's event loop."""
+"""Execution of the commands `CountFields` and `ComputeKeys`, outside the owner's event loop."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 
 from agentraft_ray._engine.scheduler import ActiveRun
-from agentraft_ray._protocol.messages import CountFields, CountReturned, FieldCount
+from agentraft_ray._protocol.messages import (
+    ComputeKeys,
+    CountFields,
+    CountReturned,
+    FieldCount,
+    KeysReturned,
+    OutputKey,
+)
 from agentraft_ray._protocol.records import SampleRecorded
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.field_votes import Ballots, count_fields
+from agentraft_ray._worker.output_keys import stored_key
 from agentraft_ray.checkpoint._log.outputs import task_copy
 
 __all__ = ["FieldCounter"]
@@ -44,6 +53,20 @@ class FieldCounter:
             except TimeoutError:
                 count = FieldCount(problem=f"the fields were not compared within {_TIMEOUT_S:g} s")
         return CountReturned(command.call, count)
+
+    async def keys(self, run: ActiveRun, command: ComputeKeys) -> KeysReturned:
+        """Read outputs and compute their keys. May raise StoreError and LogCorrupted."""
+        step = run.hosted.compiled.functions[command.step % run.hosted.width]
+        keys = {output.digest: OutputKey() for output in command.outputs}
+        async with self._threads:
+            for output in dict.fromkeys(command.outputs):
+                data = await run.outputs.fetch_payload(output)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_TIMEOUT_S):
+                        keys[output.digest] = await stored_key(
+                            data, step, task_copy(run.state.task)
+                        )
+        return KeysReturned(command.call, keys)
 
 
 async def _output(run: ActiveRun, sample: SampleRecorded) -> bytes | None:

@@ -9,6 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._engine.kept_samples import copied_samples
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
     AttemptFailed,
@@ -20,6 +21,7 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    DecisionApplied,
     FieldsCounted,
     OutputProposed,
     OwnerClaimed,
@@ -28,6 +30,7 @@ from agentraft_ray._protocol.records import (
     RunAdmitted,
     RunFinished,
     RunReopened,
+    SampleKept,
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
@@ -39,6 +42,13 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint._holds import join_lineage
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
+from agentraft_ray.checkpoint._log.inherited_decisions import (
+    Discard,
+    checked_discard,
+    discarded,
+    lineage_decisions,
+    lost_decisions,
+)
 from agentraft_ray.checkpoint._log.labels import encode_label
 from agentraft_ray.checkpoint._log.lineage import add_fork, add_successor, inherited
 from agentraft_ray.checkpoint._log.run_log import (
@@ -75,6 +85,7 @@ _OF_A_STEP = (
     AttemptStarted
     | SampleRecorded
     | FieldsCounted
+    | DecisionApplied
     | OutputProposed
     | StepCommitted
     | AttemptRejected
@@ -234,10 +245,13 @@ class Sharing:
     def _renumbered(self, record: Record) -> Record:
         """Return the record with the fork's step numbers and without the origin's budget."""
         new_indexes: dict[Any, Any] = self._new_indexes
+        match record:
+            # `copied_samples` adds the samples. A fork does not end before a copied correction.
+            case SampleKept() | RunFinished(outcome="succeeded") | RunReopened(is_correction=True):
+                return NOTHING
         if isinstance(record, RunReopened):
-            return replace(
-                record, steps=tuple(new_indexes[step] for step in record.steps), budget=None
-            )
+            steps = tuple(new_indexes[step] for step in record.steps)
+            return replace(record, steps=steps, budget=None, decisions=None)
         if all(new_indexes[step] == step for step in _steps_of(record)):
             return record
         changed: dict[str, Any] = {
@@ -325,6 +339,7 @@ async def fork(
     task: TaskRecord | None = None,
     changed: Collection[str] = (),
     may_skip_effects: bool = False,
+    discard: Discard = (),
 ) -> RunState:
     """Create a run that copies the log of `run_id` up to the point where `step` started.
 
@@ -343,6 +358,7 @@ async def fork(
         task: A corrected task. The fork then copies only the effects.
         changed: Steps whose outputs must not be kept, although `plan` shows no difference.
         may_skip_effects: See `RunAdmitted`.
+        discard: See `Coordinator.retry`.
 
     Raises:
         RunNotFound: The original run does not exist.
@@ -355,6 +371,10 @@ async def fork(
     index = plan.index_of(step)
     if index is None:
         raise FingerprintMismatch(plan.unknown_step(step), run_id=run_id, changed=step)
+    discards = checked_discard(discard)
+    decisions = await lineage_decisions(logs, origin, plan, index)
+    if new_keys:  # An approval does not cover a repetition of the effects that follow it.
+        decisions = tuple(replace(decision, is_approved=False) for decision in decisions)
     spans = tracing()
     span = (
         spans.admission(plan, new_id, current_trace(), forked_from=origin.trace)
@@ -374,6 +394,8 @@ async def fork(
         step,
         plain_text(by, MAX_BY_CHARS),
         may_skip_effects,
+        decisions,
+        discards,
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
     admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index, changed)
@@ -402,13 +424,23 @@ async def replace_expired(
     plan: Plan,
     *,
     is_read: bool,
+    decided: Iterable[str],
 ) -> bool:
     """Continue the lineage of an expired run with a new run. See `add_successor`.
 
+    The outputs of the `decided` steps wait for a human, because the decisions are lost.
     Return False if `new_id` belongs to a run with another task, or to an expired run.
     """
     await add_successor(logs, root, origin, new_id, is_read=is_read)
-    admitted = RunAdmitted(new_id, task, plan.spec, plan.fingerprint, time.time(), keys_of=root)
+    admitted = RunAdmitted(
+        new_id,
+        task,
+        plan.spec,
+        plan.fingerprint,
+        time.time(),
+        keys_of=root,
+        decisions=lost_decisions(decided, plan, origin),
+    )
     state, (_, meta) = await _admit(logs, admitted)
     return not meta.expired and meta.admission == logs.admission_of(state)
 
@@ -551,8 +583,8 @@ def _shared(
             shared = _without_effects(shared, {at, *plan.descendants(at)})  # noqa: PLW2901
         begun = replace(admitted, forked_from=(origin.run_id, 1 + len(shared)))
         try:
-            open_now = _folded(begun, shared).reservations
-            if open_now:
+            state = _folded(begun, shared)
+            if open_now := state.reservations:
                 shared = [  # noqa: PLW2901
                     NOTHING
                     if isinstance(record, AttemptStarted) and _key(record) in open_now
@@ -563,7 +595,10 @@ def _shared(
         except LogCorrupted as error:
             problem = error
         else:
-            return begun, shared
+            if "samples" not in begun.discards and is_same(begun.task, origin.task):
+                shared += copied_samples(origin, records, state)  # noqa: PLW2901
+            begun = replace(begun, forked_from=(origin.run_id, 1 + len(shared)))
+            return _with_decisions(begun, state, origin.run_id), shared
     changed = changed_between(origin.plan, plan)
     raise FingerprintMismatch(
         f"run {origin.run_id!r} cannot be forked at this step: {changed}, and the steps that the "
@@ -571,6 +606,23 @@ def _shared(
         run_id=origin.run_id,
         changed=changed,
     ) from problem
+
+
+def _with_decisions(admitted: RunAdmitted, fork: RunState, origin: str) -> RunAdmitted:
+    """Apply `discard` to a fork's decisions, and check that its copied commits obey them."""
+    kept = set(filter(fork.is_committed, fork.decisions.by_step))
+    if "decisions" in admitted.discards:
+        return replace(admitted, decisions=discarded(admitted.decisions, kept))
+    for step in sorted(kept):
+        if other := fork.decisions.against(step, fork.subject(step), fork.output_digest(step)):
+            raise FingerprintMismatch(
+                f"run {origin!r} cannot be forked at this step, because a reviewer has "
+                f"replaced or rejected the output of step {other.name!r} in run {other.run!r}. "
+                f"Fork at {other.name!r}.",
+                run_id=origin,
+                changed=other.name,
+            )
+    return admitted
 
 
 def _later_effects(

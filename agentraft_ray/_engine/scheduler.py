@@ -29,6 +29,7 @@ from agentraft_ray._protocol.messages import (
     CallAcknowledged,
     CallEvent,
     CancelAttempt,
+    ComputeKeys,
     CountFields,
     EffectStatus,
     FindEffect,
@@ -135,6 +136,7 @@ class ActiveRun:
         self.state = state
         self.task = task_copy(state.task)  # a copy for the rules that the scheduler runs inline
         self.machine = RunMachine(state, encrypt=cipher.encrypt, listening=listening)
+        self.machine.sources = hosted.sources
         self.is_metered = bool(self.batch or limits_spending(self.machine))
         compiled = hosted.compiled
         self.outputs = RunOutputs(state, compiled.output_types, store, cipher)
@@ -286,8 +288,8 @@ class SchedulerHost(Protocol[R_contra]):
     def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
         """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
 
-    def on_count(self, run: R_contra, command: CountFields) -> None:
-        """Count a vote by field, and pass the result to `Scheduler.answered`."""
+    def on_count(self, run: R_contra, command: CountFields | ComputeKeys) -> None:
+        """Compare stored outputs, and pass the result to `Scheduler.answered`."""
 
     def on_spending(self, run: R_contra) -> None:
         """Charge the accounts of a run that has advanced or left."""
@@ -760,7 +762,7 @@ class Scheduler(Generic[R]):
                 run.call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
                 self._cancel(run, command, now)  # type: ignore[arg-type]
-            elif kind is CountFields:
+            elif kind is CountFields or kind is ComputeKeys:
                 self.host.on_count(run, command)  # type: ignore[arg-type]
 
     def _acquire(self, run: R, command: AcquirePermit, now: float) -> None:

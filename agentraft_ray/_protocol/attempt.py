@@ -11,7 +11,7 @@ import msgspec
 
 from agentraft_ray._protocol.messages import CallAcknowledged
 from agentraft_ray._protocol.plan import StepSpec
-from agentraft_ray._protocol.records import Certificate, Payload, Wait
+from agentraft_ray._protocol.records import Certificate, Payload, SampleKept, Wait
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -34,6 +34,8 @@ class Phase(Enum):
     PROBE = "a permit to probe an unavailable service"
     RUNNING = "a worker"
     COUNTING = "the count of a vote by field"
+    REUSING = "the keys of stored samples"
+    COMPARING = "the comparison of an output with earlier decisions"
     VERIFYING = "a verifier"
     FAULTED = "the delay before retrying the verifier"
     RECHECK = "a new verdict on the blamed step"
@@ -98,6 +100,8 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     trace: bytes = b""  # the digest of the trace that the verifier received
     payload: Payload | None = None
     certificate: Certificate | None = None
+    reused: tuple[tuple[int, SampleKept], ...] = ()  # the samples that wait for keys, by number
+    is_held: bool | None = None  # see `Certificate`; None until the output has been compared
     opinion: str = ""  # the verifier that a second opinion must differ from
     permit: object = None
     waits_for: Wait | None = None  # the external condition that the attempt waits for

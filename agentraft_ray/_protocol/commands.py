@@ -12,14 +12,17 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import (
     HUMAN,
     CommandTaken,
+    DecisionDeferred,
     ErrorInfo,
+    HumanDecision,
 )
 from agentraft_ray._protocol.run import Run
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, find_wait, objection, open_waits
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import VerificationResult
 
-__all__ = ["end_wait", "take_command"]
+__all__ = ["end_wait", "take_command", "unapplied_decisions"]
 
 _PHASES = {"running": Phase.GATE, "output": Phase.APPROVAL}
 
@@ -56,6 +59,10 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
             dispatch.answered(run, attempt)
     elif attempt is None or attempt.phase is not _PHASES.get(wait.about):
         _take(run, command, False, wait)
+        # A batch that runs a row again cancels its waiting run without resuming it.
+        for made in unapplied_decisions(run.state, command, run.state.decisions.all(), run.now):
+            decision = replace(made, output=run.stored(made.output))
+            run.persist(DecisionDeferred(wait.step, decision, run.now))
     elif command.kind == "pick":
         candidate = run.state.polls[wait.step].find(command.value)
         assert candidate is not None
@@ -66,6 +73,31 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
     else:
         _take(run, command, True, wait)
         (_decide_gate if wait.about == "running" else _decide_approval)(run, attempt, command)
+
+
+def unapplied_decisions(
+    state: RunState, command: CommandReceived, known: list[HumanDecision], now: float
+) -> list[HumanDecision]:
+    """Return the decisions in a command that a stopped run cannot apply.
+
+    The list is empty unless this is the first valid command about a waiting output.
+    """
+    wait = find_wait(state, command.wait)
+    if wait is None or wait.about != "output" or objection(state, wait, command):
+        return []
+    if command.problem or any(decision.id == wait.id for decision in known):
+        return []
+    step, kind = wait.step, command.kind
+    outputs = state.waiting_outputs(step)
+    if kind == "edit":
+        outputs = [state.payload_of(command.data)]
+    elif kind == "pick" and (candidate := state.polls[step].find(command.value)):
+        outputs = [candidate.output]
+    approves = kind != "pick" and state.plan.step(step).needs_approval is True
+    return [
+        replace(state.decision_of(command, step, output, now), is_approved=approves)
+        for output in outputs
+    ]
 
 
 def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandReceived) -> None:

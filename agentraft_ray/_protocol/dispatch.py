@@ -9,8 +9,10 @@ from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
+    ComputeKeys,
     CountFields,
     CountReturned,
+    KeysReturned,
     PermitDenied,
     PermitGranted,
     RunStep,
@@ -47,6 +49,7 @@ __all__ = [
     "request_permit",
     "resume_step",
     "returned",
+    "reused",
     "wake",
     "worker_lost",
 ]
@@ -331,6 +334,8 @@ def _record_sample(
         None,
         attempt.book(sample, event.cost),
         run.now,
+        source=run.source(attempt.step),
+        is_redrawn=run.state.has_discarded,
     )
     if isinstance(event, StepRaised):
         record = replace(record, error=event.message, traceback=event.traceback)
@@ -403,6 +408,8 @@ def _draw_or_end_stage(run: Run, attempt: Attempt, poll: Poll, wanted: int) -> N
     stage = run.state.stage(attempt.step)
     drawn = poll.drawn(attempt.number, stage)
     numbers = sorted({*range(len(stage.voters))} - {record.sample for record in drawn})[:wanted]
+    if attempt.step in run.state.kept_samples and _reuse_samples(run, attempt, numbers):
+        return
     if numbers and attempt.outage is not None:
         outage.wait(run, attempt)
     elif numbers:
@@ -418,6 +425,52 @@ def _draw_or_end_stage(run: Run, attempt: Attempt, poll: Poll, wanted: int) -> N
         )
         traceback = failed.traceback if failed else ""
         fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
+
+
+def _reuse_samples(run: Run, attempt: Attempt, numbers: list[int]) -> bool:
+    """Request the keys of the valid stored samples among `numbers`. Return False if there are none.
+
+    The retry that a reviewer has requested draws new samples, which receive the hint.
+    """
+    state, step = run.state, attempt.step
+    stage, current = state.stage(step).number, (state.context_digest(step), run.source(step))
+    attempt.reused = tuple(
+        (number, kept)
+        for number in numbers
+        if (kept := state.kept_samples[step].get(attempt.spec.seat(stage, number)))
+        and (kept.inputs, kept.source) == current
+    )
+    if not attempt.reused or step in state.decisions.hinted:
+        return False
+    attempt.phase, attempt.due = Phase.REUSING, None
+    outputs = tuple(kept.output for _, kept in attempt.reused)
+    run.command(ComputeKeys(run.open_call(attempt), step, outputs))
+    return True
+
+
+def reused(run: Run, attempt: Attempt, event: KeysReturned) -> None:
+    """Let stored samples vote with their current keys."""
+    run.close_call(attempt, event.call.number)
+    for number, kept in attempt.reused:
+        found = event.keys[kept.output.digest]
+        run.persist(
+            SampleRecorded(
+                attempt.step,
+                attempt.lineage,
+                attempt.number,
+                number,
+                kept.seat[0],
+                run.stored(kept.output),
+                found.key,
+                FREE,
+                run.now,
+                has_fields=found.has_fields,
+                source=kept.source,
+                reused_calls=kept.calls,
+                is_redrawn=kept.is_redrawn,
+            )
+        )
+    _count_votes(run, attempt)
 
 
 def _is_unusable_sample(run: Run, attempt: Attempt, event: StepRaised) -> bool:

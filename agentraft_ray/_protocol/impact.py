@@ -33,6 +33,7 @@ __all__ = [
     "AT_ONCE",
     "BY_HUMAN",
     "NO_REPLY",
+    "REDRAWN",
     "RETRIED",
     "UNKNOWN_REPLY",
     "FirstReply",
@@ -40,9 +41,10 @@ __all__ = [
 ]
 
 AT_ONCE, AGREED, RETRIED, BY_HUMAN = "at once", "agreed", "retried", "human"
+REDRAWN = "redrawn"
 # A run reports the strongest intervention in it or its children.
 _REPAIR_RANK = 3
-_RANKS = {AT_ONCE: 0, RETRIED: 1, AGREED: 2, BY_HUMAN: 4}
+_RANKS = {AT_ONCE: 0, RETRIED: 1, AGREED: 2, REDRAWN: 4, BY_HUMAN: 5}
 
 
 class FirstReply(NamedTuple):
@@ -78,11 +80,8 @@ class Impact(msgspec.Struct, gc=False):
         match record:
             case StepCommitted() | AttemptRejected() | OutputProposed():
                 is_extra = self._add_output(record, position, plan)
-            case SampleRecorded(output=output):
-                is_extra = bool(record.sample or record.lineage) or record.step in self.replies
-                if not is_extra:
-                    reply = NO_REPLY if output is None else FirstReply(position, output.digest)
-                    self._add_reply(record.step, reply, plan)
+            case SampleRecorded():
+                is_extra = self._add_sample(record, position, plan)
             case CallRecorded(details=details):
                 sample = 0 if details is None else details.sample
                 is_extra = sample > 0 or record.lineage > 0 or record.step in self.replies
@@ -105,6 +104,16 @@ class Impact(msgspec.Struct, gc=False):
                 is_extra = isinstance(record, SuspectCleared) or bool(self.replies)
         if is_extra and after != before:
             self.extra = self.extra + after.less(before)
+
+    def _add_sample(self, record: SampleRecorded, position: int, plan: Plan) -> bool:
+        """Account for a sample, and return True unless it is its step's first reply."""
+        if record.is_redrawn and self.accepted != BY_HUMAN:
+            self.accepted = REDRAWN
+        if record.sample or record.lineage or record.step in self.replies:
+            return True
+        reply = NO_REPLY if record.output is None else FirstReply(position, record.output.digest)
+        self._add_reply(record.step, reply, plan)
+        return False
 
     def _add_output(
         self, record: StepCommitted | AttemptRejected | OutputProposed, position: int, plan: Plan
@@ -150,7 +159,7 @@ class Impact(msgspec.Struct, gc=False):
                     self.accepted = AGREED
                 elif verdict.attempt:
                     self.accepted = RETRIED
-        elif self.accepted != BY_HUMAN and (is_replaced or verdict.attempt):
+        elif self.accepted not in (BY_HUMAN, REDRAWN) and (is_replaced or verdict.attempt):
             if verdict.lineage:
                 self.accepted = "rollback"
             elif tally is not None and tally.stage and plan.step(step).voters:

@@ -50,6 +50,7 @@ __all__ = [
     "ChildStatus",
     "ChildTotal",
     "CommandReceived",
+    "ComputeKeys",
     "ConfirmEffect",
     "CountFields",
     "CountReturned",
@@ -59,10 +60,12 @@ __all__ = [
     "FindEffect",
     "JournalReply",
     "JournalRequest",
+    "KeysReturned",
     "KnownEffect",
     "KnownEffects",
     "LedgerView",
     "OpenBreaker",
+    "OutputKey",
     "PermitDenied",
     "PermitGranted",
     "QuestionStatus",
@@ -393,6 +396,27 @@ class CountReturned(_Event, frozen=True):
     count: FieldCount
 
 
+class OutputKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A stored output as the current step compares it. See `SampleRecorded` for the key.
+
+    Attributes:
+        fields: The paths of the stored output's fields.
+        data: The output in the step's current type, or b"" if the type or the key rejects it.
+    """
+
+    key: bytes | None = None
+    has_fields: bool = False
+    fields: frozenset[str] = frozenset()
+    data: bytes = b""
+
+
+class KeysReturned(_Event, frozen=True):
+    """The reply to `ComputeKeys`, by the digest of each output."""
+
+    call: Call
+    keys: dict[bytes, OutputKey]
+
+
 class PermitGranted(_Event, frozen=True):
     """The breaker's permission for an attempt to run.
 
@@ -460,6 +484,7 @@ AnyEvent = (
     | WorkerLost
     | VerdictReturned
     | CountReturned
+    | KeysReturned
     | PermitGranted
     | PermitDenied
     | CommandReceived
@@ -640,6 +665,14 @@ class CountFields(_Event, frozen=True):
     stages: tuple[tuple[Stage, list[SampleRecorded]], ...]
 
 
+class ComputeKeys(_Event, frozen=True):
+    """The command to compute the current keys of stored samples or decided values."""
+
+    call: Call
+    step: int
+    outputs: tuple[Payload, ...]
+
+
 class EffectStatus(_Event, frozen=True):
     """The reply to `FindEffect`.
 
@@ -783,6 +816,7 @@ AnyCommand = (
     RunStep
     | Verify
     | CountFields
+    | ComputeKeys
     | CallAcknowledged
     | CancelAttempt
     | AcquirePermit

@@ -113,6 +113,14 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         size = len(self.voters[number])
         return Stage(number, self.voters[number], min(self.vote_margin or size, size))
 
+    def seat(self, stage: int, sample: int) -> tuple[str, int]:
+        """Return a sample's voter, and how many of that voter's samples precede it in the vote."""
+        if not self.voters:
+            return "", stage * self.max_samples + sample
+        voter = self.voters[stage][sample]
+        earlier = (*self.voters[:stage], self.voters[stage][:sample])
+        return voter, sum(voters.count(voter) for voters in earlier)
+
     def may_act(self, rejections: int) -> bool:
         """Return True if effects are allowed, because no stage with several samples remains."""
         if not self.voters:

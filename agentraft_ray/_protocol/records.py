@@ -41,11 +41,14 @@ __all__ = [
     "CommandTaken",
     "CostBooked",
     "CostReported",
+    "DecisionApplied",
+    "DecisionDeferred",
     "ErrorInfo",
     "FieldTally",
     "FieldsCounted",
     "GuardCheck",
     "GuardVerdict",
+    "HumanDecision",
     "OutputProposed",
     "OwnerClaimed",
     "OwnerCode",
@@ -60,6 +63,7 @@ __all__ = [
     "RunParked",
     "RunReopened",
     "RunResumed",
+    "SampleKept",
     "SampleRecorded",
     "StageTally",
     "StepCommitted",
@@ -139,6 +143,7 @@ class Certificate(_Value, frozen=True):
             calls of that sample. For a merged output, it is the closest sample. It is -1 if the
             voters did not agree.
         tally: The votes on the output, if the step votes.
+        is_held: Whether the output needs a human because of an earlier decision.
     """
 
     run: str
@@ -163,6 +168,7 @@ class Certificate(_Value, frozen=True):
     trace: bytes = b""
     sample: int = 0
     tally: StageTally | None = None
+    is_held: bool = False
 
     @property
     def is_disagreement(self) -> bool:
@@ -181,6 +187,41 @@ class Certificate(_Value, frozen=True):
 
 HUMAN = "human:"
 """The prefix of `Certificate.verifier` if a human rejected the output."""
+
+
+class HumanDecision(_Value, frozen=True):
+    """A human's decision on a value, which outlives its run.
+
+    Attributes:
+        id: The id of the decided wait.
+        kind: "lost" and "discarded" are placeholders without a value.
+        step: The step that the decision applies to in this run.
+        name: The name of the decided step.
+        inputs: The `RunState.context_digest` of that step.
+        run: The run in which the decision was made.
+        edited_by: The author of the value, or None if the step has returned it.
+        needs_approval: Whether the value is an edit that still lacks a second approval.
+        is_settled: Whether the accepted value was committed, or has replaced a later output.
+        is_approved: Whether the acceptance includes an approval that the step required.
+        overruled: A digest of the finding that the human has overruled, or b"".
+    """
+
+    id: str
+    kind: Literal["accept", "reject", "lost", "discarded"]
+    step: int
+    name: str
+    inputs: bytes
+    output: Payload
+    by: str = ""
+    note: str = ""
+    at: float = 0.0
+    run: str = ""
+    is_bulk: bool = False
+    edited_by: str | None = None
+    needs_approval: bool = False
+    is_settled: bool = False
+    is_approved: bool = False
+    overruled: bytes = b""
 
 
 class TaskRecord(_Value, frozen=True, omit_defaults=True):
@@ -223,6 +264,8 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
         forked_at: The first step that a fork does not share with the original run.
         forked_by: The name of the human who requested a fork, or "".
         may_skip_effects: Whether that human lets the fork's steps skip the effects that it copies.
+        decisions: The decisions of the earlier runs in the lineage.
+        discards: The user's `discard` argument.
     """
 
     run: str
@@ -237,6 +280,8 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     forked_at: str = ""
     forked_by: str = ""
     may_skip_effects: bool = False
+    decisions: tuple[HumanDecision, ...] = ()
+    discards: tuple[str, ...] = ()
 
 
 class OwnerCode(_Value, frozen=True):
@@ -273,6 +318,10 @@ class AttemptStarted(_Record, frozen=True, tag="started.1"):
     reserved: Cost
 
 
+SampleCalls = tuple[tuple[int, bytes, bool], ...]
+"""The `position`, `digest` and `is_generated` of each `TraceEntry` of a stored sample."""
+
+
 class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
     """The record of one finished sample of a vote.
 
@@ -282,6 +331,9 @@ class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
         cost: The sample's cost since its last record.
         error: The error message, if it raised.
         has_fields: Whether the output is compared by field.
+        source: The `StepVersion.source` of the step that has drawn the sample.
+        reused_calls: The calls of a sample that an earlier vote has drawn, or None if it is new.
+        is_redrawn: Whether it was drawn after the user had discarded samples or decisions.
     """
 
     step: int
@@ -296,11 +348,51 @@ class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
     error: str = ""
     traceback: str = ""
     has_fields: bool = False
+    source: str = ""
+    reused_calls: SampleCalls | None = None
+    is_redrawn: bool = False
 
     @property
     def name(self) -> str:
         """The voter, or the number of the sample if the voters have no names."""
         return self.voter or f"sample {self.sample}"
+
+
+class SampleKept(_Record, frozen=True, tag="kept.1"):
+    """The record of an earlier vote's sample, which the step reuses if it is still valid.
+
+    Attributes:
+        seat: See `StepSpec.seat`.
+        inputs: The `RunState.context_digest` of the step when the sample was drawn.
+        source: See `SampleRecorded`, also for `is_redrawn`.
+    """
+
+    step: int
+    seat: tuple[str, int]
+    inputs: bytes
+    source: str
+    output: Payload
+    calls: SampleCalls
+    is_redrawn: bool
+    at: float
+
+
+class _DecisionRecord(_Record, frozen=True):
+    step: int
+    decision: HumanDecision
+    at: float
+
+    @property
+    def output(self) -> Payload:
+        return self.decision.output
+
+
+class DecisionApplied(_DecisionRecord, frozen=True, tag="applied.1"):
+    """The record of an accepted value that replaces a step's new output, or the run's result."""
+
+
+class DecisionDeferred(_DecisionRecord, frozen=True, tag="deferred.1"):
+    """The record of a decision that a stopped run could not apply. It holds for later outputs."""
 
 
 class FieldsCounted(_Record, frozen=True, tag="counted.1"):
@@ -1009,6 +1101,9 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
         by: Who requested the retry.
         is_fresh: Whether unfinished steps start without replaying any calls.
         may_skip_effects: Whether the steps may skip the effects that the run has performed so far.
+        decisions: The decisions of the whole lineage, or None to keep those of the run.
+        discards: The user's `discard` argument.
+        is_correction: Whether a human replaces the result. The same append ends the run again.
     """
 
     epoch: int
@@ -1019,6 +1114,9 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
     by: str = ""
     is_fresh: bool = False
     may_skip_effects: bool = False
+    decisions: tuple[HumanDecision, ...] | None = None
+    discards: tuple[str, ...] = ()
+    is_correction: bool = False
 
 
 Record = (
@@ -1026,6 +1124,9 @@ Record = (
     | OwnerClaimed
     | AttemptStarted
     | SampleRecorded
+    | SampleKept
+    | DecisionApplied
+    | DecisionDeferred
     | FieldsCounted
     | OutputProposed
     | StepCommitted

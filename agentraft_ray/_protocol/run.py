@@ -54,6 +54,7 @@ class Run:
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
         unreported: Returns the cost of the work in progress that is about to be abandoned. The
             host may set it, because replies after the end of a run cannot be logged.
+        sources: The `StepVersion.source` of each declared step. The host sets it.
         running_effects: The effects in flight, by id.
         deferred: Actions to run once the effects in flight finish. No attempt is open in the
             meantime.
@@ -81,6 +82,7 @@ class Run:
         "plan",
         "policies",
         "running_effects",
+        "sources",
         "state",
         "token",
         "unreported",
@@ -94,6 +96,7 @@ class Run:
         self.policies = state.plan.policies
         self.token: OwnerToken = state.token
         self.listening = listening
+        self.sources: tuple[str, ...] = ()
         self.now = 0.0
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
@@ -286,6 +289,10 @@ class Run:
     def attempt_id(self, step: int, lineage: int, number: int) -> str:
         """Return an attempt id that is unique across runs."""
         return f"{self.state.run_id}/{step}/{lineage}/{number}"
+
+    def source(self, step: int) -> str:
+        """Return the digest of the settings and code behind a step's samples."""
+        return self.sources[step % self.plan.width] if self.sources else ""
 
     def jitter(self, attempt: Attempt) -> float:
         """Return a number between 0 and 1 that is derived from a hash of the attempt's id."""

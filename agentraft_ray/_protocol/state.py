@@ -14,14 +14,16 @@ from __future__ import annotations
 import struct
 from array import array
 from collections.abc import Callable, Container, Iterable, Set
-from itertools import takewhile
+from itertools import islice, takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import Journal
+from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
@@ -38,8 +40,11 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    DecisionApplied,
+    DecisionDeferred,
     FieldsCounted,
     GuardCheck,
+    HumanDecision,
     OutputProposed,
     OwnerClaimed,
     Payload,
@@ -52,6 +57,7 @@ from agentraft_ray._protocol.records import (
     RunParked,
     RunReopened,
     RunResumed,
+    SampleKept,
     SampleRecorded,
     StageTally,
     StepCommitted,
@@ -105,6 +111,7 @@ FAILURE_HINTS = {
 T = TypeVar("T")
 
 _COMMITTED = 1
+_MAX_CONTEXT_STEPS = 256  # The nearest ancestors that count as the input of a step.
 _DIGEST = struct.Struct("32s")  # Slicing a bytearray takes more than twice as long.
 REOPENED = (Wait("drained"),)
 """The waits of a run that has just been retried and has no owner yet."""
@@ -185,6 +192,7 @@ class RunState:
         "committed",
         "committed_traces",
         "cost",
+        "decisions",
         "edits",
         "effects",
         "estimated",
@@ -192,6 +200,7 @@ class RunState:
         "forked_from",
         "former_verifiers",
         "has_answered",
+        "has_discarded",
         "has_generated",
         "head",
         "histories",
@@ -202,6 +211,7 @@ class RunState:
         "inherited",
         "invalid_edits",
         "journals",
+        "kept_samples",
         "keys_of",
         "not_performed",
         "of_children",
@@ -324,6 +334,10 @@ class RunState:
         self.parked_position = self.reopened_position = 0
         self.edits: dict[int, OutputEdit] = {}  # for proposed and committed outputs
         self.invalid_edits: dict[int, CommandTaken] = {}
+        self.decisions = Decisions()
+        # The samples of earlier votes that no open vote has used yet, by step and seat.
+        self.kept_samples: dict[int, dict[tuple[str, int], SampleKept]] = {}
+        self.has_discarded = False  # whether the user has discarded samples or decisions
 
     def _init_effects(self) -> None:
         # Effects by id. They outlive rejections and rollbacks.
@@ -416,11 +430,15 @@ class RunState:
 
         The calls of an open attempt before the log position `start` are omitted.
         """
-        if self._status[step]:
+        if self._status[step] or step in self.committed_traces:  # A correction keeps the trace.
             return self.committed_traces.get(step, EMPTY_TRACE)
         journal, effects = self.journals.get(step), self.step_effects.get(step)
         if (poll := self.polls.get(step)) is not None and poll.picked is not None:
             return select(poll.picked.calls, (effects or {}).values(), None)
+        if poll is not None and poll.reused and sample is not None:
+            calls = poll.reused.get((self.history(step).attempt, sample))
+            if calls is not None:
+                return select(calls, (effects or {}).values(), None)
         if journal is None and effects is None:
             return EMPTY_TRACE
         return select(
@@ -449,6 +467,53 @@ class RunState:
     def inputs_digest(self, step: int) -> bytes:
         """Return the digest of the step's inputs: the task and its parents' current outputs."""
         return self.verdict_binding(step)[1]
+
+    def context_digest(self, step: int) -> bytes:
+        """Return the digest of the task and of the earlier outputs that a step can read."""
+        ancestors = islice(self.plan.ancestors(step), _MAX_CONTEXT_STEPS)
+        return digest_of_parts(self.task_digest, *map(self.output_digest, ancestors))
+
+    def subject(self, step: int) -> tuple[str, bytes]:
+        """Return the `name` and `inputs` of a decision on the step's current output."""
+        return self.plan.name(step), self.context_digest(step)
+
+    def decision_of(
+        self, command: CommandTaken | CommandReceived, step: int, output: Payload, at: float
+    ) -> HumanDecision:
+        """Return the decision that a command makes on a value."""
+        is_edit, earlier = command.kind == "edit", self.decisions.choice(step, output.digest)
+        return HumanDecision(
+            command.wait or command.id,
+            "reject" if command.kind == "deny" else "accept",
+            step,
+            *self.subject(step),
+            output,
+            command.by,
+            command.note,
+            at,
+            self.run_id,
+            command.is_bulk,
+            command.by if is_edit else earlier.edited_by if earlier else None,
+            is_edit and command.needs_approval,
+        )
+
+    def waiting_outputs(self, step: int) -> list[Payload]:
+        """Return a step's waiting output, or all candidates of a vote that has no winner."""
+        proposal = self.proposed[step]
+        if proposal.certificate is not None and proposal.certificate.is_disagreement:
+            return [candidate.output for candidate in self.polls[step].candidates()]
+        return [proposal.output]
+
+    def is_overruled(self, certificate: Certificate) -> bool:
+        """Return True if a human has accepted this value against the same finding before."""
+        chosen = self.decisions.choice(certificate.step, certificate.output)
+        if chosen is None or not chosen.overruled:
+            return False
+        return self._is_copied() or chosen.overruled == self._finding(certificate)
+
+    def _finding(self, verdict: Certificate) -> bytes:
+        evidence = self.trace_of(verdict.step, verdict.sample).evidence
+        return digest_of_parts(verdict.goal, verdict.policy, verdict.error_type.encode(), evidence)
 
     def payload_of(self, data: bytes) -> Payload:
         """Create the payload for an output, and cache it so that `apply` need not hash it again."""
@@ -479,8 +544,10 @@ class RunState:
         if poll is None or not self.plan.step(step).votes:  # A fork may have removed the vote.
             return None
         tally = poll.tally(self.history(step).attempt, self.stage(step), output)
-        edit = self.edit_of(step, output)
-        return tally if edit is None else replace(tally, picked_by=edit.by)
+        if edit := self.edit_of(step, output):
+            return replace(tally, picked_by=edit.by)
+        chosen = self.decisions.chosen and self.decisions.choice(step, output)
+        return replace(tally, picked_by=chosen.by) if chosen and chosen.is_settled else tally
 
     def disputed(self, step: int) -> FieldsCounted | None:
         """Return the count whose disputes a waiting step has left to a reviewer, or None."""
@@ -498,7 +565,10 @@ class RunState:
         """Return True if a passing output needs an approval. An edit usually includes one."""
         if self.edits and (edit := self.edit_of(certificate.step, certificate.output)):
             return edit.needs_approval
-        return self.plan.step(certificate.step).requires_approval(certificate.approval)
+        if not self.plan.step(certificate.step).requires_approval(certificate.approval):
+            return certificate.is_held
+        chosen = self.decisions.choice(certificate.step, certificate.output)
+        return chosen is None or not chosen.is_approved
 
     def steps_to_restart(self) -> tuple[int, ...]:
         """Return the steps that must restart when the failed run is retried."""
@@ -585,12 +655,85 @@ class RunState:
         self.keys_of = record.keys_of
         if record.may_skip_effects and record.forked_from is not None:
             self.skippable_before = record.forked_from[1]
+        if record.decisions or record.discards:
+            self._inherit(record)
         self.trace = record.trace
         size = self.plan.size
         self._status = bytearray(size)
         self._positions = array("Q", bytes(8 * size))
         self._digests = bytearray(32 * size)
         self.ready = set(self.plan.roots)
+
+    def _inherit(self, record: RunAdmitted | RunReopened) -> None:
+        if record.decisions is not None:
+            self.decisions.reset(record.decisions)
+        if "samples" in record.discards:
+            self.kept_samples.clear()
+        self.has_discarded |= bool(record.discards)
+
+    def keep_samples(self, step: int) -> None:
+        """Keep the samples of a step's vote for its next vote."""
+        if (poll := self.polls.get(step)) is not None:
+            for kept in poll.reusable(self.plan.step(step), self.context_digest(step)):
+                self._sample_kept(kept)
+
+    def _end_poll(self, step: int) -> None:
+        if not self._is_copied():  # A fork has a record for each sample that it keeps.
+            self.keep_samples(step)
+        self.polls.pop(step, None)
+
+    def _sample_kept(self, record: SampleKept) -> None:
+        self._check_payload(record.output, record.output.digest)
+        self.kept_samples.setdefault(record.step, {})[record.seat] = record
+
+    def _add_decision(self, decision: HumanDecision) -> None:
+        if not self._is_copied():  # The first record of a fork has the decisions that hold.
+            self.decisions.add(decision)
+
+    def _deferred(self, record: DecisionDeferred) -> None:
+        self._add_decision(record.decision)
+
+    def _applied(self, record: DecisionApplied) -> None:
+        step = record.step
+        if self._status[step]:  # A human corrects the result.
+            if any(map(self.is_committed, self.plan.children(step))):
+                self._reject_record("a later step has used the corrected output")
+            self._status[step] = 0
+            self.committed -= 1
+            self.attempts_ended -= 1
+            self.ready.difference_update(self.plan.children(step))
+            self.ready.add(step)
+            self.edits.pop(step, None)
+        self.decisions.chosen[step] = replace(record.decision, step=step)
+
+    def _settle_decision(self, record: StepCommitted) -> None:
+        """Complete the acceptance of a committed value, if a human has chosen it."""
+        verdict, step = record.certificate, record.certificate.step
+        if (chosen := self.decisions.choice(step, verdict.output)) is None:
+            return
+        if chosen.is_settled or verdict.is_held:
+            self.impact.accepted = BY_HUMAN
+        is_required = self.plan.step(step).requires_approval(verdict.approval)
+        self._add_decision(
+            replace(
+                chosen,
+                output=record.output,
+                needs_approval=False,
+                is_settled=True,
+                is_approved=chosen.is_approved or is_required,
+                overruled=b"" if verdict.passed else self._finding(verdict),
+            )
+        )
+
+    def _decided(self, command: CommandTaken) -> None:
+        step = command.step
+        decision = self.decision_of(command, step, Payload(command.output, 0, None), command.at)
+        if decision.kind == "accept":  # The next record has the value.
+            self.decisions.chosen[step] = decision
+            return
+        for output in self.waiting_outputs(step):
+            self._add_decision(replace(decision, output=output))
+        self.decisions.hinted |= {step}
 
     def _claimed(self, record: OwnerClaimed) -> None:
         self.token = OwnerToken(record.epoch, record.owner)
@@ -625,7 +768,11 @@ class RunState:
         if any((other.attempt, other.sample, other.voter) == identity for other in poll.samples):
             self._reject_record(f"sample {record.sample} has already voted")
         calls = [] if journal is None else journal.trace_entries()
-        poll.add(record, [call for call in calls if call.sample == record.sample])
+        stage = self.history(record.step).rejections
+        if record.step in self.kept_samples and not self._is_copied():
+            seat = self.plan.step(record.step).seat(self.stage(record.step).number, record.sample)
+            self.kept_samples[record.step].pop(seat, None)
+        poll.add(record, stage, [call for call in calls if call.sample == record.sample])
         self._charge_part(record.step, record.attempt, record.cost, record.sample)
         self._progress(record.at)
 
@@ -656,6 +803,8 @@ class RunState:
             )
         self._settle(record.step, record.attempt, record.cost)
         self.proposed[record.step] = record
+        if chosen := self.decisions.choice(record.step, record.output.digest):
+            self._add_decision(replace(chosen, output=record.output))
         self.opened.setdefault(record.step, {})[b""] = self.index
         self._progress(record.at)
 
@@ -677,6 +826,8 @@ class RunState:
             self.committed_traces[step] = trace
         if self.opened.pop(step, None) and step in self.edits:
             self.impact.accepted = BY_HUMAN
+        if step in self.decisions.chosen:
+            self._settle_decision(record)
         self._forget_attempts(step)
         self.trace_edits.pop(step, None)
         status[step] = _COMMITTED
@@ -708,6 +859,7 @@ class RunState:
             self._reject_record(
                 "the rejection record has a verdict other than 'reject' or 'abstain'"
             )
+        self.decisions.chosen.pop(step, None)
         self._settle(step, certificate.attempt, record.cost)
         self.attempts_ended += 1
         history = self.histories.setdefault(step, StepHistory())
@@ -1006,7 +1158,10 @@ class RunState:
         history = self.histories.setdefault(suspect, StepHistory())
         history.add_rejection(record, self.trace_of(suspect))
         history.rejected_by, history.error_type = certificate.verifier, certificate.error_type
+        self.kept_samples.pop(suspect, None)  # The hint changes its prompt.
         for step in cone:
+            self._end_poll(step)
+            self.decisions.restart(step)
             history = self.histories.setdefault(step, StepHistory())
             history.start_lineage(record.hint if step == suspect else None)
             history.attempts_ended += self._status[step]
@@ -1016,7 +1171,6 @@ class RunState:
             self.committed_traces.pop(step, None)
             for forgotten in (
                 self.accusations,
-                self.polls,
                 self.proposed,
                 self.approved,
                 self.edits,
@@ -1072,6 +1226,8 @@ class RunState:
                 self.approved[record.step] = (record.lineage, record.output)
             else:
                 self.approved_to_run = _grown(self.approved_to_run, (record.step, record.lineage))
+        if record.applied and record.kind != "answer" and record.output and not record.problem:
+            self._decided(record)
         # A command without effect neither resumes a waiting run nor resets its claim count.
         if record.applied:
             self._progress(record.at)
@@ -1112,12 +1268,14 @@ class RunState:
 
     def _reopened(self, record: RunReopened) -> None:
         finished, self.finished, self.reopened_position = self.finished, None, self.index
-        if finished is None or finished.outcome == "succeeded":
+        if finished is None or (finished.outcome == "succeeded") != record.is_correction:
             self._reject_record("only a failed or cancelled run can be retried")
         else:  # The run has no owner yet, and the time since it ended does not count.
             self.parked, self.parked_at = REOPENED, finished.at
         self.token = OwnerToken(record.epoch, record.owner)
         self.reservations.clear()
+        if record.is_correction:
+            return
         if record.budget is not None:
             self.plan = self.plan.within(record.budget)
         for name, effect in self.effects.items():
@@ -1128,23 +1286,30 @@ class RunState:
             self.skippable_before = self.index
         if record.is_fresh:
             self.journals.clear()
-            self.polls = {step: poll for step, poll in self.polls.items() if step in self.proposed}
+            for step in sorted(self.polls.keys() - self.proposed.keys()):
+                self._end_poll(step)
             self.questions.clear()
         for step in record.steps:
-            if step not in self.ready:
-                self._reject_record(f"step {step} is not ready to run")
-            history = self.histories.setdefault(step, StepHistory())
-            history.reset_retries()
-            self.polls.pop(step, None)
-            self.blocks.pop(step, None)
-            self._rewind_journal(step)
-            self.approved.pop(step, None)
-            self.edits.pop(step, None)
-            self.invalid_edits.pop(step, None)
-            # The attempt that proposed the output is over.
-            if self.proposed.pop(step, None) is not None:
-                history.attempt += 1
+            self._restart(step)
         self._release_restarted_steps()
+        if not self._is_copied():
+            self._inherit(record)
+
+    def _restart(self, step: int) -> None:
+        if step not in self.ready:
+            self._reject_record(f"step {step} is not ready to run")
+        history = self.histories.setdefault(step, StepHistory())
+        history.reset_retries()
+        self._end_poll(step)
+        self.decisions.restart(step)
+        self.blocks.pop(step, None)
+        self._rewind_journal(step)
+        self.approved.pop(step, None)
+        self.edits.pop(step, None)
+        self.invalid_edits.pop(step, None)
+        # The attempt that proposed the output is over.
+        if self.proposed.pop(step, None) is not None:
+            history.attempt += 1
 
     def _reported(self, record: CostReported) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)
@@ -1300,6 +1465,7 @@ class RunState:
         """Check that the output of a voting step has won its stage or was picked by a reviewer."""
         step = certificate.step
         is_known = self._is_copied() or self._is_proposed(certificate)
+        is_known = is_known or (certificate.tally is None and step in self.decisions.chosen)
         if certificate.is_disagreement or not (
             is_known
             or (
@@ -1315,7 +1481,9 @@ class RunState:
         """Check that a human approved the commit if the verdict or the step requires it."""
         step = certificate.step
         approved = self.approved.get(step) == (certificate.lineage, certificate.output)
-        if certificate.kind != "pass" and not (approved and self._is_proposed(certificate)):
+        if certificate.kind != "pass" and not (
+            (approved and self._is_proposed(certificate)) or self.is_overruled(certificate)
+        ):
             self._reject_record(
                 f"step {self.plan.name(step)!r} is committed without a passing verdict"
             )
@@ -1370,6 +1538,9 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
     OwnerClaimed: RunState._claimed,
     AttemptStarted: RunState._started,
     SampleRecorded: RunState._sampled,
+    SampleKept: RunState._sample_kept,
+    DecisionApplied: RunState._applied,
+    DecisionDeferred: RunState._deferred,
     FieldsCounted: RunState._counted,
     OutputProposed: RunState._proposed,
     StepCommitted: RunState._committed,

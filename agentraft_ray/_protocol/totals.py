@@ -30,6 +30,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         versions: See `RunState.versions`.
         edited_by: See `BatchRow.edited_by`.
         disputed_texts: The `FieldsCounted.texts` of the steps that wait for a reviewer.
+        decided: The names of the steps for which decisions hold.
     """
 
     log_index: int = 0
@@ -45,10 +46,12 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     edited_by: str = ""
     estimated: Cost = FREE
     disputed_texts: tuple[str, ...] = ()
+    decided: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
         """Return the totals of a run, without its output."""
+        decisions = state.decisions
         return cls(
             state.index,
             state.attempts_ended + len(state.proposed),
@@ -57,8 +60,11 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             versions=state.versions,
             estimated=state.estimated,
             edited_by="; ".join(
-                f"{state.plan.name(step)}: {edit.command.by}" for step, edit in state.edits.items()
+                f"{state.plan.name(step)}: {chosen.edited_by}"
+                for step, chosen in decisions.chosen.items()
+                if chosen.edited_by is not None
             ),
+            decided=tuple(map(state.plan.name, filter(decisions.of, decisions.by_step))),
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,

@@ -9,6 +9,7 @@ from agentraft_ray._protocol import budget, calls, commands, dispatch, verificat
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.messages import (
     CountReturned,
+    KeysReturned,
     PermitDenied,
     PermitGranted,
     StepAsked,
@@ -35,6 +36,8 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.RUNNING, StepAsked): dispatch.asked,
     (Phase.RUNNING, WorkerLost): dispatch.worker_lost,
     (Phase.COUNTING, CountReturned): dispatch.counted,
+    (Phase.REUSING, KeysReturned): dispatch.reused,
+    (Phase.COMPARING, KeysReturned): verification.compared,
     (Phase.VERIFYING, VerdictReturned): verification.verdict_returned,
     (Phase.RECHECK, VerdictReturned): verification.rechecked,
 }

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import msgspec
+
 from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.messages import (
+    CommandReceived,
+    ComputeKeys,
+    KeysReturned,
     VerdictReturned,
     Verify,
 )
@@ -14,6 +20,8 @@ from agentraft_ray._protocol.records import (
     HUMAN,
     AttemptRejected,
     Certificate,
+    DecisionApplied,
+    HumanDecision,
     OutputProposed,
     Payload,
     Remarks,
@@ -28,6 +36,7 @@ from agentraft_ray._protocol.votes import Poll
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
+    APPROVAL_NOT_NEEDED,
     FREE,
     Advice,
     VerdictKind,
@@ -37,6 +46,8 @@ from agentraft_ray.taxonomy import (
 
 __all__ = [
     "commit",
+    "compared",
+    "correct",
     "propose_again",
     "recheck",
     "rechecked",
@@ -62,6 +73,8 @@ _MAX_JITTER_S = 10.0
 def verify(run: Run, attempt: Attempt) -> None:
     """Request a verdict. An output that was rejected before goes to a different verifier."""
     assert attempt.payload is not None
+    if attempt.step in run.state.decisions.by_step and _compare(run, attempt, attempt.payload):
+        return
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
     if before and (
         len(before) > 1 or attempt.spec.voters or before[0].certificate.verifier.startswith(HUMAN)
@@ -86,6 +99,33 @@ def verify(run: Run, attempt: Attempt) -> None:
             trace.positions,
         )
     )
+
+
+def _compare(run: Run, attempt: Attempt, output: Payload) -> bool:
+    """Start to compare a new output with earlier decisions. Return False if there is no need."""
+    decisions = run.state.decisions
+    decided = [decision.output for decision in decisions.of(attempt.step)]
+    if not decided or attempt.is_held is not None or decisions.choice(attempt.step, output.digest):
+        return False
+    attempt.phase, attempt.due = Phase.COMPARING, None
+    run.command(ComputeKeys(run.open_call(attempt), attempt.step, (*decided, output)))
+    return True
+
+
+def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
+    """Verify the accepted value that a new output agrees with, or else the output itself."""
+    run.close_call(attempt, event.call.number)
+    assert attempt.payload is not None
+    state, step = run.state, attempt.step
+    outcome = state.decisions.outcome(step, state.subject(step), attempt.payload.digest, event.keys)
+    if isinstance(outcome, HumanDecision):
+        output = run.stored(state.payload_of(event.keys[outcome.output.digest].data))
+        decision = msgspec.structs.replace(outcome, output=output, is_settled=True)
+        run.persist(DecisionApplied(step, decision, run.now))
+        attempt.payload = output
+        run.persist(_proposal(run, attempt, None))
+    attempt.is_held = outcome == "wait"
+    verify(run, attempt)
 
 
 def verify_again(run: Run, attempt: Attempt) -> None:
@@ -149,9 +189,7 @@ def _retry_or_propose(
 ) -> None:
     """Discard an output that did not pass, unless it is the last one and a human may accept it."""
     state, step = run.state, attempt.step
-    is_picked = step in state.edits or (
-        step in state.polls and state.polls[step].picked is not None
-    )
+    is_picked = step in state.decisions.chosen
     is_last = state.is_last_attempt(step) and not _is_free(run, attempt)
     if not is_picked and not (is_last and (is_doubtful or attempt.spec.voters)):
         reject(run, attempt, rejection or verdict)
@@ -162,13 +200,18 @@ def _retry_or_propose(
     ):
         reject(run, attempt, rejection or verdict, is_free=True)
     else:
-        _propose(run, attempt, _certify_attempt(run, attempt, verdict))
+        certificate = _certify_attempt(run, attempt, verdict)
+        if state.is_overruled(certificate) and not state.needs_approval(certificate):
+            commit(run, attempt, certificate)
+        else:
+            _propose(run, attempt, certificate)
 
 
 def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
     """Pass the candidates of a vote without a winner to a human."""
     candidates = poll.candidates()
     attempt.payload, attempt.sample = candidates[0].output, -1
+    attempt.is_held = bool(run.state.decisions.of(attempt.step))
     run.release_probe(attempt, "released")
     reasoning = f"{len(candidates)} candidate{'s' * (len(candidates) > 1)} to pick from"
     count = poll.last_count
@@ -194,7 +237,7 @@ def propose_again(run: Run, attempt: Attempt) -> None:
 
 def verify_replacement(run: Run, attempt: Attempt, output: Payload, sample: int) -> None:
     """Replace the waiting output with a reviewer's pick or edit, and verify it."""
-    attempt.payload, attempt.sample = output, sample
+    attempt.payload, attempt.sample, attempt.is_held = output, sample, False
     attempt.certificate, attempt.waits_for, attempt.faults, attempt.parked = None, None, 0, False
     run.persist(_proposal(run, attempt, None))
     verify_again(run, attempt)
@@ -263,13 +306,29 @@ def _certify_attempt(
     run: Run, attempt: Attempt, result: VerificationResult, remarks: bool = True
 ) -> Certificate:
     assert attempt.payload is not None
-    return _certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
+    verdict = _certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
+    return msgspec.structs.replace(verdict, is_held=True) if attempt.is_held else verdict
 
 
 def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
     run.close(attempt, "success")
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
+
+
+def correct(run: Run, edit: CommandReceived) -> None:
+    """Commit a human's value as the result of a run that was reopened for it, and end the run."""
+    state, step = run.state, run.plan.size - 1
+    output = run.stored(state.payload_of(edit.data))
+    decision = msgspec.structs.replace(
+        state.decision_of(edit, step, output, run.now),
+        is_settled=True,
+        is_approved=bool(run.plan.step(step).needs_approval),
+    )
+    run.persist(DecisionApplied(step, decision, run.now))
+    verdict = VerificationResult.ok(verifier=HUMAN + edit.by, reasoning=edit.note)
+    run.persist(StepCommitted(_certify(run, step, output.digest, verdict), output, FREE, run.now))
+    run.finish("succeeded", None)
 
 
 def reject(
@@ -346,7 +405,7 @@ def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | Non
     )
     is_fact = verdict.is_fact or any(earlier.is_fact for earlier in before)
     rejection = opinion or _from_memory(verdict, is_fact)
-    if is_fact or attempt.spec.voters or attempt.step in run.state.edits:
+    if is_fact or attempt.spec.voters or attempt.step in run.state.decisions.chosen:
         _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=False)
         return
     suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), is_repeat=True)
@@ -503,9 +562,11 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
         _undecided_reason(run, attempt.certificate)
         if not attempt.certificate.passed
         else ""
-        if approval == APPROVAL_NEEDED
+        if approval in (APPROVAL_NEEDED, APPROVAL_NOT_NEEDED)
         else approval
     )
+    if attempt.certificate.is_held and (earlier := run.state.decisions.of(attempt.step)):
+        why = "; ".join(filter(None, [why, describe(earlier[-1], run.state.subject(attempt.step))]))
     attempt.waits_for = Wait.of(
         f"{attempt.certificate.cause}:{run.plan.name(attempt.step)}" + (f" ({why})" if why else "")
     )

@@ -8,12 +8,18 @@ applies `standing` to each field.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from agentraft_ray._protocol.plan import Stage
-from agentraft_ray._protocol.records import FieldsCounted, Payload, SampleRecorded, StageTally
+from agentraft_ray._protocol.plan import Stage, StepSpec
+from agentraft_ray._protocol.records import (
+    FieldsCounted,
+    Payload,
+    SampleKept,
+    SampleRecorded,
+    StageTally,
+)
 from agentraft_ray._protocol.trace import TraceEntry
 
 __all__ = ["Candidate", "Poll", "Standing", "needs_field_count", "standing"]
@@ -88,6 +94,8 @@ class Poll:
     """The samples of an uncommitted step in all stages since its last rollback or manual retry.
 
     Attributes:
+        origins: The stage and the calls of each sample.
+        reused: The calls of the reused samples, by attempt and number.
         outputs: The distinct outputs, by digest.
         counts: The counts by field since the last rejection, by attempt. The agreements behind a
             rejected output do not carry over to later stages.
@@ -95,13 +103,21 @@ class Poll:
     """
 
     samples: list[SampleRecorded] = field(default_factory=list)
+    origins: list[tuple[int, list[TraceEntry]]] = field(default_factory=list)
+    reused: dict[tuple[int, int], list[TraceEntry]] = field(default_factory=dict)
     outputs: dict[bytes, Candidate] = field(default_factory=dict)
     counts: dict[int, FieldsCounted] = field(default_factory=dict)
     picked: Candidate | None = None
     picked_by: str = ""
 
-    def add(self, record: SampleRecorded, calls: list[TraceEntry]) -> None:
+    def add(self, record: SampleRecorded, stage: int, calls: list[TraceEntry]) -> None:
+        if record.reused_calls is not None:
+            calls = self.reused[record.attempt, record.sample] = [
+                TraceEntry(position, b"", digest, record.sample, is_generated)
+                for position, digest, is_generated in record.reused_calls
+            ]
         self.samples.append(record)
+        self.origins.append((stage, calls))
         self.counts.pop(record.attempt, None)  # A fork has replaced a voter.
         if (output := record.output) is not None:
             self.outputs.setdefault(output.digest, Candidate(output, record, calls))
@@ -121,6 +137,23 @@ class Poll:
             and record.voter == stage.voters[record.sample]
         ]
         return sorted(found, key=lambda record: record.sample)
+
+    def reusable(self, spec: StepSpec, inputs: bytes) -> Iterator[SampleKept]:
+        """Yield the samples that have an output, and no effect that must be requested again."""
+        for record, (rejections, calls) in zip(self.samples, self.origins, strict=True):
+            stage = spec.stage(rejections)
+            has_seat = stage.voters[record.sample : record.sample + 1] == (record.voter,)
+            if has_seat and record.output is not None and not any(call.id for call in calls):
+                yield SampleKept(
+                    record.step,
+                    spec.seat(stage.number, record.sample),
+                    inputs,
+                    record.source,
+                    record.output,
+                    tuple((call.position, call.digest, call.is_generated) for call in calls),
+                    record.is_redrawn,
+                    record.at,
+                )
 
     def find(self, candidate_id: str) -> Candidate | None:
         """Return the only candidate with this id, or None."""

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from agentraft_ray._protocol.messages import CommandReceived, WaitEntry
-from agentraft_ray._protocol.records import Question, WaitCause
+from agentraft_ray._protocol.records import HumanDecision, Question, WaitCause
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest_of_parts
 
@@ -108,6 +108,15 @@ def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
             )
 
 
+def earlier_decisions(state: RunState, wait: OpenWait) -> list[HumanDecision]:
+    """Return the decisions beside which an output waits, oldest first."""
+    verdict = state.proposed[wait.step].certificate if wait.about == "output" else None
+    decisions = state.decisions.of(wait.step)
+    if verdict is not None and verdict.is_held:
+        return decisions
+    return [decision for decision in decisions if decision.id == wait.id]
+
+
 def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
     """Return the reason why a decision cannot apply to an open wait, or ""."""
     kind, value, options = command.kind, command.value, wait.question.options
@@ -126,6 +135,12 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
         )
     if kind == "approve" and command.is_bulk and wait.step in state.invalid_edits:
         return f"a reviewer has tried to correct the output of step {step!r}. Review it singly."
+    if (
+        kind == "approve"
+        and command.is_bulk
+        and not all(decision.is_bulk for decision in earlier_decisions(state, wait))
+    ):
+        return f"a reviewer has decided on an earlier output of step {step!r}. Review it singly."
     if kind == "pick" and state.polls[wait.step].find(value) is None:
         known = ", ".join(candidate.id for candidate in state.polls[wait.step].candidates())
         return f"the candidate must be one of {known}, got {value!r:.100}."

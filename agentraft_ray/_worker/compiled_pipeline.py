@@ -505,6 +505,7 @@ class HostedPipeline:
         self.counter = counter_of(compiled.plan) if current_interceptor.get() is None else None
         self.steps = compiled.pipeline.steps
         self.width = compiled.plan.width
+        self.sources = tuple(compiled.versions[step.name].source for step in self.plan.spec.block)
         self.block = [
             HostedStep(output_type, None if _approval_of(step) == "by_output" else verifier)
             for step, output_type, verifier in zip(

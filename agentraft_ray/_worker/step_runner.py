@@ -44,15 +44,12 @@ from agentraft_ray._providers.limited_calls import count_tokens, current_limits
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._providers.responses import ModelResponse
-from agentraft_ray._util.blocking import default_executor, in_thread
-from agentraft_ray._util.identity import digest
+from agentraft_ray._util.blocking import default_executor
 from agentraft_ray._util.in_evaluation import in_evaluation
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
-from agentraft_ray._values.agreement import Comparer, compares_fields
 from agentraft_ray._values.codec import encode_output
-from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._worker.child_runs import ChildDefinitions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.journal.bridges import AttemptOver, HostLoop
@@ -62,6 +59,7 @@ from agentraft_ray._worker.journal.interception import Interceptor, current_inte
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.loop_watchdog import WatchedLoop
 from agentraft_ray._worker.meter.step_meter import StepMeter
+from agentraft_ray._worker.output_keys import key_of
 from agentraft_ray._worker.priority import enqueue
 from agentraft_ray._worker.rejections import is_incomplete, rejection_in
 from agentraft_ray._worker.step_journal import StepJournal
@@ -577,27 +575,10 @@ class RunningStep:
         if not self._function.output_type.votes:
             return StepReturned(self.call, data, self.bill())
         try:
-            key, has_fields = await self._key(data)
+            key, has_fields = await key_of(data, self._function, self._ctx.task)
         except OutputNotEncodable as error:
             raise NonRetryableError(f"Vote.key must return plain data or None: {error}") from None
         return StepReturned(self.call, data, self.bill(), key, has_fields)
-
-    async def _key(self, data: bytes) -> tuple[bytes | None, bool]:
-        """Return the digest of a sample's key, and whether the sample is compared by field.
-
-        The key comes from a copy of the output as it will be stored.
-        """
-        key, decode, task = self._function.key, self._function.output_type.decode, self._ctx.task
-        if key is not None and not compares_fields(key):
-            value = await in_thread(key, decode(data), task)
-            return None if value is None else equality_digest(value), False
-
-        def compare() -> tuple[bytes, bool]:
-            node = Comparer(task).of_output(decode(data), key)
-            return digest(node.key), node.has_parts
-
-        is_quick = key is None and len(data) <= _MAX_INLINE_KEY_BYTES
-        return compare() if is_quick else await in_thread(compare)
 
     def _raised(
         self,
@@ -706,7 +687,6 @@ class _FinishedHost(_NoHost):
 
 
 _FINISHED_HOST = _FinishedHost()
-_MAX_INLINE_KEY_BYTES = 8 * 1024  # A larger sample is compared in a thread.
 _MIN_TIMER_S = 0.05
 _REPORT_INTERVAL_S = 1.0  # A crash loses at most the costs of this period.
 # Reentrant, because the garbage collector can close an abandoned step while the lock is held.

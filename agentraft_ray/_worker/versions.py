@@ -55,11 +55,13 @@ class StepVersion:
         code: A digest of the step's module and the application's modules that it imports, or "" if
             the step runs none of the user's code.
         has_source: Whether all that code is in files, so that `code` changes with it.
+        source: A digest of the settings and code that produce a sample, without key and verifiers.
     """
 
     settings: dict[str, str]
     code: str
     has_source: bool
+    source: str = ""
 
 
 def step_versions(pipeline: Pipeline, general: Verifier | None) -> dict[str, StepVersion]:
@@ -115,12 +117,13 @@ def _version(
 ) -> StepVersion:
     survey = _Survey([step.fn])
     settings = survey.settings(step, output, general)
-    # The names of modules are omitted, because a script has another name when it is imported.
-    code = sorted(set(survey.digests(read).values())), survey.names
+    own = _Survey([step.fn])
+    prompt = own.function(step.fn), step.goal, step.version
     return StepVersion(
         settings,
-        short_digest(code) if survey.code else "",
+        survey.code_digest(read),
         all(map(has_source, survey.modules)),
+        short_digest(prompt, settings["output type"], own.code_digest(read)) if step.vote else "",
     )
 
 
@@ -153,9 +156,15 @@ class _Survey:
             if not has_source(_module_of(item))
         }
 
+    def code_digest(self, read: _Reader) -> str:
+        """Return one digest of `code`, or "" if there is none."""
+        # The names of modules are omitted, because a script has another name when it is imported.
+        code = sorted(set(self.digests(read).values())), self.names
+        return short_digest(code) if self.code else ""
+
     def settings(self, step: Step, output: OutputType, general: Verifier | None) -> dict[str, str]:
         """Return the settings of a step that the fingerprint omits, except for its limits."""
-        declared = self._function(step.fn)
+        declared = self.function(step.fn)
         for verifier in (general, step.verifier):
             self._verifier(verifier, _MAX_DEPTH)
         for kind in output.validating_classes:
@@ -196,7 +205,7 @@ class _Survey:
             return [*map(inner, sorted(value, key=str) if isinstance(value, Set) else value)]
         return _name_of(value)
 
-    def _function(self, function: object) -> object:
+    def function(self, function: object) -> object:
         """Note a step's function, and return the settings that `llm` or an adapter declares."""
         *wrappers, innermost = _layers(function)
         marks = getattr(innermost, "__dict__", {})

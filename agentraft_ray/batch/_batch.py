@@ -90,6 +90,7 @@ from agentraft_ray.checkpoint._batches.table import (
     Redo,
     batch_names,
 )
+from agentraft_ray.checkpoint._log.inherited_decisions import Discard, checked_discard
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client, Decision
@@ -294,6 +295,7 @@ class AsyncBatch:
         step: str = "",
         *,
         pipeline: Pipeline | str | None = None,
+        discard: Discard = (),
         allow: Allow = (),
         **filters: Unpack[RowFilter],
     ) -> BatchPlan:
@@ -303,16 +305,18 @@ class AsyncBatch:
             command: The method to plan.
             step: The step of a fork.
             pipeline: See `retry`.
+            discard: See `retry`.
             allow: See `run`.
             filters: The rows of a retry or fork; see `RowFilter`.
 
         Raises:
             InvalidConfig: The input is invalid, or the command does not take these arguments.
         """
-        if command == "run" and not (step or pipeline or filters):
+        if command == "run" and not (step or pipeline or discard or filters):
             planned = _Command(self._require_runner(), checked_risks(allow))
         elif command == ("fork" if step else "retry"):
-            planned = await self._command(Redo(step=step), pipeline, allow, filters)
+            redo = Redo(step=step, forgets=checked_discard(discard))
+            planned = await self._command(redo, pipeline, allow, filters)
         else:
             raise InvalidConfig(
                 "command must be 'run' without a selection, 'retry' without a step, or 'fork' "
@@ -1109,6 +1113,7 @@ class AsyncBatch:
         *,
         pipeline: Pipeline | str | None = None,
         fresh: bool = False,
+        discard: Discard = (),
         by: str = "",
         allow: Allow = (),
         on_plan: Callable[[BatchPlan], None] | None = None,
@@ -1127,6 +1132,7 @@ class AsyncBatch:
                 step has changed if its name, goal, `version`, `after`, verifier, output type,
                 vote, prompt or model has. Passing it allows other rows to keep an earlier version.
             fresh: See `Coordinator.retry`.
+            discard: See `Coordinator.retry`.
             by: The name to record in the logs.
             allow: See `run`.
             on_plan: See `run`.
@@ -1136,7 +1142,8 @@ class AsyncBatch:
         Returns:
             The status when the rows have ended or wait again, or the batch has paused.
         """
-        command = await self._command(Redo(fresh=fresh, by=by), pipeline, allow, filters)
+        redo = Redo(fresh=fresh, by=by, forgets=checked_discard(discard))
+        command = await self._command(redo, pipeline, allow, filters)
         return await self._apply(command, on_plan, progress)
 
     async def fork(
@@ -1144,6 +1151,7 @@ class AsyncBatch:
         step: str,
         *,
         pipeline: Pipeline | str | None = None,
+        discard: Discard = (),
         by: str = "",
         allow: Allow = (),
         on_plan: Callable[[BatchPlan], None] | None = None,
@@ -1158,6 +1166,7 @@ class AsyncBatch:
         Args:
             step: The name of the first step to run again.
             pipeline: A changed pipeline or its import path; see `retry`.
+            discard: See `Coordinator.retry`.
             by: The name to record in the logs.
             allow: See `run`.
             on_plan: See `run`.
@@ -1172,7 +1181,8 @@ class AsyncBatch:
         """
         if not step:
             raise InvalidConfig("step must be the name of a step, got ''.")
-        command = await self._command(Redo(step=step, by=by), pipeline, allow, filters)
+        redo = Redo(step=step, by=by, forgets=checked_discard(discard))
+        command = await self._command(redo, pipeline, allow, filters)
         return await self._apply(command, on_plan, progress)
 
     async def _command(

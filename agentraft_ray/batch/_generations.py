@@ -25,9 +25,10 @@ from agentraft_ray.batch._limits import publish_budget
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
 from agentraft_ray.batch._versions import PipelineVersion, version_after
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo
-from agentraft_ray.checkpoint._log.commands import budget_spec, reopen
+from agentraft_ray.checkpoint._log.commands import budget_spec
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.lineage import require_task
+from agentraft_ray.checkpoint._log.reopening import reopen
 from agentraft_ray.checkpoint._log.run_log import is_partial, is_same
 from agentraft_ray.errors import AgentRaftError, RunExpired, RunIdConflict, RunNotFound, RunWaiting
 from agentraft_ray.limits import Budget
@@ -121,6 +122,7 @@ class Generations:
             task,
             self._plan,
             is_read=is_read,
+            decided=() if "decisions" in redo.forgets else entry.decided,
         ):
             is_read, generation = False, generation + 1
         return _next_generation(entry, generation, self.version.id)
@@ -131,7 +133,7 @@ class Generations:
             entry.correction
             or entry.moved
             or redo.step
-            or (redo.discards and state.committed < state.plan.size)
+            or ((redo.discards or redo.forgets) and state.committed < state.plan.size)
             or state.plan.fingerprint != self._plan.fingerprint
             or await self._changed_steps(entry, state)
             # A fork from before a crash has already replaced the run.
@@ -223,6 +225,7 @@ class Generations:
                 owner.id,
                 task=task,
                 changed=changed,
+                discard=redo.forgets,
                 may_skip_effects=redo.may_skip_effects,
             )
         return generation

@@ -131,6 +131,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         kept=None if result.success else entry.kept,
         accepted=totals.accepted,
         edited_by=totals.edited_by,
+        decided=totals.decided,
         extra=entry.earlier_extra + Amount.of(totals.extra),
         blocked=sum(not action.is_shadow for action in result.blocked),
         first_reply=totals.first_reply,

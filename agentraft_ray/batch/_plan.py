@@ -50,6 +50,9 @@ class BatchPlan:
             if it starts a new effect without requesting an earlier one again.
         with_effects_ids: The ids of the first ten such rows.
         effects: The number of such rows that have each effect, by its name.
+        decided: The number of rows that will run again, and keep the decisions of reviewers.
+        discarded_decisions: The number of rows that will run again without their decisions.
+        discarded_samples: The number of rows whose votes will draw new samples on request.
         up_to_date: The number of selected rows that do not run, because they have succeeded with
             this input and version.
         skipped: The files of the input that were not read.
@@ -68,6 +71,9 @@ class BatchPlan:
     with_effects: int = 0
     with_effects_ids: tuple[str, ...] = ()
     effects: dict[str, int] = field(default_factory=dict)
+    decided: int = 0
+    discarded_decisions: int = 0
+    discarded_samples: int = 0
     up_to_date: int = 0
     skipped: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
@@ -89,7 +95,7 @@ class BatchPlan:
         return f"Plan: {counts}." + (names and f" Skipped {len(self.skipped):,} files: {names}")
 
     def warnings(self) -> Iterator[str]:
-        """Yield a description of the rows that do not run, without any of their data."""
+        """Yield a description of the rows that need attention, without any of their data."""
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
         if self.held:
@@ -102,6 +108,17 @@ class BatchPlan:
                 f"{self.with_effects:,} rows that run again have effects. Equal calls receive "
                 "their receipts. A row that starts another effect in place of one asks a human, "
                 "unless you pass allow='changed_effects' (--allow changed_effects)."
+            )
+        if self.decided:
+            yield (
+                f"{self.decided:,} rows that run again have decisions of reviewers. A new output "
+                "waits for review unless it agrees with an accepted value."
+            )
+        if self.discarded_samples or self.discarded_decisions:
+            yield (
+                f"The samples of {self.discarded_samples:,} rows and the decisions of "
+                f"{self.discarded_decisions:,} rows are discarded. An error bound does not cover "
+                "these rows."
             )
         if self.up_to_date:
             yield (

@@ -180,6 +180,9 @@ class Planner:
         if new.redo is not None:
             self._counts["again"] += 1
             self._count_effects(new)
+            self._counts["discarded_samples"] += "samples" in new.redo.forgets
+            is_kept = "decisions" not in new.redo.forgets
+            self._counts["decided" if is_kept else "discarded_decisions"] += bool(new.decided)
         elif new.input_changed or (is_selected and new.is_gone):
             self._counts["held"] += 1
             self._held_ids += [str(new.id)][: _MAX_LISTED_IDS - len(self._held_ids)]

@@ -7,7 +7,13 @@ from agentraft_ray.client._decisions import Decision
 from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._log_check import AuditReport, audit_file
 from agentraft_ray.client._review_inbox import ReviewFilter, ReviewInbox, ReviewPage
-from agentraft_ray.client._review_items import CandidateView, ReviewEntry, ReviewItem, ShownValue
+from agentraft_ray.client._review_items import (
+    CandidateView,
+    EarlierDecision,
+    ReviewEntry,
+    ReviewItem,
+    ShownValue,
+)
 from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
 from agentraft_ray.client._transcripts import Transcript, TranscriptCall
 from agentraft_ray.client._views import (
@@ -35,6 +41,7 @@ __all__ = [
     "Client",
     "Decision",
     "Dispute",
+    "EarlierDecision",
     "EntryView",
     "EraseReport",
     "FeedUpdate",

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
+    HUMAN,
     AttemptRejected,
     Certificate,
     CommandTaken,
@@ -183,6 +184,7 @@ class _Reader:
     async def _commit(self, record: StepCommitted, position: int) -> None:
         step = record.certificate.step
         key = self._key(step, record.output.digest)
+        previous = self._outputs.get(step, (None, b""))
         self._outputs[step] = (
             await self._keep(step, record.certificate.attempt, record.output),
             record.output.digest,
@@ -202,6 +204,9 @@ class _Reader:
                 ErrorType.NONE,
                 "log:corrected" if is_corrected else "log:approved",
             )
+        elif record.certificate.verifier.startswith(HUMAN):  # A corrected result.
+            self._labels[self._key(step, previous[1])] = (ErrorType.GOAL_DRIFT, "log:denied")
+            self._labels[key] = (ErrorType.NONE, "log:corrected")
         elif self._origin(key) not in _ACCEPTED:
             self._labels[key] = (
                 ErrorType.NONE,

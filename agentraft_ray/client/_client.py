@@ -30,11 +30,12 @@ from agentraft_ray.checkpoint._log.commands import (
     end_children,
     end_unattended,
     push,
-    reopen,
 )
+from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
+from agentraft_ray.checkpoint._log.reopening import reopen
 from agentraft_ray.checkpoint._log.run_log import RunLogs, is_partial
 from agentraft_ray.checkpoint._log.traces import ActionCache, CallReader
 from agentraft_ray.checkpoint._log.wait_index import batch_of
@@ -634,7 +635,13 @@ class Client(DecisionVerbs):
         return True
 
     async def retry(
-        self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
+        self,
+        run_id: str,
+        *,
+        budget: Budget | None = None,
+        by: str = "",
+        fresh: bool = False,
+        discard: Discard = (),
     ) -> None:
         """Reopen a failed or cancelled run, so that it runs again when it is resumed.
 
@@ -643,10 +650,11 @@ class Client(DecisionVerbs):
             budget: Higher limits for the run. Earlier spending still counts.
             by: The name to record in the log.
             fresh: See `Coordinator.retry`.
+            discard: See `Coordinator.retry`.
         """
         await require_run(self.logs, check_run_id(run_id))
         await send_held(self.logs, run_id)
-        await reopen(self.logs, run_id, budget=budget, by=by, fresh=fresh)
+        await reopen(self.logs, run_id, budget=budget, by=by, fresh=fresh, discard=discard)
 
     async def fork(
         self,
@@ -656,6 +664,7 @@ class Client(DecisionVerbs):
         new_id: str | None = None,
         plan: Plan | None = None,
         new_keys: bool = False,
+        discard: Discard = (),
         by: str = "",
     ) -> str:
         """Create a copy of a run without the results of one step and its dependents.
@@ -669,6 +678,7 @@ class Client(DecisionVerbs):
                 id.
             plan: The plan of the new run's pipeline. Defaults to that of the original run.
             new_keys: Whether the new run gets its own idempotency keys.
+            discard: See `Coordinator.retry`.
             by: The name to record in the log.
 
         Returns:
@@ -689,7 +699,15 @@ class Client(DecisionVerbs):
         async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
             try:
                 await fork(
-                    self.logs, run_id, step, wanted, plan, owner.id, new_keys=new_keys, by=by
+                    self.logs,
+                    run_id,
+                    step,
+                    wanted,
+                    plan,
+                    owner.id,
+                    new_keys=new_keys,
+                    by=by,
+                    discard=discard,
                 )
             except RunIdConflict:
                 if new_id is None or not await self._is_fork_at(wanted, run_id, step):

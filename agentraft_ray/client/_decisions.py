@@ -29,10 +29,10 @@ from agentraft_ray.checkpoint._log.commands import (
     MAX_ANSWER_CHARS,
     command_event,
     push,
-    reopen,
     stored_command,
     wake_parent,
 )
+from agentraft_ray.checkpoint._log.reopening import reopen
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries

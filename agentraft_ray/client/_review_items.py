@@ -9,9 +9,10 @@ from difflib import SequenceMatcher
 from itertools import accumulate
 from typing import Any
 
+from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.records import Certificate, Payload, abbreviated
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.waits import OpenWait
+from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.disputes import Dispute, Draft
@@ -68,6 +69,27 @@ class CandidateView:
     shown: ShownValue
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlierDecision:
+    """A decision on an earlier output, beside which a new output waits.
+
+    Attributes:
+        kind: "accept" or "reject".
+        value: The decided value as plain data. Pass it to `accept` to keep it.
+        by: The reviewer's name.
+        note: The reviewer's note.
+        at: When the decision was made, in seconds since the epoch.
+        run_id: The run in which it was made.
+    """
+
+    kind: str
+    value: Any
+    by: str
+    note: str
+    at: float
+    run_id: str
+
+
 @dataclass(frozen=True, kw_only=True)
 class ReviewEntry:
     """A wait in the list of the review inbox.
@@ -79,7 +101,7 @@ class ReviewEntry:
         batch: The name of the batch that the run or its parent belongs to.
         row_id: The id of the row in that batch.
         started_at: When the run was submitted, in seconds since the epoch.
-        finding: The reason why the output or its latest edit has not passed, or "".
+        finding: The failed check or earlier decision that makes the output wait, or "".
         disputed: The names of up to 100 fields on which the voters did not agree.
         cursor: The `after` value that selects the following entries.
     """
@@ -108,6 +130,7 @@ class ReviewItem(ReviewEntry):
         merged: The waiting output as plain data. If there are `disputes`, it has the agreed values
             and one voter's value for each dispute.
         disputes: The fields on which the voters did not agree. Answer them with `accept`.
+        decided: The earlier decisions that make the output wait, newest first.
         effects: The latest effects of the run; see `RunView.effects`.
         effects_total: The total number of effects.
     """
@@ -119,6 +142,7 @@ class ReviewItem(ReviewEntry):
     candidates: tuple[CandidateView, ...]
     merged: Any
     disputes: tuple[Dispute, ...]
+    decided: tuple[EarlierDecision, ...]
     effects: tuple[Action, ...]
     effects_total: int
 
@@ -130,6 +154,8 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
     if (verdict := view.verdict) is not None and verdict.kind != "pass":
         findings.append(f"{verdict.verifier}: {verdict.reasoning or verdict.hint or verdict.kind}")
     count = state.disputed(wait.step) if wait.cause == "disagreement" else None
+    if earlier := earlier_decisions(state, wait):
+        findings.append(describe(earlier[-1], state.subject(wait.step)))
     return ReviewEntry(
         wait=view,
         pipeline=state.plan.spec.name,
@@ -173,6 +199,8 @@ async def review_item(
         if poll and offer
         else []
     )
+    earlier = [item for item in reversed(earlier_decisions(state, wait)) if item.kind != "lost"]
+    decided = [(item, await read(item.output)) for item in earlier]
 
     def formatted() -> ReviewItem:
         compared = _compared([data for _, data, _ in votes], max_chars)
@@ -196,6 +224,17 @@ async def review_item(
             ),
             merged=draft.record,
             disputes=draft.disputes,
+            decided=tuple(
+                EarlierDecision(
+                    kind=item.kind,
+                    value=decode_output(data),
+                    by=item.by,
+                    note=item.note,
+                    at=item.at,
+                    run_id=item.run,
+                )
+                for item, data in decided
+            ),
             effects=tuple(map(shown_action, effects[-MAX_SHOWN_ACTIONS:])),
             effects_total=len(effects),
         )

@@ -25,6 +25,8 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    DecisionApplied,
+    DecisionDeferred,
     FieldsCounted,
     OutputProposed,
     OwnerClaimed,
@@ -37,6 +39,7 @@ from agentraft_ray._protocol.records import (
     RunParked,
     RunReopened,
     RunResumed,
+    SampleKept,
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
@@ -563,7 +566,8 @@ def wait_view(state: RunState, wait: OpenWait) -> WaitView:
 
 
 def _editor(state: RunState, step: int) -> str | None:
-    return state.edits[step].command.by if step in state.edits else None
+    chosen = state.decisions.chosen.get(step)
+    return None if chosen is None else chosen.edited_by
 
 
 def _inputs(encoded: bytes) -> Any:
@@ -734,6 +738,7 @@ def _admitted(plan: Plan, record: RunAdmitted) -> dict[str, Any]:
         "detail": f"{plan.spec.name}, {steps}"
         + (f", forked from {origin[0]} at record {origin[1]}" if origin else "")
         + (f" by {record.forked_by}" if record.forked_by else "")
+        + "".join(f", discarding {name}" for name in record.discards)
     }
 
 
@@ -747,7 +752,19 @@ def _started(_: Plan, record: AttemptStarted) -> dict[str, Any]:
 
 def _sampled(_: Plan, record: SampleRecorded) -> dict[str, Any]:
     outcome = record.error or (f"key {record.key.hex()[:8]}" if record.key else "unusable")
+    outcome += " (reused)" * (record.reused_calls is not None)
     return {"detail": f"{record.name}: {outcome}", "traceback": record.traceback}
+
+
+def _sample_kept(_: Plan, record: SampleKept) -> dict[str, Any]:
+    return {"detail": f"{record.seat[0] or 'sample'}: copied from the original run"}
+
+
+def _decided(_: Plan, record: DecisionApplied | DecisionDeferred) -> dict[str, Any]:
+    made = record.decision
+    effect = "is the output" if isinstance(record, DecisionApplied) else "is remembered"
+    note = f": {made.note}" if made.note else ""
+    return {"detail": f"the value that {made.by or 'a reviewer'} has {made.kind}ed {effect}{note}"}
 
 
 def _counted(_: Plan, record: FieldsCounted) -> dict[str, Any]:
@@ -879,6 +896,8 @@ def _reopened(plan: Plan, record: RunReopened) -> dict[str, Any]:
         f"by {record.by}" if record.by else "",
         f"{restarted} starts again" if restarted else "",
         "with a new budget" if record.budget else "",
+        "to correct the result" if record.is_correction else "",
+        *(f"discarding {name}" for name in record.discards),
     ]
     return {
         "detail": ", ".join(
@@ -900,6 +919,9 @@ _ENTRIES: dict[type, tuple[str, Callable[[Plan, Any], dict[str, Any]]]] = {
     OwnerClaimed: ("claimed", _claimed),
     AttemptStarted: ("started", _started),
     SampleRecorded: ("sampled", _sampled),
+    SampleKept: ("sampled", _sample_kept),
+    DecisionApplied: ("command", _decided),
+    DecisionDeferred: ("command", _decided),
     FieldsCounted: ("counted", _counted),
     OutputProposed: ("proposed", _proposed),
     StepCommitted: ("committed", _committed),

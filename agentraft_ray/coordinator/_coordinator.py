@@ -30,11 +30,14 @@ from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._batch import AsyncBatch, Batch
+from agentraft_ray.batch._corrected_rows import updating_row
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.checkpoint._batches.table import checked_settings
+from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.checkpoint._log.run_log import run_id_of
 from agentraft_ray.client import CandidateView, Decision
 from agentraft_ray.client._client import Client
+from agentraft_ray.client._corrections import correct_result
 from agentraft_ray.client._decisions import send_held
 from agentraft_ray.client._verbs import DecisionVerbs, Send
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting, StoreError
@@ -383,7 +386,13 @@ class Coordinator(DecisionVerbs):
         return await self.resume(result.run_id) if decided else result
 
     async def retry(
-        self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
+        self,
+        run_id: str,
+        *,
+        budget: Budget | None = None,
+        by: str = "",
+        fresh: bool = False,
+        discard: Discard = (),
     ) -> RunResult:
         """Run a failed or cancelled run again until it finishes or has to wait.
 
@@ -398,15 +407,24 @@ class Coordinator(DecisionVerbs):
                 effects are still not repeated. By default, the recorded results are reused up to
                 the step's last effect, including the calls that ran in parallel with it or in the
                 same agent turn.
+            discard: "samples" to let votes draw again, "decisions" to ignore what reviewers have
+                accepted or rejected, or both. It applies to the steps that run again. An error
+                bound does not cover the result.
 
         Raises:
             AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.
         """
-        await self.reopen(run_id, budget=budget, by=by, fresh=fresh)
+        await self.reopen(run_id, budget=budget, by=by, fresh=fresh, discard=discard)
         return await self.resume(run_id)
 
     async def reopen(
-        self, run_id: str, *, budget: Budget | None = None, by: str = "", fresh: bool = False
+        self,
+        run_id: str,
+        *,
+        budget: Budget | None = None,
+        by: str = "",
+        fresh: bool = False,
+        discard: Discard = (),
     ) -> None:
         """Prepare a `retry` without running it. The run then waits for `resume` or `recover`.
 
@@ -415,12 +433,15 @@ class Coordinator(DecisionVerbs):
             budget: Higher limits for the run. Earlier spending still counts.
             by: The name to record in the log.
             fresh: See `retry`.
+            discard: See `retry`.
         """
         await self.connection.check_code()
         await self.connection.call(
             self.client.check_pipeline_unchanged(run_id, self.compiled, even_finished=True)
         )
-        await self.connection.call(self.client.retry(run_id, budget=budget, by=by, fresh=fresh))
+        await self.connection.call(
+            self.client.retry(run_id, budget=budget, by=by, fresh=fresh, discard=discard)
+        )
 
     # Reading and reviewing.
 
@@ -487,6 +508,30 @@ class Coordinator(DecisionVerbs):
         """
         return await self.connection.call(self.client.candidates(run_id, step))
 
+    async def correct(self, run_id: str, value: object, *, by: str = "", note: str = "") -> None:
+        """Replace the result of a run that has succeeded, and the result of its batch row.
+
+        The log keeps the earlier result. The value is checked against the type of the last step,
+        but is not verified. If the step runs again, it counts as an accepted value. If the call is
+        interrupted, repeat it.
+
+        Args:
+            run_id: The id of the run, such as `BatchRow.run_id`.
+            value: The whole correct output, in the step's type or as plain data.
+            by: The reviewer's name, for the log.
+            note: A comment for the log.
+
+        Raises:
+            AgentRaftError: The value is invalid, the run has no result or has a parent, or its row
+                has been retried since.
+        """
+
+        async def write() -> None:
+            async with updating_row(self.client, check_run_id(run_id)):
+                await correct_result(self.client.logs, self.compiled, run_id, value, by, note)
+
+        await self.connection.call(write())
+
     async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
         """Cancel a run of any pipeline. A finished run is left unchanged.
 
@@ -517,6 +562,7 @@ class Coordinator(DecisionVerbs):
         *,
         new_id: str | None = None,
         new_keys: bool = False,
+        discard: Discard = (),
         by: str = "",
     ) -> str:
         """Create a copy of a run without the results of one step and its dependents.
@@ -532,6 +578,7 @@ class Coordinator(DecisionVerbs):
                 interrupted copy.
             new_keys: Whether the fork gets its own idempotency keys. By default it uses those of
                 the original run, so that a payment is not made twice.
+            discard: See `retry`.
             by: The name to record in the log.
 
         Returns:
@@ -544,7 +591,13 @@ class Coordinator(DecisionVerbs):
         await self.connection.check_code()
         fork_id = await self.connection.call(
             self.client.fork(
-                run_id, step, new_id=new_id, plan=self.compiled.plan, new_keys=new_keys, by=by
+                run_id,
+                step,
+                new_id=new_id,
+                plan=self.compiled.plan,
+                new_keys=new_keys,
+                by=by,
+                discard=discard,
             )
         )
         await self.connection.changed(fork_id, created=True)

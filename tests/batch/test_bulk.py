@@ -263,7 +263,10 @@ async def test_unfinished_rows_of_another_pipeline_wait_for_a_retry() -> None:
                 ("waiting", "FingerprintMismatch"),
                 ("succeeded", ""),
             ]
-            assert (await batch.retry(status="waiting")).succeeded == 2
+            # The new output differs from the accepted one.
+            assert (await batch.retry(status="waiting")).waiting == 1
+            await batch.accept()
+            assert (await batch.run()).succeeded == 2
     assert set(shop.refunds.values()) == {1}
 
 

@@ -122,7 +122,7 @@ async def test_vote_is_compared_with_its_first_voter() -> None:
         assert (await batch.report()).without_verification == AnswerCounts(right=1, wrong=2)
     assert counted(forked) == {"agreed_by_vote": 1, "corrected": 1, "waiting_for_review": 1}
     assert report.repaired == forked.repaired == {"reply: stage 2": 1}
-    assert (report.extra_cost.tokens, forked.extra_cost.tokens) == (70, 100)
+    assert (report.extra_cost.tokens, forked.extra_cost.tokens) == (70, 70)  # Samples are reused.
     assert report.without_verification == forked.without_verification == AnswerCounts(2, 1)
     assert report.with_verification == AnswerCounts(right=2, no_result=1)
 

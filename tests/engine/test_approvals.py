@@ -390,7 +390,7 @@ async def test_rollback_requires_new_approval() -> None:
     await coordinator.run(Task("t", id="r"))
     await coordinator.accept("r", "asked")
     again = await coordinator.resume("r")
-    assert again.waiting_for == ("approval:asked",)
+    assert again.waiting_for == ("approval:asked (a reviewer has accepted an earlier output)",)
     await coordinator.accept("r", "asked")
     assert (await coordinator.resume("r")).output == "try 1"
 

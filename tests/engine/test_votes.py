@@ -187,7 +187,7 @@ async def test_denial_ends_the_run_and_a_retry_starts_at_the_first_stage() -> No
     await coordinator.reject("run", "count")
     assert (await coordinator.resume("run")).status == "failed"
     voters.answers = dict.fromkeys("abc", "5")
-    await coordinator.client.retry("run")
+    await coordinator.client.retry("run", discard=("samples", "decisions"))
     assert (await coordinator.resume("run")).output == "5"
 
 

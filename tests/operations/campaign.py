@@ -24,11 +24,12 @@ from tests.checkpoint.servers import binaries, running
 from tests.operations.batch_machine import BatchOperations
 from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS
+from tests.operations.review_machine import ReviewOperations
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 
 STORES = ("memory", "valkey")
-MACHINES = {"runs": Operations, "batches": BatchOperations}
+MACHINES = {"runs": Operations, "batches": BatchOperations, "reviews": ReviewOperations}
 _SEQUENCES_PER_SEED = 50
 
 
@@ -129,7 +130,7 @@ def main(
     sizes = [min(left, _SEQUENCES_PER_SEED) for left in range(sequences, 0, -_SEQUENCES_PER_SEED)]
     seeds = range(seed, seed + len(sizes))
     stores = [store or STORES[number % 5 == 4] for number in seeds]
-    subjects = [subject or list(MACHINES)[number % 2] for number in seeds]
+    subjects = [subject or list(MACHINES)[number % len(MACHINES)] for number in seeds]
     reports: list[Report] = []
     with ProcessPoolExecutor(jobs) as pool:
         results = pool.map(partial(search, bug=bug, shrink=shrink), seeds, sizes, stores, subjects)

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine import forking
 from agentraft_ray._engine.entities import table
+from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
@@ -21,11 +22,11 @@ from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.step_journal import StepJournal
-from agentraft_ray.batch import _batch, _generations, _planner
+from agentraft_ray.batch import _batch, _corrected_rows, _generations, _planner
 from agentraft_ray.batch._export import Exporter
 from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
-from agentraft_ray.checkpoint._log import lineage, traces
+from agentraft_ray.checkpoint._log import inherited_decisions, lineage, reopening, traces
 from agentraft_ray.checkpoint._log.inherited_retention import InheritedRetention
 from agentraft_ray.client._erasure import eraser, scope
 from agentraft_ray.guard import Guard
@@ -371,5 +372,43 @@ BUGS |= {
     "rows_never_swept": in_batch("leak", (_holds, "sweep", returns_later(None)), PAID, MONTH),
     "expired_name_reused": in_batch(
         "reuse", (BatchTable, "has_expired", returns_later(False)), PAID, MONTH
+    ),
+}
+
+
+def in_review(rule: str, bug: tuple[Any, str, Any], *operations: Sequence) -> Mutant:
+    return Mutant(rule, planted(bug), chain(call("start"), *operations), "reviews")
+
+
+NEW_PROMPT = call("edit_step", "version")
+ACCEPT, REJECT = call("accept", 30), call("reject")
+
+BUGS |= {
+    "fork_without_decisions": in_review(
+        "decision", (forking, "lineage_decisions", returns_later(())), ACCEPT, NEW_PROMPT
+    ),
+    "retry_without_decisions": in_review(
+        "decision",
+        (reopening, "lineage_decisions", returns_later(())),
+        REJECT,
+        call("retry_undecided"),
+    ),
+    "rejected_value_ships": in_review(
+        "rejected", (Decisions, "outcome", always("continue")), REJECT, *[NEW_PROMPT] * 4
+    ),
+    "unapplied_decision_dropped": in_review(
+        "decision",
+        (RunState, "_add_decision", always(None)),
+        call("accept", 30, resumes=False),
+        NEW_PROMPT,
+    ),
+    "renamed_step_forgets": in_review(
+        "decision", (inherited_decisions, "heirs", always([])), ACCEPT, call("edit_step", "step")
+    ),
+    "correction_not_exported": in_review(
+        "decision", (_corrected_rows, "refresh", returns_later(None)), call("correct", 30)
+    ),
+    "fork_votes_again": in_review(
+        "sample", (forking, "copied_samples", always([])), call("retry_undecided")
     ),
 }

@@ -32,7 +32,7 @@ def play(sequence: Sequence, subject: str = "runs") -> Machine:
 def test_generated_sequences(store: str, subject: str) -> None:
     report = search(STORES.index(store), 8, store, subject)
     assert not report.failure, report.failure
-    assert report.counts["outcome", "payment"]
+    assert report.counts["outcome", "sample" if subject == "reviews" else "payment"]
 
 
 @pytest.mark.slow

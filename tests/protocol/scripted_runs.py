@@ -17,9 +17,12 @@ from agentraft_ray._protocol.messages import (
     CallEvent,
     ChildTotal,
     CommandReceived,
+    ComputeKeys,
     CountFields,
     CountReturned,
     FieldCount,
+    KeysReturned,
+    OutputKey,
     PermitDenied,
     PermitGranted,
     ReportCost,
@@ -45,6 +48,7 @@ from agentraft_ray._protocol.records import (
     RunAdmitted,
     RunCost,
     RunReopened,
+    SampleKept,
     TaskRecord,
     encode_record,
 )
@@ -172,6 +176,11 @@ class ScriptedRun:
         self.messages += 1
         return self.feed(StepCalled(running.call, 1, (), Cost(tokens), self.messages, usage))
 
+    def compares(self) -> ScriptedRun:
+        command = self._next(ComputeKeys)
+        keys = {item.digest: OutputKey(item.digest, data=item.data) for item in command.outputs}
+        return self.feed(KeysReturned(command.call, keys))
+
     def loses_worker(self) -> ScriptedRun:
         return self.feed(WorkerLost(self._next(RunStep).call))
 
@@ -294,7 +303,7 @@ def approval_wait() -> ScriptedRun:
     run.returns("two").passes().receives_command(
         "approve", 1, "another", name="c2"
     ).receives_command("deny", 1, "two", name="c3")
-    run.returns("two better").passes().claim()
+    run.returns("two better").compares().passes().claim()
     return run.receives_command("approve", 1, "two better", name="c4")
 
 
@@ -390,6 +399,19 @@ def manual_retry() -> ScriptedRun:
     return run.raises("busy").commits("booked")
 
 
+def lasting_decision() -> ScriptedRun:
+    """Script a pick that reaches a stopped run, and a retry whose samples agree with it."""
+    spec = StepSpec("only", (), max_retries=0, max_errors=2, voters=(("a", "b"),))
+    run = ScriptedRun(Policies(verifier="v1", on_undecided="fail"), only=spec)
+    run.returns("1").raises("malformed")
+    run._write(encode_record(RunReopened(2, "reviewer", run.now)), "RunReopened")
+    run.epoch, run.machine = 2, RunMachine(state := fold(RUN, run.log), listening=False)
+    output, inputs = state.payload_of(b"1"), state.context_digest(0)
+    run.machine.persist(SampleKept(0, ("b", 0), inputs, "", output, (), False, run.now))
+    run.receives_command("pick", 0, "1").receives_command("cancel", name="c2").reopen()
+    return run.compares().compares().passes()
+
+
 def journal_replay() -> ScriptedRun:
     """Script a crash between two calls, a lost effect result, and a repeated error.
 
@@ -441,6 +463,7 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         drain_and_resume,
         repeated_output,
         manual_retry,
+        lasting_decision,
         journal_replay,
         questions,
     )

@@ -17,6 +17,7 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     Certificate,
     CommandTaken,
+    DecisionApplied,
     FieldsCounted,
     OutputProposed,
     Record,
@@ -66,18 +67,37 @@ def commit_is_certified(log: LogModel, record: Record, tally: Tally) -> str | No
             f"{certificate.output.hex()[:8]}"
         )
     approved = (step, certificate.lineage, certificate.output) in log.approvals
+    is_edit = (step, certificate.lineage, certificate.output) in log.edits
+    if (step, certificate.lineage, certificate.output) in log.reapplied:
+        earlier = log.rulings[step, certificate.inputs, certificate.output]
+        approved, is_edit = "approve" in earlier, "edit" in earlier
     needs_approval = log.spec(step).needs_approval
     if (
         output_needs_approval(certificate.output)
         if needs_approval == "by_output"
         else needs_approval
-    ) and not (approved or (step, certificate.lineage, certificate.output) in log.edits):
+    ) and not (approved or is_edit):
         return f"step {step} is committed without the required approval"
     if certificate.kind != "pass" and not (certificate.kind in ("abstain", "reject") and approved):
         return f"step {step} is committed with a verdict of kind {certificate.kind}"
     return _check_certificate(log, certificate, tally) or _check_output_was_returned(
         log, certificate, tally
     )
+
+
+def decisions_last(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check invariant 11: after a decision, only a human's value or a requested retry commits."""
+    if isinstance(record, DecisionApplied):
+        kinds = log.rulings.get((record.step, log.inputs(record.step), record.output.digest), [])
+        return None if kinds and kinds[-1] != "deny" else f"no reviewer accepted {record}"
+    if not isinstance(record, StepCommitted):
+        return None
+    verdict, step = record.certificate, record.certificate.step
+    if step in log.picks or (step, verdict.lineage, verdict.output) in log.approvals:
+        return None
+    decided = {output for other, _, output in log.rulings if other == step}
+    is_requested = step in log.hinted and (step, verdict.inputs, verdict.output) not in log.rulings
+    return None if is_requested or not decided else f"step {step} ignores an earlier decision"
 
 
 def rejection_is_certified(log: LogModel, record: Record, tally: Tally) -> str | None:
@@ -156,8 +176,13 @@ def sample_was_drawn(log: LogModel, record: Record, tally: Tally) -> str | None:
         return None
     output = None if record.output is None else record.output.digest
     is_real = any(
-        (item.step, item.attempt, item.sample, item.voter, item.output)
-        == (record.step, record.attempt, record.sample, record.voter, output)
+        (item.step, item.sample, item.voter, item.output)
+        == (record.step, record.sample, record.voter, output)
+        and (
+            item.attempt == record.attempt
+            if record.reused_calls is None
+            else item.inputs == log.inputs(record.step)
+        )
         and not item.found_away
         for item in tally.executed(log.run)
     )
@@ -532,12 +557,21 @@ def _check_suspect_verdict(
 def _returned(
     log: LogModel, about: Certificate | OutputProposed, tally: Tally, is_candidate: bool = False
 ) -> set[bytes]:
-    if (about.step, about.lineage, log.picks.get(about.step)) in log.edits:
+    if (about.step, about.lineage, log.picks.get(about.step)) in log.edits | log.reapplied:
         return {log.picks[about.step]}
-    if is_candidate or about.step in log.picks:
-        return tally.candidates_of(log.run, about.step, about.lineage, about.inputs)
+    is_candidate = is_candidate or about.step in log.picks
+    reused = {
+        sample.output.digest
+        for (step, attempt), samples in log.samples.items()
+        for sample in samples.values()
+        if sample.reused_calls is not None
+        and (step, sample.lineage) == (about.step, about.lineage)
+        and (is_candidate or attempt == about.attempt)
+    }
+    if is_candidate:
+        return reused | tally.candidates_of(log.run, about.step, about.lineage, about.inputs)
     merged = log.merged.get((about.step, about.attempt))
-    return merged or tally.outputs_of(
+    return merged or reused | tally.outputs_of(
         log.run, about.step, about.lineage, about.attempt, about.inputs
     )
 
@@ -556,6 +590,7 @@ RecordInvariant = Callable[[LogModel, Record, Tally], str | None]
 RECORD_INVARIANTS: tuple[RecordInvariant, ...] = (
     nothing_follows_the_end,
     commit_is_certified,
+    decisions_last,
     rejection_is_certified,
     proposal_is_valid,
     repeated_output_needs_another_verifier,

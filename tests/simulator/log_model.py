@@ -22,6 +22,8 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     CostBooked,
     CostReported,
+    DecisionApplied,
+    DecisionDeferred,
     FieldsCounted,
     OutputProposed,
     OwnerClaimed,
@@ -129,6 +131,10 @@ class LogModel:
         self.picks: dict[int, bytes] = {}
         self.edits: set[tuple[int, int, bytes]] = set()
         self.decided: set[str] = set()
+        # The kinds of the decisions on each (step, inputs, output), which outlive rollbacks.
+        self.rulings: dict[tuple[int, bytes, bytes], list[str]] = {}
+        self.reapplied: set[tuple[int, int, bytes]] = set()  # by (step, lineage, output)
+        self.hinted: set[int] = set()  # the steps whose retry a reviewer has requested
         self.commands: set[str] = set()
         self.journals: dict[int, JournalModel] = {}
         self.questions: dict[int, set[bytes]] = {}  # step -> ids of its unanswered questions
@@ -251,9 +257,15 @@ class LogModel:
 
     def _track_waiting(self, record: Record) -> None:
         """Update the count of claims without progress, and the time spent waiting."""
-        if isinstance(record, AttemptStarted | CostBooked | CostReported | FieldsCounted) or (
-            isinstance(record, CommandTaken) and not record.applied
-        ):
+        if isinstance(
+            record,
+            AttemptStarted
+            | CostBooked
+            | CostReported
+            | FieldsCounted
+            | DecisionDeferred
+            | DecisionApplied,
+        ) or (isinstance(record, CommandTaken) and not record.applied):
             return
         if isinstance(record, RunReopened) and self.finished is not None:
             self.parked, self.parked_at = (Wait("drained"),), self.finished.at
@@ -272,8 +284,27 @@ class LogModel:
         if isinstance(record, RunParked):
             self.parked, self.parked_at = record.waits, record.at
 
+    def _track_decisions(self, record: Record) -> None:
+        match record:
+            case CommandTaken(step=step, kind=kind, applied=True, problem="") if (
+                record.output and kind != "answer"
+            ):
+                self.rulings.setdefault((step, self.inputs(step), record.output), []).append(kind)
+                self.hinted |= {step} if kind == "deny" else set()
+            case DecisionDeferred(step=step, output=output):
+                kind = "deny" if record.decision.kind == "reject" else "approve"
+                self.rulings.setdefault((step, self.inputs(step), output.digest), []).append(kind)
+            case DecisionApplied(step=step, output=output):
+                self.picks[step] = output.digest
+                self.reapplied.add((step, self.lineage[step], output.digest))
+            case RolledBack():
+                self.hinted -= {record.suspect} | self.dependents(record.suspect)
+            case RunReopened():
+                self.hinted -= set(record.steps)
+
     def _take(self, record: Record) -> None:
         self._track_waiting(record)
+        self._track_decisions(record)
         match record:
             case RunAdmitted():
                 self.plan, self.admitted_at = record.plan, record.at

@@ -688,6 +688,7 @@ BUGS: dict[str, Bug] = {
     "approval_of_another_output": planted((commands, "find_wait", finds_any_wait)),
     "verifier_overruled_implicitly": planted((commands, "objection", always_overrules)),
     "approval_by_output_skipped": planted((StepSpec, "requires_approval", skips_the_function)),
+    "earlier_decision_ignored": planted((verification, "_compare", always(False))),
     "gate_stands_open": planted((dispatch, "open_attempt", opens_every_gate)),
     "command_stays_in_the_inbox": planted((commands, "take_command", leaves_commands)),
     "cancel_goes_on": planted((RunMachine, "finish", ignores_cancel)),

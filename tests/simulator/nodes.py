@@ -7,14 +7,19 @@ import contextlib
 from collections.abc import Callable, Coroutine, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
+import msgspec
+
+from agentraft_ray._engine.counting import FieldCounter
 from agentraft_ray._engine.managed_run import ManagedRun, RunReport, RunRequest
 from agentraft_ray._engine.manager import RunManager
 from agentraft_ray._protocol.messages import (
     Announce,
     AnyEvent,
     Call,
+    ComputeKeys,
     EffectStatus,
     FindEffect,
+    KeysReturned,
     PermitDenied,
     PermitGranted,
 )
@@ -35,7 +40,7 @@ from agentraft_ray.errors import (
 )
 from tests.simulator.executor import SimulatedBreakers, SimulatedExecutor, SimulatedRules
 from tests.simulator.flaky_store import Connection
-from tests.simulator.scenario import LIMITS, compiled
+from tests.simulator.scenario import LIMITS, compiled, key_of
 from tests.simulator.tally import Violation
 
 if TYPE_CHECKING:
@@ -49,6 +54,21 @@ _POLL_S = 0.5
 _DRAIN_S = 37.5  # a drain then gives effects the usual 30 seconds
 _FAULT_INTERVAL_S = 2.5
 _ADOPTION_INTERVAL_S = 5.0
+
+
+class _SimulatedKeys(FieldCounter):
+    """A counter that gives stored outputs the keys that the simulated workers would return."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self._world = world
+
+    async def keys(self, run: Any, command: ComputeKeys) -> KeysReturned:
+        event, spec = await super().keys(run, command), run.state.plan.step(command.step)
+        for output, found in event.keys.items():
+            key = output if output in self._world.tally.records else key_of(spec, output)
+            event.keys[output] = msgspec.structs.replace(found, key=key)
+        return event
 
 
 class _CheckedManager(RunManager[HostedPipeline]):
@@ -174,6 +194,7 @@ class Node:
             max_loaded=(None, 0, 0, 1, 0, None, 0)[world.seed % 7],
         )
         self.manager.world = world
+        self.manager._counter = _SimulatedKeys(world)
         world.note("boot", owner.id)
         predecessor = (
             self._previous_owner if self.role == "actor" and world.rng.random() < 0.5 else ""

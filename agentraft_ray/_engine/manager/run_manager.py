@@ -31,7 +31,7 @@ from agentraft_ray._engine.observers import Mirror
 from agentraft_ray._engine.recovery import Recovery
 from agentraft_ray._engine.scheduler import Executor, Scheduler
 from agentraft_ray._protocol.budget import within_batch
-from agentraft_ray._protocol.messages import Announce, CountFields, RunStep, Verify
+from agentraft_ray._protocol.messages import Announce, ComputeKeys, CountFields, RunStep, Verify
 from agentraft_ray.checkpoint._log.command_queue import QueueReader
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
@@ -293,13 +293,17 @@ class RunManager(Generic[P]):
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
 
-    def on_count(self, run: ManagedRun[P], command: CountFields) -> None:
-        """Count a vote by field in the background."""
+    def on_count(self, run: ManagedRun[P], command: CountFields | ComputeKeys) -> None:
+        """Compare stored outputs in the background."""
         self._tasks.spawn(self._count(run, command))
 
-    async def _count(self, run: ManagedRun[P], command: CountFields) -> None:
+    async def _count(self, run: ManagedRun[P], command: CountFields | ComputeKeys) -> None:
         try:
-            event = await self._counter.count(run, command)
+            event = await (
+                self._counter.count(run, command)
+                if isinstance(command, CountFields)
+                else self._counter.keys(run, command)
+            )
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
         else:

@@ -42,6 +42,7 @@ from agentraft_ray._protocol.impact import (
     AGREED,
     AT_ONCE,
     BY_HUMAN,
+    REDRAWN,
     RETRIED,
     UNKNOWN_REPLY,
     FirstReply,
@@ -63,6 +64,7 @@ from agentraft_ray.checkpoint._batches.statuses import (
     RowOutcome,
     RowStatus,
 )
+from agentraft_ray.checkpoint._log.inherited_decisions import Discardable
 from agentraft_ray.checkpoint._log.inherited_retention import RETENTION_FIELD
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._retention import Retention
@@ -121,6 +123,7 @@ _ACCEPTED: dict[str, RowOutcome] = {
     AT_ONCE: "passed_at_once",
     AGREED: "agreed_by_vote",
     RETRIED: "passed_on_retry",
+    REDRAWN: "passed_on_retry",
     BY_HUMAN: "accepted_by_human",
     "": "unmeasured",
 }
@@ -206,6 +209,7 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
             moved file.
         is_named: Whether the user selected the row explicitly, so that it is not held.
         may_skip_effects: Whether its steps may start new effects in place of the completed ones.
+        forgets: The `discard` argument of the request.
     """
 
     status: RowStatus = "failed"
@@ -216,6 +220,7 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
     origin: Literal["user", "input", "budget", "move"] = "user"
     is_named: bool = False
     may_skip_effects: bool = False
+    forgets: tuple[Discardable, ...] = ()
 
 
 class Correction(msgspec.Struct, frozen=True, array_like=True):
@@ -304,6 +309,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         rejected_task: The inputs of an invalid row, such as a duplicate, which no log holds.
         label: The encoded label in a data frame's index, unless that index only counts the rows.
         rank: The row's place in the latest complete input, or None if that is its position.
+        decided: The names of the steps for which decisions hold.
     """
 
     position: int
@@ -348,6 +354,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     rejected_task: TaskRecord | None = None
     label: bytes | None = None
     rank: int | None = None
+    decided: tuple[str, ...] = ()
 
     @property
     def input_changed(self) -> bool:

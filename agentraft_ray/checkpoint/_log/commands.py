@@ -1,6 +1,6 @@
 """External commands for runs.
 
-Decisions and cancellations go through a run's inbox. Retry reopens the run's log.
+Decisions and cancellations go through a run's inbox.
 """
 
 from __future__ import annotations
@@ -20,33 +20,30 @@ from agentraft_ray._protocol.messages import Announce, CommandReceived
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     RunAdmitted,
-    RunReopened,
-    abbreviated,
-    encode_record,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.waits import wait_entries
-from agentraft_ray._util.identity import OwnerToken, chain, digest_of_parts
+from agentraft_ray._util.identity import OwnerToken, digest_of_parts
+from agentraft_ray._values.codec import encode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
-from agentraft_ray.checkpoint._log.wait_index import index_entries
-from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry, Command
+from agentraft_ray.checkpoint._run_store import AnswerKind, Command
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,
     LogCorrupted,
+    OutputNotEncodable,
     RunExpired,
     RunNotFound,
     StoreFull,
     StoreUnavailable,
 )
 from agentraft_ray.limits import Budget
-from agentraft_ray.taxonomy import FREE
 
 __all__ = [
     "MAX_ANSWER_CHARS",
     "MAX_BY_CHARS",
+    "MAX_TEXT_CHARS",
     "add_parent",
     "added_parents",
     "cancel_children",
@@ -56,8 +53,8 @@ __all__ = [
     "end_children",
     "end_unattended",
     "push",
-    "reopen",
     "stored_command",
+    "untyped_event",
     "wake_command",
     "wake_parent",
 ]
@@ -65,7 +62,7 @@ __all__ = [
 _log = logging.getLogger("agentraft_ray")
 
 # This is the same limit as for hints, because a reviewer's note becomes a hint.
-_MAX_TEXT_CHARS = 2_000
+MAX_TEXT_CHARS = 2_000
 MAX_ANSWER_CHARS = 100_000
 # The prefix of the id of a command that registers a parent. The parent's run id follows.
 _ADDED_PARENT = "parent "
@@ -148,7 +145,7 @@ async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
 
 def wake_command(by: str = "") -> Command:
     """Return a command that resumes the steps of a run that are waiting for other runs."""
-    body = _Body("wake", by=plain_text(by, _MAX_TEXT_CHARS))
+    body = _Body("wake", by=plain_text(by, MAX_TEXT_CHARS))
     return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(body))
 
 
@@ -170,9 +167,20 @@ def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
     return CommandReceived(command.id, **msgspec.structs.asdict(body))
 
 
+def untyped_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
+    """Return `command_event` for a process without the pipeline. An edit becomes plain data."""
+    event = command_event(run_id, command, cipher)
+    if event.kind != "edit":
+        return event
+    try:
+        return replace(event, data=encode_output(msgspec.json.decode(event.value)))
+    except (msgspec.DecodeError, RecursionError, OutputNotEncodable):
+        return replace(event, problem="the edit is not valid data")
+
+
 def stored_command(event: CommandReceived) -> Command:
     """Return the command that `command_event` converts to an event, with its texts shortened."""
-    by, note = plain_text(event.by, _MAX_TEXT_CHARS), plain_text(event.note, _MAX_TEXT_CHARS)
+    by, note = plain_text(event.by, MAX_TEXT_CHARS), plain_text(event.note, MAX_TEXT_CHARS)
     body = msgspec.convert(replace(event, by=by, note=note), _Body, from_attributes=True)
     return Command(event.id, msgspec.msgpack.encode(body))
 
@@ -184,7 +192,7 @@ def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
     """
     body = _Body(
         "cancel",
-        by="its parent" if by_parent else plain_text(by, _MAX_TEXT_CHARS),
+        by="its parent" if by_parent else plain_text(by, MAX_TEXT_CHARS),
         by_parent=by_parent,
     )
     return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
@@ -318,7 +326,7 @@ async def _take_commands(
         return False
     machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=on_announce is not None)
     for command in await logs.store.inbox(run_id):
-        machine.feed(command_event(run_id, command, logs.cipher), time.time())
+        machine.feed(untyped_event(run_id, command, logs.cipher), time.time())
     ready = machine.take_ready()
     if ready is None:
         return True
@@ -335,108 +343,6 @@ async def _take_commands(
 
 
 MAX_BY_CHARS = 200
-
-
-async def reopen(
-    logs: RunLogs,
-    run_id: str,
-    *,
-    budget: Budget | None = None,
-    by: str = "",
-    anew: bool = True,
-    fresh: bool = False,
-    may_skip_effects: bool = False,
-) -> None:
-    """Reopen a failed or cancelled run so that it can be resumed with its committed steps.
-
-    Args:
-        logs: The store and its cipher.
-        run_id: The run to reopen.
-        budget: The limits to replace. Unset limits are kept, and earlier spending still counts.
-        by: Who requested the retry.
-        anew: Whether to reset the retry counters of the failed steps.
-        fresh: Whether to discard recorded calls instead of replaying them.
-        may_skip_effects: See `RunReopened`.
-
-    Raises:
-        AgentRaftError: The run has succeeded, or is running or waiting.
-        RunNotFound: The run does not exist.
-        RunExpired: The run's log has expired.
-    """
-    while True:
-        state = await logs.fold(run_id)
-        _check_is_retryable(state)
-        owner = OwnerToken(state.token.epoch + 1, f"retry-{uuid.uuid4().hex[:16]}")
-        record = RunReopened(
-            owner.epoch,
-            owner.owner,
-            time.time(),
-            state.steps_to_restart() if anew else (),
-            None
-            if budget is None
-            else _merged_budget(state.plan.policies.budget, budget_spec(budget)),
-            plain_text(by, MAX_BY_CHARS),
-            fresh,
-            may_skip_effects,
-        )
-        stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
-        head = chain(state.head, stored)
-        entry = AppendEntry(
-            run_id,
-            owner,
-            head,
-            state.index,
-            state.head,
-            (stored,),
-            head,
-            state.token,
-            status="parked",
-            reopens=True,
-        )
-        state.apply(record, stored)
-        listed = index_entries(logs.cipher, run_id, wait_entries(state))
-        answer = await logs.store.append(replace(entry, listed=listed))
-        if answer.kind is AnswerKind.APPENDED:
-            return
-        if answer.kind is AnswerKind.FOREIGN:
-            raise logs.foreign_key_error(run_id)
-        if answer.kind is AnswerKind.FINISHED:  # The log has just expired.
-            raise RunExpired(
-                f"run {run_id!r} has expired. Use a new run id to run it again.",
-                run_id=run_id,
-                outcome="",
-            )
-
-
-def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
-    if present is None:
-        return given
-    names = ("attempts", "tokens", "usd", "seconds")
-    changed = {name: value for name in names if (value := getattr(given, name)) is not None}
-    return replace(
-        present, **changed, reserve=given.reserve if given.reserved != FREE else present.reserve
-    )
-
-
-def _check_is_retryable(state: RunState) -> None:
-    run_id, finished = state.run_id, state.finished
-    if finished is None and state.parked is not None:
-        waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
-        raise AgentRaftError(
-            f"run {run_id} has not failed: it is waiting for {waits}. Resume it instead.",
-            run_id=run_id,
-        )
-    if finished is None:
-        raise AgentRaftError(
-            f"run {run_id} has not failed: it is running. Wait for it to end before retrying it.",
-            run_id=run_id,
-        )
-    if finished.outcome == "succeeded":
-        raise AgentRaftError(
-            f"run {run_id} has succeeded and cannot be retried. Fork it to rerun some of its "
-            "steps.",
-            run_id=run_id,
-        )
 
 
 def budget_spec(budget: Budget) -> BudgetSpec:

@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     Payload,
     Record,
     RunAdmitted,
+    SampleKept,
     SampleRecorded,
     StepCommitted,
     encode_record,
@@ -229,7 +230,7 @@ class Recording:
         def is_repeated(entry: Record) -> bool:
             if isinstance(entry, AttemptStarted):
                 return (entry.step, entry.attempt, entry.sample) in at_cut.reservations
-            return (
+            return isinstance(entry, SampleKept) or (
                 isinstance(entry, SampleRecorded | FieldsCounted)
                 and entry.step in at_cut.polls.keys() - at_cut.proposed.keys()
                 and entry.attempt == at_cut.history(entry.step).attempt
@@ -237,7 +238,7 @@ class Recording:
 
         shared = [NOTHING if is_repeated(entry) else entry for entry in shared]
         state, now = RunState(self.run_id), time.time()
-        first = replace(admitted, at=now, forked_from=(self.run_id, cut), trace="")
+        first = replace(admitted, at=now, forked_from=(self.run_id, cut), trace="", decisions=())
         state.apply(first, stored := encode_record(first))
         head, (_, meta) = (
             state.head,

@@ -1,0 +1,59 @@
+"""The samples that a fork copies from its origin, so that its votes need not draw them again."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import CallRecorded, Record, SampleKept, StepCommitted
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.checkpoint._log.inherited_decisions import heirs
+from agentraft_ray.taxonomy import FREE
+
+__all__ = ["copied_samples"]
+
+
+def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> list[Record]:
+    """Return the records to append to `fork` for the samples of the votes that it runs again.
+
+    Each sample follows copies of its calls, which its verifier reads. The copies have no cost.
+    """
+    plan, copies = fork.plan, list[Record]()
+    if not any(step.votes for step in plan.spec.block):
+        return copies
+    for kept in _all_samples(origin.run_id, records):
+        for step in heirs(origin.plan, kept.step, plan, plan.size - 1):
+            # The samples of a removed step must not replace those of a remaining step.
+            is_other = origin.plan.index_of(plan.name(step)) not in (None, kept.step)
+            if fork.is_committed(step) or is_other or not plan.step(step).votes:
+                continue
+            calls = []
+            for position, *rest in kept.calls:
+                calls.append((fork.index + len(copies), *rest))
+                copies.append(_copied_call(records[position], step))
+            copies.append(replace(kept, step=step, calls=tuple(calls)))
+    return copies
+
+
+def _all_samples(run_id: str, records: list[Record]) -> list[SampleKept]:
+    """Return a run's reusable samples, including those of its committed steps."""
+    state = RunState(run_id)
+    for record in records:
+        if isinstance(record, StepCommitted):
+            state.keep_samples(record.certificate.step)
+        state.apply(record, b"")
+    for step in state.polls:
+        state.keep_samples(step)
+    return [kept for seats in state.kept_samples.values() for kept in seats.values()]
+
+
+def _copied_call(record: Record, step: int) -> CallRecorded:
+    assert isinstance(record, CallRecorded)
+    return replace(
+        record,
+        step=step,
+        cost=FREE,
+        path=b"",
+        is_delivered=False,
+        check=record.check and replace(record.check, is_copy=True),
+        details=record.details and replace(record.details, cost=FREE),
+    )

@@ -1,0 +1,108 @@
+"""The decisions of humans on a step's outputs, and their effect when the step runs again.
+
+A run derives its own decisions from its log. It receives those of the other runs in its lineage
+when it is forked or retried. See decision record 0125.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Literal
+
+import msgspec
+
+from agentraft_ray._protocol.messages import OutputKey
+from agentraft_ray._protocol.records import HumanDecision
+
+__all__ = ["Decisions", "describe"]
+
+
+class Decisions(msgspec.Struct, gc=False):
+    """The decisions that apply to a run.
+
+    Attributes:
+        by_step: The decisions on each step, oldest first, including the discarded ones.
+        chosen: The decision behind each step's waiting or committed output.
+        hinted: The steps whose open attempt is the retry that a reviewer has requested.
+    """
+
+    by_step: dict[int, list[HumanDecision]] = {}
+    chosen: dict[int, HumanDecision] = {}
+    hinted: frozenset[int] = frozenset()
+
+    def all(self) -> list[HumanDecision]:
+        """Return the decisions on all steps, including the discarded ones."""
+        return [decision for decisions in self.by_step.values() for decision in decisions]
+
+    def of(self, step: int) -> list[HumanDecision]:
+        """Return the decisions that hold for a step, oldest first."""
+        return [item for item in self.by_step.get(step, ()) if item.kind != "discarded"]
+
+    def reset(self, decisions: tuple[HumanDecision, ...]) -> None:
+        """Replace the decisions with those that a fork or retry has collected."""
+        self.by_step = {}
+        for decision in decisions:
+            self.by_step.setdefault(decision.step, []).append(decision)
+
+    def add(self, decision: HumanDecision) -> None:
+        """Add a decision. An acceptance replaces its own earlier stage."""
+        known = self.by_step.setdefault(decision.step, [])
+        for index, other in enumerate(known):
+            if other.id == decision.id and other.kind == decision.kind == "accept":
+                known[index] = decision
+                return
+        known.append(decision)
+
+    def choice(self, step: int, output: bytes) -> HumanDecision | None:
+        """Return the decision that has made this value the step's output, or None."""
+        chosen = self.chosen.get(step)
+        return chosen if chosen is not None and chosen.output.digest == output else None
+
+    def restart(self, step: int) -> None:
+        """Handle a step that runs again without a reviewer's request."""
+        self.chosen.pop(step, None)
+        self.hinted -= {step}
+
+    def against(self, step: int, subject: tuple[str, bytes], output: bytes) -> HumanDecision | None:
+        """Return the decision that has replaced or rejected a committed output, or None."""
+        for decision in reversed(self.of(step)):
+            is_same = decision.output.digest == output
+            if (decision.name, decision.inputs) == subject and (is_same or decision.is_settled):
+                return None if is_same and decision.kind == "accept" else decision
+        return None
+
+    def outcome(
+        self, step: int, subject: tuple[str, bytes], output: bytes, keys: Mapping[bytes, OutputKey]
+    ) -> HumanDecision | Literal["wait", "continue"]:
+        """Return the accepted value that replaces a new output, or else what happens to the output.
+
+        Args:
+            step: The position of the step.
+            subject: The step's name and `RunState.context_digest`.
+            output: The digest of the new output.
+            keys: The keys of the new output and of the decided values, by digest.
+        """
+        new, rejected = keys[output], set[bytes]()
+        for decision in reversed(self.of(step)):
+            decided = decision.output.digest
+            old = keys[decided]
+            agrees = decided == output or (new.key is not None and new.key == old.key)
+            if decision.kind == "reject":
+                if agrees:
+                    return "wait"
+                rejected.add(decided)
+            elif (decision.name, decision.inputs) == subject and decided not in rejected:
+                if agrees and old.data and old.fields == new.fields and not decision.needs_approval:
+                    return decision
+                return "wait"
+        return "continue" if step in self.hinted and new.key is not None else "wait"
+
+
+def describe(decision: HumanDecision, subject: tuple[str, bytes]) -> str:
+    """Describe an earlier decision without its value. See `Decisions.outcome` for `subject`."""
+    if decision.kind == "lost":
+        return "an earlier decision was lost with its run"
+    text = f"{decision.by or 'a reviewer'} has {decision.kind}ed an earlier output"
+    if decision.name != subject[0]:
+        return f"{text} of the former step {decision.name!r}"
+    return text if decision.inputs == subject[1] else f"{text} for another input"

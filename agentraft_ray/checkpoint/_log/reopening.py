@@ -1,0 +1,150 @@
+"""The retry of a failed or cancelled run, which reopens its log."""
+
+from __future__ import annotations
+
+import time
+import uuid
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.records import (
+    RunReopened,
+    abbreviated,
+    encode_record,
+)
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import wait_entries
+from agentraft_ray._util.identity import OwnerToken, chain
+from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS, budget_spec
+from agentraft_ray.checkpoint._log.inherited_decisions import (
+    Discard,
+    checked_discard,
+    discarded,
+    lineage_decisions,
+)
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.checkpoint._log.wait_index import index_entries
+from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry
+from agentraft_ray.errors import (
+    AgentRaftError,
+    RunExpired,
+)
+from agentraft_ray.limits import Budget
+from agentraft_ray.taxonomy import FREE
+
+__all__ = ["reopen"]
+
+
+async def reopen(
+    logs: RunLogs,
+    run_id: str,
+    *,
+    budget: Budget | None = None,
+    by: str = "",
+    anew: bool = True,
+    fresh: bool = False,
+    may_skip_effects: bool = False,
+    discard: Discard = (),
+) -> None:
+    """Reopen a failed or cancelled run so that it can be resumed with its committed steps.
+
+    Args:
+        logs: The store and its cipher.
+        run_id: The run to reopen.
+        budget: The limits to replace. Unset limits are kept, and earlier spending still counts.
+        by: Who requested the retry.
+        anew: Whether to reset the retry counters of the failed steps.
+        fresh: Whether to discard recorded calls instead of replaying them.
+        may_skip_effects: See `RunReopened`.
+        discard: See `Coordinator.retry`.
+
+    Raises:
+        AgentRaftError: The run has succeeded, or is running or waiting.
+        RunNotFound: The run does not exist.
+        RunExpired: The run's log has expired.
+    """
+    discards = checked_discard(discard)
+    while True:
+        state = await logs.fold(run_id)
+        _check_is_retryable(state)
+        decisions = await lineage_decisions(logs, state, state.plan, state.plan.size - 1)
+        if "decisions" in discards:
+            decisions = discarded(
+                decisions, set(filter(state.is_committed, range(state.plan.size)))
+            )
+        steps = tuple(sorted(state.ready)) if discards else state.steps_to_restart()
+        owner = OwnerToken(state.token.epoch + 1, f"retry-{uuid.uuid4().hex[:16]}")
+        record = RunReopened(
+            owner.epoch,
+            owner.owner,
+            time.time(),
+            steps if anew else (),
+            None
+            if budget is None
+            else _merged_budget(state.plan.policies.budget, budget_spec(budget)),
+            plain_text(by, MAX_BY_CHARS),
+            fresh,
+            may_skip_effects,
+            decisions,
+            discards,
+        )
+        stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
+        head = chain(state.head, stored)
+        entry = AppendEntry(
+            run_id,
+            owner,
+            head,
+            state.index,
+            state.head,
+            (stored,),
+            head,
+            state.token,
+            status="parked",
+            reopens=True,
+        )
+        state.apply(record, stored)
+        listed = index_entries(logs.cipher, run_id, wait_entries(state))
+        answer = await logs.store.append(replace(entry, listed=listed))
+        if answer.kind is AnswerKind.APPENDED:
+            return
+        if answer.kind is AnswerKind.FOREIGN:
+            raise logs.foreign_key_error(run_id)
+        if answer.kind is AnswerKind.FINISHED:  # The log has just expired.
+            raise RunExpired(
+                f"run {run_id!r} has expired. Use a new run id to run it again.",
+                run_id=run_id,
+                outcome="",
+            )
+
+
+def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:
+    if present is None:
+        return given
+    names = ("attempts", "tokens", "usd", "seconds")
+    changed = {name: value for name in names if (value := getattr(given, name)) is not None}
+    return replace(
+        present, **changed, reserve=given.reserve if given.reserved != FREE else present.reserve
+    )
+
+
+def _check_is_retryable(state: RunState) -> None:
+    run_id, finished = state.run_id, state.finished
+    if finished is None and state.parked is not None:
+        waits = "; ".join(abbreviated(str(wait)) for wait in state.parked)
+        raise AgentRaftError(
+            f"run {run_id} has not failed: it is waiting for {waits}. Resume it instead.",
+            run_id=run_id,
+        )
+    if finished is None:
+        raise AgentRaftError(
+            f"run {run_id} has not failed: it is running. Wait for it to end before retrying it.",
+            run_id=run_id,
+        )
+    if finished.outcome == "succeeded":
+        raise AgentRaftError(
+            f"run {run_id} has succeeded and cannot be retried. Fork it to rerun some of its "
+            "steps.",
+            run_id=run_id,
+        )

@@ -1,0 +1,322 @@
+"""Tests that decisions and samples outlive retries, forks, rollbacks and generations."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from agentraft_ray import (
+    AgentRaftError,
+    Coordinator,
+    Pipeline,
+    RulesVerifier,
+    RunResult,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Vote,
+    keys,
+    wrap,
+)
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.client import Client, ReviewItem
+from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig
+from agentraft_ray.verifier import Verifier, VerifyInput
+
+TASK = Task("Read the receipt", id="r")
+ROWS = [{"id": "a", "text": "total 60"}]
+VOTE = Vote(["mini", "flash"])
+
+
+@dataclass
+class Receipt:
+    shop: str
+    total: float
+
+
+@dataclass
+class TaxedReceipt(Receipt):
+    tax: float | None = None
+
+
+RIGHT, WRONG, OTHER = Receipt("Acme", 60.0), Receipt("Acme", 70.0), Receipt("Acme", 80.0)
+
+
+class Checker(Verifier):
+    """A verifier that notes the results of the calls that it sees, and may reject everything."""
+
+    def __init__(self, *, passes: bool = True) -> None:
+        self.passes, self.seen = passes, []
+
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        self.seen.append([call.result for call in request.calls])
+        if self.passes:
+            return VerificationResult.ok(verifier="checker")
+        return VerificationResult.fail(ErrorType.GOAL_DRIFT, verifier="checker")
+
+
+class Desk:
+    """A store, and a step that returns or raises the queued replies."""
+
+    def __init__(self) -> None:
+        self.store = InMemoryCheckpointStore()
+        self.client = Client(self.store)
+        self.replies: list[Any] = []
+
+    def step(self, *replies: Any, name: str = "read", output: Any = Receipt, **rest: Any) -> Step:
+        self.replies = list(replies)
+
+        async def look_up() -> str:
+            return "page 1"
+
+        async def read(ctx: StepContext) -> Any:
+            if isinstance(reply := self.replies.pop(0), Exception):
+                raise reply
+            await ctx.call(look_up)
+            return reply
+
+        read.__annotations__["return"] = output
+        return Step(name, read, **rest)
+
+    def wrap(self, *steps: Step, **settings: Any) -> Coordinator:
+        pipeline = Pipeline(steps, name="receipts")
+        return wrap(pipeline, store=self.store, verifier=RulesVerifier(), **settings)
+
+    async def accepted(self, value: Any = RIGHT, **settings: Any) -> None:
+        """Let the voters of run "r" disagree, and accept a value."""
+        async with self.wrap(self.step(WRONG, OTHER, vote=VOTE, **settings)) as coordinator:
+            await coordinator.run(TASK)
+            await coordinator.accept("r", "read", value, by="ann")
+            await coordinator.resume("r")
+
+    async def fork(self, step: Step, origin: str = "r", **options: Any) -> RunResult:
+        async with self.wrap(step) as coordinator:
+            result = await coordinator.resume(await coordinator.fork(origin, step.name, **options))
+        assert not (await self.client.audit(result.run_id)).problems
+        return result
+
+    async def item(self, run_id: str) -> ReviewItem:
+        [wait] = await self.client.waits(run_id)
+        return await self.client.reviews.item(run_id, wait.id)
+
+
+@pytest.fixture
+def desk() -> Desk:
+    return Desk()
+
+
+def batch_of(coordinator: Coordinator, rows: Any = ROWS) -> Any:
+    return coordinator.batch(rows, name="b", id_column="id", goal="Read").aio
+
+
+@pytest.mark.parametrize("shop", ["Acme", "Acme" * 20_000], ids=["inline", "blob"])
+async def test_accepted_value_replaces_an_output_that_agrees(desk: Desk, shop: str) -> None:
+    await desk.accepted(Receipt(shop, 60.0))
+    origin = "r"
+    for version in "23":
+        again = Receipt(shop.upper(), 60.0)
+        result = await desk.fork(desk.step(again, again, vote=VOTE, version=version), origin)
+        assert result.output == Receipt(shop, 60.0)
+        assert (result.totals.accepted, result.totals.edited_by) == ("human", "read: ann")
+        origin = result.run_id
+
+
+@pytest.mark.parametrize(
+    ("reply", "change"),
+    [
+        (WRONG, {}),
+        (RIGHT, {"name": "renamed"}),
+        (TaxedReceipt("Acme", 60.0), {"output": TaxedReceipt}),
+    ],
+)
+async def test_other_output_waits_beside_the_decision(desk: Desk, reply: Any, change: Any) -> None:
+    await desk.accepted()
+    step = desk.step(reply, **change)
+    run_id = (await desk.fork(step)).run_id
+    item = await desk.item(run_id)
+    [earlier] = item.decided
+    assert (earlier.kind, earlier.by, earlier.run_id) == ("accept", "ann", "r")
+    assert "ann has accepted" in item.finding
+    async with desk.wrap(step) as coordinator:
+        await coordinator.accept(run_id, step.name, earlier.value)
+        assert (await coordinator.resume(run_id)).output.total == RIGHT.total
+
+
+async def test_accepted_value_meets_a_new_verifier_and_a_new_approval(desk: Desk) -> None:
+    await desk.accepted()
+    assert (await desk.fork(desk.step(RIGHT, needs_approval=True))).status == "waiting"
+    strict = desk.step(RIGHT, RIGHT, verifier=Checker(passes=False))
+    run_id = (await desk.fork(strict)).run_id
+    async with desk.wrap(strict) as coordinator:
+        await coordinator.accept(run_id, "read", note="The verifier is wrong.")
+        await coordinator.resume(run_id)
+    assert (await desk.fork(strict, run_id)).output == RIGHT
+
+
+async def test_approval_does_not_cover_a_fork_that_repeats_effects(desk: Desk) -> None:
+    await desk.accepted(needs_approval=True)
+    step = desk.step(RIGHT, RIGHT, needs_approval=True)
+    assert (await desk.fork(step)).success
+    assert (await desk.fork(step, new_keys=True)).status == "waiting"
+
+
+@pytest.mark.parametrize(
+    ("reply", "status"), [(RIGHT, "succeeded"), (Receipt("ACME", 70.0), "waiting")]
+)
+async def test_only_the_hinted_retry_continues(desk: Desk, reply: Receipt, status: str) -> None:
+    step = desk.step(WRONG, reply, OTHER, needs_approval=lambda output: output == WRONG)
+    async with desk.wrap(step) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.reject("r", "read", note="That is the cash.")
+        assert (await coordinator.resume("r")).status == status
+    [earlier] = (await desk.item((await desk.fork(step)).run_id)).decided
+    assert (earlier.kind, earlier.note) == ("reject", "That is the cash.")
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+async def test_decision_holds_before_its_run_is_resumed(desk: Desk, is_cancelled: bool) -> None:
+    async with desk.wrap(desk.step(WRONG, OTHER, vote=VOTE)) as coordinator:
+        await coordinator.run(TASK)
+    await desk.client.accept("r", "read", RIGHT)
+    if is_cancelled:
+        await desk.client.cancel("r")
+    assert (await desk.fork(desk.step(WRONG))).status == "waiting"
+    assert (await desk.fork(desk.step(Receipt("ACME", 60.0)))).output == RIGHT
+
+
+async def test_decision_in_a_fork_holds_for_a_retry_of_its_origin(desk: Desk) -> None:
+    async with desk.wrap(desk.step(ValueError(), WRONG, WRONG, max_retries=0)) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.resume(fork := await coordinator.fork("r", "read"))
+        await coordinator.correct(fork, RIGHT)
+        assert (await coordinator.retry("r")).status == "waiting"
+
+
+@pytest.mark.parametrize(("reply", "status"), [(RIGHT, "succeeded"), (OTHER, "waiting")])
+async def test_decision_outlives_a_rollback(desk: Desk, reply: Receipt, status: str) -> None:
+    class Blaming(Verifier):
+        has_blamed = False
+
+        async def verify(self, request: VerifyInput) -> VerificationResult:
+            if request.is_suspect or (request.step.name == "book" and not self.has_blamed):
+                self.has_blamed = True
+                return VerificationResult.fail(ErrorType.GOAL_DRIFT, blame="read")
+            return VerificationResult.ok()
+
+        async def second_opinion(self, request: VerifyInput, previous: str) -> Any:
+            return await self.verify(request)
+
+    read = desk.step(WRONG, reply, needs_approval=lambda output: output == WRONG)
+    pipeline = Pipeline([read, Step("book", lambda ctx: "booked")])
+    async with wrap(pipeline, verifier=Blaming()) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.accept("r", "read", RIGHT)
+        assert (await coordinator.resume("r")).status == status
+        assert not desk.replies
+
+
+async def test_bulk_acceptance_does_not_replace_a_decision(desk: Desk) -> None:
+    async with desk.wrap(desk.step(WRONG, WRONG, WRONG)) as coordinator:
+        batch = batch_of(coordinator)
+        await batch.run()
+        await coordinator.correct((await batch.rows())[0].run_id, RIGHT)
+        assert (await batch.plan("fork", "read")).decided == 1
+        await batch.fork("read")
+        assert await batch.accept() == 0
+        assert [row.output for row in await batch.rows()] == [RIGHT]
+        plan = await batch.plan("fork", "read", discard="decisions")
+        assert (plan.decided, plan.discarded_decisions, plan.discarded_samples) == (0, 1, 0)
+        await batch.fork("read", discard="decisions")
+        assert [row.output for row in await batch.rows()] == [WRONG]
+
+
+async def test_output_waits_if_the_log_with_the_decision_is_gone(desk: Desk) -> None:
+    async with desk.wrap(desk.step(WRONG, WRONG)) as coordinator:
+        await batch_of(coordinator).run()
+        [row] = await batch_of(coordinator).rows()
+        await coordinator.correct(row.run_id, RIGHT)
+        await desk.store.delete_run(row.run_id)
+        batch = batch_of(coordinator, [{"id": "a", "text": "total 61"}])
+        await batch.run()
+        assert "was lost" in (await desk.item((await batch.rows())[0].run_id)).finding
+
+
+async def test_new_key_and_verifier_reuse_samples_with_their_calls(desk: Desk) -> None:
+    large = Receipt("Acme" * 20_000, 70.0)
+    async with desk.wrap(desk.step(large, WRONG, vote=VOTE)) as coordinator:
+        assert (await coordinator.run(TASK)).status == "waiting"
+    checker = Checker()
+    step = desk.step(vote=Vote(VOTE.voters, key=keys.fields("total")), verifier=checker)
+    result = await desk.fork(step, (await desk.fork(step)).run_id)
+    assert result.output == large
+    assert checker.seen == [["page 1"]] * 2
+
+
+async def test_retry_draws_only_the_sample_that_raised(desk: Desk) -> None:
+    step = desk.step(RIGHT, ValueError(), WRONG, RIGHT, RIGHT, vote=VOTE)
+    async with desk.wrap(step, on_undecided="fail") as coordinator:
+        await coordinator.run(TASK)
+        for fresh in (False, True):
+            assert not (await coordinator.retry("r", fresh=fresh)).success
+            assert desk.replies == [RIGHT, RIGHT]
+        with pytest.raises(InvalidConfig, match="discard must be"):
+            await coordinator.retry("r", discard="all")
+        assert (await coordinator.retry("r", discard="samples")).totals.accepted == "redrawn"
+    assert (await desk.fork(step)).totals.accepted == "redrawn"
+
+
+async def test_vote_draws_again_if_any_earlier_output_has_changed(desk: Desk) -> None:
+    pages = ["old page", "new page"]
+    first = [Step("scan", lambda ctx: pages.pop(0)), Step("sort", lambda ctx: "receipt")]
+    async with desk.wrap(*first, desk.step(WRONG, WRONG, RIGHT, RIGHT, vote=VOTE)) as coordinator:
+        await coordinator.run(TASK)
+        assert (await coordinator.resume(await coordinator.fork("r", "sort"))).output == WRONG
+        assert (await coordinator.resume(await coordinator.fork("r", "scan"))).output == RIGHT
+
+
+async def test_correction_is_typed_and_keeps_the_history(desk: Desk) -> None:
+    async with desk.wrap(desk.step(WRONG, WRONG, vote=VOTE)) as coordinator:
+        await coordinator.run(TASK)
+        with pytest.raises(AgentRaftError, match="total"):
+            await coordinator.correct("r", {"shop": "Acme", "total": "much"})
+        await coordinator.correct("r", OTHER, by="bob")
+        await coordinator.correct("r", {"shop": "Acme", "total": 60}, by="ann", note="See line 3.")
+        assert (await coordinator.result("r")).output == RIGHT
+        assert (await coordinator.run(TASK)).output == RIGHT
+    assert not (await desk.client.audit("r")).problems
+    cases = await desk.client.labelled_cases(["r"])
+    assert [(case.request.output["total"], case.origin) for case in cases] == [
+        (70, "log:denied"),
+        (80, "log:denied"),
+        (60, "log:corrected"),
+    ]
+
+
+async def test_step_that_is_added_later_receives_the_correction(desk: Desk) -> None:
+    read = desk.step(WRONG, WRONG)
+    async with desk.wrap(read) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.resume(other := await coordinator.fork("r", "read"))
+        await coordinator.correct("r", RIGHT)
+    async with desk.wrap(read, Step("book", lambda ctx: ctx.outputs["read"].total)) as coordinator:
+        assert (await coordinator.resume(await coordinator.fork("r", "book"))).output == 60
+        with pytest.raises(FingerprintMismatch, match="a reviewer has replaced"):
+            await coordinator.fork(other, "book")
+
+
+async def test_correction_reaches_the_table_of_its_batch(desk: Desk) -> None:
+    async with desk.wrap(desk.step(WRONG, OTHER)) as coordinator:
+        batch = batch_of(coordinator)
+        await batch.run()
+        [row] = await batch.rows()
+        await coordinator.correct(row.run_id, RIGHT, by="ann")
+        [cells] = (await batch.to_arrow(bookkeeping=True)).to_pylist()
+        assert (cells["total"], cells["edited_by"], cells["attempts"]) == (60, "read: ann", 1)
+        await batch.fork("read")
+        with pytest.raises(AgentRaftError, match="not the final run"):
+            await coordinator.correct(row.run_id, WRONG)
+        with pytest.raises(AgentRaftError, match="has no result"):
+            await coordinator.correct((await batch.rows())[0].run_id, WRONG)
