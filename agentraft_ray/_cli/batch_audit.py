@@ -134,7 +134,7 @@ def audit_command(
             estimate = runner.run(audit.estimate(shadow=verifier_at(shadow) if shadow else None))
         if printer.as_json:
             items = runner.run(audit.unlabelled(limit))
-            printer.document({"estimate": estimate, "unlabelled": [*map(output_as_json, items)]})
+            printer.document({"estimate": estimate, "unlabelled": [*map(_as_json, items)]})
             return OK
     printer.line(str(estimate))
     if options["all_voters"]:
@@ -223,6 +223,11 @@ def _open_client(deployment: ClusterSettings) -> Iterator[tuple[asyncio.Runner, 
             yield runner, runner.run(stack.enter_async_context(client_of(deployment)))
         finally:
             runner.run(stack.aclose())
+
+
+def _as_json(item: AuditItem) -> dict[str, Any]:
+    names = "run_id", "row_id", "given", "effects", "output"
+    return {name: output_as_json(getattr(item, name)) for name in names}
 
 
 def _ask(printer: Printer, item: AuditItem) -> dict[str, Any] | None:

@@ -49,7 +49,8 @@ async def with_approval(
     """
     if verdict.passed and isinstance(step.calibration, ErrorBound):
         objection = step.calibration.objection(verdict.confidence, verdict.verifier)
-        return replace(verdict, approval=objection or APPROVAL_NOT_NEEDED)
+        otherwise = "" if step.needs_approval else APPROVAL_NOT_NEEDED
+        return replace(verdict, approval=objection or otherwise)
     if not verdict.passed or not callable(step.needs_approval):
         return verdict
     return replace(verdict, approval=await _call_needs_approval(step.needs_approval, output))

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import Annotated
+from dataclasses import dataclass
+from typing import Annotated, Any
 
-from fastapi import APIRouter, Depends, Path
-from pydantic import BaseModel, ConfigDict
+from fastapi import APIRouter, Path
 
+from agentraft_ray._values.disputes import Draft
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, AuditEstimate, AuditItem
 from agentraft_ray.evaluation._audit.sample import Judgment
-from agentraft_ray.serve._auth import check_pipeline_access
+from agentraft_ray.serve._auth import Principal, check_pipeline_access
+from agentraft_ray.serve._form import Form, field_of, form_of
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
-from agentraft_ray.serve._schemas import RunId, problems
+from agentraft_ray.serve._schemas import FormAnswers, RunId, problems
 
 __all__ = ["audit_router"]
 
@@ -26,13 +28,23 @@ audit_router = APIRouter(
 _Name = Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="The name of the batch.")]
 
 
-class AuditLabel(BaseModel):
-    """A reviewer's label for a sampled output."""
-
-    model_config = ConfigDict(extra="forbid")
+class AuditLabel(FormAnswers):
+    """The label of a sampled row: a judgment, the correct `value`, or the changes in its form."""
 
     run_id: RunId
-    label: Judgment
+    label: Judgment | None = None
+    value: Any = None
+
+
+@dataclass(frozen=True, slots=True)
+class AuditItemView:
+    """A row to label. See `AuditItem`."""
+
+    run_id: str
+    row_id: str | None
+    form: Form
+    given: str
+    effects: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +56,10 @@ class AuditView:
 
     estimate: AuditEstimate | None = None
     text: str = ""
-    next: AuditItem | None = None
+    next: AuditItemView | None = None
 
 
-async def _writable_audit(name: _Name, services: Serving, principal: Operator) -> Audit:
+async def _audit(name: str, services: Serving, principal: Principal) -> Audit:
     if principal.pipelines:
         check_pipeline_access(
             principal, (await AsyncBatch(services.client, name).status(refresh=False)).pipeline
@@ -55,44 +67,61 @@ async def _writable_audit(name: _Name, services: Serving, principal: Operator) -
     return Audit(services.client, name)
 
 
-_WritableAudit = Annotated[Audit, Depends(_writable_audit)]
-
-
 @audit_router.get("", response_model=AuditView)
-async def read_audit(name: _Name, services: Serving, _: Reader, __: HeavySlot) -> AuditView:
-    """Return the measured error rate of a batch, and the next output to label."""
-    audit = Audit(services.client, name)
-    return await _view(audit) if await audit.is_drawn() else AuditView()
+async def read_audit(name: _Name, services: Serving, principal: Reader, _: HeavySlot) -> AuditView:
+    """Return the measured errors of a batch, and the next row to label."""
+    audit = await _audit(name, services, principal)
+    return await _view(audit, services) if await audit.is_drawn() else AuditView()
 
 
 @audit_router.post("", response_model=AuditView)
-async def draw_audit_sample(audit: _WritableAudit, _: HeavySlot, again: bool = False) -> AuditView:
-    """Draw a sample of the successful rows, unless a sample exists.
-
-    With `again`, or after sampled rows were repaired, the sample is replaced. Labels are kept.
-    """
-    await audit.draw(again=again)
-    return await _view(audit)
+async def draw_audit_sample(
+    name: _Name,
+    services: Serving,
+    principal: Operator,
+    _: HeavySlot,
+    again: bool = False,
+    size: int | None = None,
+) -> AuditView:
+    """Draw a sample, or extend it to `size` rows. With `again`, the sample is replaced."""
+    audit = await _audit(name, services, principal)
+    await audit.draw(again=again, size=size)
+    return await _view(audit, services)
 
 
 @audit_router.post("/labels", response_model=AuditView)
-async def label_audited_output(body: AuditLabel, audit: _WritableAudit, _: HeavySlot) -> AuditView:
-    """Record whether a sampled output is correct. A new label replaces an earlier one."""
-    await audit.label(body.run_id, body.label)
-    return await _view(audit)
+async def label_audited_output(
+    name: _Name, body: AuditLabel, services: Serving, principal: Operator, _: HeavySlot
+) -> AuditView:
+    """Record the label of a sampled row. A new label replaces an earlier one."""
+    audit = await _audit(name, services, principal)
+    value = body.value if "value" in body.model_fields_set else ...
+    await audit.label(body.run_id, body.label, value=value, fields=body.answers)
+    return await _view(audit, services)
 
 
-async def _view(audit: Audit) -> AuditView:
-    estimate, item = await audit.estimate(), next(iter(await audit.unlabelled()), None)
-    if item is not None:
-        item = replace(
-            item,
-            given=_truncated(item.given),
-            effects=tuple(map(_truncated, item.effects)),
-            output=_truncated(str(item.output)),
-            inputs={},
-        )
-    return AuditView(estimate, str(estimate), item)
+@audit_router.post("/answers", status_code=204)
+async def add_known_answers(
+    name: _Name, answers: dict[str, Any], services: Serving, principal: Operator, _: HeavySlot
+) -> None:
+    """Store correct outputs, by the id of their row."""
+    await (await _audit(name, services, principal)).add_answers(answers)
+
+
+async def _view(audit: Audit, services: Serving) -> AuditView:
+    estimate, items = await audit.estimate(), await audit.unlabelled()
+    item = await _item_view(items[0], services) if items else None
+    return AuditView(estimate, "\n".join(estimate.summary()), item)
+
+
+async def _item_view(item: AuditItem, services: Serving) -> AuditItemView:
+    draft = Draft(item.output, ())
+    try:
+        form = await form_of(services.client.logs, item.run_id, draft, item.encoded)
+    except (RunExpired, RunNotFound):
+        form = Form(item.run_id, (), (), field_of(draft, item.encoded))
+    effects = tuple(map(_truncated, item.effects))
+    return AuditItemView(item.run_id, item.row_id, form, _truncated(item.given), effects)
 
 
 def _truncated(text: str) -> str:

@@ -11,10 +11,14 @@ import pytest
 
 pytest.importorskip("selenium")
 
-from agentraft_ray import Step
+from selenium.webdriver import ActionChains, Keys
+
+from agentraft_ray import Step, Vote
 from agentraft_ray.evaluation import EvaluationReport
 from tests.batch.shop import batch_of, coordinator_of, tickets
 from tests.browser.conftest import Page, Threaded
+from tests.browser.receipts import read, true_receipt, write_receipts
+from tests.browser.test_form import HAS_IMAGE
 from tests.evaluation.faults.records import evaluation, trial
 from tests.serve.served import BOSS, READER, TOKENS
 
@@ -69,7 +73,7 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
         "{detail: 2}))"
     )
     page.click("[data-label=right]")
-    page.wait_for_text("50.0 % (50.0 to 50.0) of 2 outputs are wrong.")
+    page.wait_for_text("50.0 % (1.3 to 98.7) of the results are wrong.")
 
     with httpx.Client(
         base_url=f"{server.url}/v1/batches",
@@ -82,3 +86,42 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
             == 403
         )
         assert reader.get("/missing/audit").status_code == 404
+        assert reader.post("/tickets/audit/answers", json={"0": "x"}).status_code == 403
+        boss = {"authorization": f"Bearer {BOSS}"}
+        assert reader.post("/tickets/audit/answers", json={"0": "x"}, headers=boss).is_success
+
+
+def test_receipt_is_labelled_with_its_correct_value(
+    page: Page, serve: Callable[..., Threaded], tmp_path: Path
+) -> None:
+    threaded = serve(tokens=TOKENS, token=BOSS)
+    write_receipts(tmp_path / "receipts", 1)
+
+    async def run_batch() -> None:
+        step, store = replace(read, vote=Vote(["mini"])), threaded.server.services.client.store
+        async with coordinator_of(step, store=store) as coordinator:
+            await coordinator.batch(tmp_path / "receipts", name="october", goal="Read").aio.run()
+
+    def press(*keys: str) -> None:
+        ActionChains(page.driver).send_keys(*keys).perform()
+
+    threaded.run(run_batch())
+    page.driver.get(f"{threaded.server.url}/#token={BOSS}")
+    page.until("return location.hash === '#/'")
+    page.js("location.hash = '#/audit/october'")
+    page.click("[data-draw]")
+    page.until(HAS_IMAGE)
+    press("a")
+    page.wait_for_text("(0 wrong)")
+    press("u")
+    page.until(HAS_IMAGE)
+    page.js("const total = main.querySelector('[data-field=total]'); total.focus(); total.select()")
+    press(str(true_receipt(1).total), Keys.ENTER)
+    page.wait_for_text("Save the correct value")
+    page.screenshot("audit-receipt")
+    press("a")
+    page.wait_for_text("(1 wrong)")
+    assert page.js("return [...main.querySelectorAll('tbody th')].map((th) => th.innerText)") == [
+        "Total"
+    ]
+    page.screenshot("audit-report")

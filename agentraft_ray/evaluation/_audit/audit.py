@@ -12,6 +12,7 @@ from typing import Any, get_args
 from agentraft_ray._util.calibration_files import version_of
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray._values.disputes import Draft
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._input import encoded_answer, text_of_id
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry
@@ -157,7 +158,14 @@ class Audit:
         wanted = itertools.islice((row for row in rows if row.needs_label), count)
         return [await self._reader.item(row) for row in wanted]
 
-    async def label(self, run_id: str, label: Judgment | None = None, *, value: Any = ...) -> None:
+    async def label(
+        self,
+        run_id: str,
+        label: Judgment | None = None,
+        *,
+        value: Any = ...,
+        fields: Mapping[str, Any] | None = None,
+    ) -> None:
         """Durably record a row's label, which overrides an earlier label or a known answer.
 
         Args:
@@ -165,15 +173,18 @@ class Audit:
             label: "right" if the item's output and effects are correct. After "wrong" or "unsure",
                 all outputs of the row count as wrong.
             value: The correct output, instead of `label`. The item's output is wrong if it differs.
+            fields: The correct values of the wrong fields, by paths such as ``lines[2].price``.
 
         Raises:
-            InvalidConfig: The label is invalid, the run is not in the sample, or `value` was given
+            InvalidConfig: The label is invalid, the run is not in the sample, or a value was given
                 for a run with effects.
         """
-        if label not in (get_args(Judgment) if value is ... else (None,)):
+        if (label is not None) + (value is not ...) + bool(fields) != 1:
+            raise InvalidConfig("Exactly one of label, value and fields must be given.")
+        if label not in (None, *get_args(Judgment)):
             raise InvalidConfig(
-                f"a label must be one of right, wrong and unsure, or else a value=, got "
-                f"{label!r:.50}."
+                f"a label must be one of right, wrong and unsure, got {label!r:.50}. Pass a "
+                "correct output as value=."
             )
         known, positions = await self._store.sample(), await self._positions([run_id])
 
@@ -181,7 +192,7 @@ class Audit:
             row = next((row for row in rows.values() if row.shown and row.run_id == run_id), None)
             if row is None or row.sample != sample.id:
                 raise InvalidConfig(f"run_id must be in the audit sample, got {run_id!r:.150}.")
-            row.judgment, row.value = label, None if label else _encoded_value(value, row)
+            row.judgment, row.value = label, None if label else _encoded_value(value, fields, row)
             await self._grader.grade(row, *await self._table.entries(positions))
             sample.see(positions, await self._table.head())
 
@@ -351,11 +362,14 @@ class Audit:
         return replace(report, errors=breakdown_of(shipped))
 
 
-def _encoded_value(value: Any, row: AuditRow) -> bytes:
+def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) -> bytes:
     """Return a labeller's correct value. A record or list may be given as JSON text."""
     if row.effects:
         raise InvalidConfig("A run with effects must be labelled right, wrong or unsure.")
-    if isinstance(value, str) and isinstance(decode_output(row.outputs[row.shown]), dict | list):
+    shown = decode_output(row.outputs[row.shown])
+    if fields:
+        value = Draft(shown, ()).answered(fields)
+    elif isinstance(value, str) and isinstance(shown, dict | list):
         try:
             value = json.loads(value)
         except (ValueError, RecursionError) as error:

@@ -38,6 +38,7 @@ from agentraft_ray.evaluation._faults.sandbox import (
 )
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task, Vote
 from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
+from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking
 from agentraft_ray.verifier.calibration._verifier import ScoreLimit
 
@@ -114,6 +115,11 @@ class VoteRecorder:
         self.position, self.step = position, pipeline.block[position]
         assert self.step.vote is not None
         self.vote = self.step.vote
+        if uses_fleet(compiled.verifier_of(position)):
+            raise InvalidConfig(
+                "A certified vote must not use a FleetVerifier, because the audit verifies samples "
+                "in its own process. Pass the deployed verifier itself."
+            )
         self.seats = seats_of(self.vote.voters)
         self._compiled = compiled
         self._chains: list[list[list[str]]] = []

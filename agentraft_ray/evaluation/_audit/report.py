@@ -116,8 +116,9 @@ class BoundReport:
         )
         if self.bound.uncovered:
             yield f"Not compared, and not covered: {'; '.join(self.bound.uncovered)}."
-        for name, share in self.missed_classes.items():
-            yield f"Warning: this policy misses {name!r} in {share.count} of {share.of} rows."
+        if missed := self.missed_classes.items():
+            texts = (f"{name!r} in {share.count} of {share.of} rows" for name, share in missed)
+            yield f"Warning: this policy misses {', '.join(texts)}."
 
     def plot(self, path: Path | str) -> None:
         """Plot the error rate against the review share and the cost, as an SVG, PNG or PDF file.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from agentraft_ray._values.codec import decode_output
@@ -33,6 +33,7 @@ class AuditItem:
         given: The goal, the inputs, the earlier outputs and the tool results, as text.
         effects: One line for each effect of the run.
         output: The row's result as plain data, or a model's output if it has no result.
+        encoded: The stored form of the output, which has the names of its classes.
     """
 
     run_id: str
@@ -41,6 +42,7 @@ class AuditItem:
     given: str
     effects: tuple[str, ...]
     output: Any
+    encoded: bytes = field(repr=False)
 
 
 @dataclass(frozen=True)
@@ -100,6 +102,7 @@ class AuditReader:
             else f"The run has expired. The id of its row is {entry.id}.",
             effects=row.effects,
             output=decode_output(data),
+            encoded=data,
         )
 
     async def cases(

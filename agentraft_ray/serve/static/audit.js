@@ -1,49 +1,89 @@
-// The audit of a batch: its measured error rate, and the next sampled output to label.
+// The audit of a batch: the next row to label, in the form of the inbox, and the report.
 
 import { get, post, session } from "./api.js";
-import { h, replace, toast } from "./dom.js";
+import { table } from "./boards.js";
+import { h, notice, number, replace } from "./dom.js";
+import { labelOf, RecordForm } from "./record-form.js";
+
+const MORE_ROWS = 250;
+const MAX_ROWS = 10_000;
 
 export async function auditPage(main, signal, name) {
-  const path = `/v1/batches/${encodeURIComponent(name)}/audit`;
-  const mayLabel = session.may("operate");
+  const page = new AuditPage(main, signal, name);
+  document.addEventListener("keydown", (event) => page.press(event), { signal });
+  page.draw(await get(page.path, signal));
+}
 
-  const send = async (control, target, body) => {
-    control.disabled = true;
+class AuditPage {
+  constructor(main, signal, name) {
+    Object.assign(this, { main, signal, name, path: `/v1/batches/${encodeURIComponent(name)}/audit`, mayLabel: session.may("operate") });
+  }
+
+  press(event) {
+    if (event.ctrlKey || event.metaKey || event.altKey || event.target.closest("dialog")) return;
+    // A key that is held down would label the next rows unseen.
+    const isCommand = !event.repeat && !event.target.closest("input, textarea, select");
+    const button = isCommand && [...this.main.querySelectorAll("[data-shortcut]")].find((one) => one.dataset.shortcut === event.key);
+    const action = button ? () => button.click() : this.record?.actionOf(event);
+    if (!action) return;
+    event.preventDefault();
+    action();
+  }
+
+  async send(target, body) {
+    if (this.isSending) return;
+    this.isSending = true;
     try {
-      const view = await post(target, body);
-      if (signal.aborted) return;
-      draw(view);
-      main.scrollTo(0, 0);
+      const view = await post(this.path + target, body);
+      if (!this.signal.aborted) this.draw(view, body.run_id && this.view.next);
     } catch (error) {
-      control.disabled = false;
-      toast(error.message, "bad");
+      notice(this.alert, error.message);
+    } finally {
+      this.isSending = false;
     }
-  };
-  const drawButton = (text, query) =>
-    h("button", { type: "button", "data-draw": "", onclick: (event) => send(event.target, path + query, {}) }, text);
+  }
 
-  const itemBox = (item) => {
-    const buttons = h("fieldset", { class: "row labels" }, h("legend", {}, "This output and its effects are"),
-      ["right", "wrong", "unsure"].map((label) => h("button", {
-        type: "button", "data-label": label,
-        // Ignore the second click of a double click, which would label the next output unseen.
-        onclick: (event) => event.detail < 2 && send(buttons, `${path}/labels`, { run_id: item.run_id, label }),
-      }, label)));
-    const part = (title, text) => text ? [h("h3", {}, title), h("pre", { class: "output" }, text)] : null;
-    return h("section", { class: "card case", "aria-label": "Output to label" },
-      h("h2", {}, h("a", { href: `#/run/${encodeURIComponent(item.run_id)}` }, item.run_id)),
-      part("Given", item.given), part("Effects", item.effects.join("\n")), part("Output", item.output), mayLabel ? buttons : null);
-  };
+  // `previous` is the row that was just labelled.
+  draw(view, previous) {
+    Object.assign(this, { view, record: null, alert: h("p", { class: "notice", role: "alert", hidden: true }) });
+    const back = previous && this.button("u", "Label the last row again", () => this.draw({ ...view, next: previous }));
+    replace(this.main, h("p", { class: "crumb" }, h("a", { href: `#/batch/${encodeURIComponent(this.name)}` }, `← ${this.name}`)),
+      view.next && this.itemCard(view.next, back), this.reportCard(view, !view.next && [back, this.alert]));
+    this.main.scrollTo(0, 0);
+  }
 
-  const draw = ({ estimate, text, next }) => {
-    const lines = estimate ? text.split("\n") : ["Label a random sample of the outputs to measure how many are wrong."];
-    replace(main, h("p", { class: "crumb" }, h("a", { href: `#/batch/${encodeURIComponent(name)}` }, `← ${name}`)),
-      h("section", { class: "card", "aria-label": "Audit" }, h("h1", {}, `Audit of ${name}`),
-        h("div", { role: "status" }, lines.map((line, index) => h("p", { class: index ? "dim" : "" }, line))),
-        mayLabel && !estimate ? drawButton("Draw a sample", "") : null,
-        mayLabel && estimate?.is_outdated ? drawButton("Draw again", "?again=true") : null,
-        estimate && !next ? h("p", {}, "Every output of the sample has a label.") : null),
-      next ? itemBox(next) : null);
-  };
-  draw(await get(path, signal));
+  // The second click of a double click is ignored, because it would label the next row unseen.
+  button(key, text, action, attributes = {}) {
+    return h("button", { type: "button", "data-shortcut": key, onclick: (event) => event.detail < 2 && action(), ...attributes }, h("span", {}, text), " ", h("kbd", {}, key));
+  }
+
+  itemCard({ run_id, row_id, form, given, effects }, back) {
+    const save = (label) => this.send("/labels", { run_id, ...label });
+    const confirm = this.button("a", "Right", () => record.check() && save(record.isChanged ? record.answers() : { label: "right" }), { class: "main", "data-label": "right" });
+    const onchange = () => { confirm.firstChild.textContent = record.isChanged ? "Save the correct value" : "Right"; };
+    const record = new RecordForm(form, { readOnly: !this.mayLabel || effects.length > 0, onchange });
+    const judge = (key, label) => this.button(key, labelOf(label), () => save({ label }), { "data-label": label });
+    this.record = record;
+    return h("article", { class: "card item", "aria-label": "Row to label" },
+      h("div", { class: "row" }, h("h2", { class: "grow" }, row_id), h("span", { class: "dim meta" }, `${number(this.view.estimate.unlabelled)} left`)),
+      h("p", { class: "dim" }, effects.length ? "Are the result and its actions right?" : "Correct any wrong field. For free text, choose Right or Wrong."),
+      record.element, effects.length > 0 && [h("h3", {}, "Actions"), h("pre", { class: "output" }, effects.join("\n"))],
+      h("details", { open: effects.length > 0 || !(form.context.length || form.documents.length) }, h("summary", {}, "Goal and tool results"), h("pre", { class: "output" }, given)),
+      h("footer", {}, this.alert, this.mayLabel && h("div", { class: "row" }, confirm, judge("w", "wrong"), judge("s", "unsure"), back)));
+  }
+
+  reportCard({ estimate, text, next }, extra) {
+    const lines = estimate ? text.split("\n") : ["Label a random sample of the rows to measure how many results are wrong."];
+    const draw = (label, query) => this.mayLabel && h("button", { type: "button", "data-draw": "", onclick: () => this.send(query, {}) }, label);
+    return h("section", { class: "card", "aria-label": "Audit" }, h("h1", {}, `Audit of ${this.name}`),
+      h("div", { role: "status" }, lines.map((line, index) => h("p", { class: index ? "dim" : "" }, line))),
+      estimate && [errorTable("field", estimate.errors.fields), errorTable("expected class", estimate.errors.classes)],
+      h("div", { class: "row" }, !estimate && draw("Draw a sample", ""), estimate?.is_outdated && draw("Draw again", "?again=true"),
+        estimate?.can_grow && !next && draw("Add rows to the sample", `?size=${Math.min(MAX_ROWS, estimate.size + MORE_ROWS)}`), extra));
+  }
+}
+
+function errorTable(title, shares) {
+  const rows = Object.entries(shares).filter(([, { count }]) => count).sort(([, a], [, b]) => b.count / b.of - a.count / a.of);
+  return rows.length > 0 && table([title, "wrong"], rows.map(([name, { count, of }]) => [labelOf(name), `${number(count)} of ${number(of)}`]));
 }

@@ -88,7 +88,7 @@ document.getElementById("theme").addEventListener("click", () => {
 const KEYS = [["/", "search"], ["j k ↑ ↓", "move in the list"], ["Enter", "open"], ["g", "all runs"], ["t", "batches"], ["b", "breakers"], ["r", "review"], ["?", "this"]];
 
 function showKeys() {
-  const keys = location.hash.startsWith("#/review") ? [...REVIEW_KEYS, ...KEYS.filter(([key]) => "/gtvb?".includes(key))] : KEYS;
+  const keys = location.hash.startsWith("#/review") ? [...REVIEW_KEYS, ...KEYS.filter(([key]) => "/gtb?".includes(key))] : KEYS;
   ask("Keyboard shortcuts", [h("dl", { class: "facts" }, keys.map(([key, what]) => [h("dt", {}, h("kbd", {}, key)), h("dd", {}, what)]))], { yes: "Close", no: "" });
 }
 
