@@ -220,7 +220,11 @@ class RunningStep:
                 and (substitute := self._interceptor.output(ctx)) is not None
             ):
                 is_sample = self._interceptor.supplies_samples and self._function.output_type.votes
-                key = await self._key(substitute) if is_sample else (b"", False)
+                key = (
+                    await key_of(substitute, self._function, ctx.task)
+                    if is_sample
+                    else (b"", False)
+                )
                 return StepReturned(self.call, substitute, self.bill(), *key)
             if self._replay.budget is not None and ctx.task.parent:
                 await self.journal.execution.budget.check()

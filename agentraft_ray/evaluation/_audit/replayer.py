@@ -101,9 +101,9 @@ class Replayer:
         replies = [
             reply
             for one in logs
-            if is_same_code and _inputs(one) == _inputs(log)
+            if _inputs(one) == _inputs(log)
             for reply in one.replies
-            if reply.version == self._compiled.version
+            if self._is_current(reply)
         ]
         if self._recorder is not None:
             stored = {reply.seat: reply for reply in reversed(replies) if reply.seat}
@@ -119,6 +119,17 @@ class Replayer:
                 f"because step {self.step.name!r} has no voters to call. Run a new batch."
             )
         row.digests = self.digests
+
+    def _is_current(self, reply: StoredReply) -> bool:
+        """Return True if the step would give a reply in the same way now."""
+        is_same_version = reply.version == self._compiled.version
+        if reply.seat is None:
+            return is_same_version
+        is_same_source = reply.source == self._compiled.versions[self.step.name].source
+        # An error may come from the key, and the hint of a retry comes from the verifier.
+        return is_same_source and (
+            is_same_version or (reply.data is not None and not reply.seat[1])
+        )
 
     async def _generations(self, entry: Entry, run_id: str) -> list[StepLog]:
         """Return the logs of a row's generations before a run."""
@@ -136,10 +147,11 @@ class Replayer:
         prices = []
         for seat in itertools.chain(*self._recorder.seats):
             draws = [row.draws[seat.number] for row in rows]
-            if all(draw.failure for draw in draws):
+            if not any(draw.output for draw in draws):
                 raise InvalidConfig(
-                    f"The voter {seat.voter!r} failed on every sampled row: {draws[0].failure}. "
-                    "Fix the cause, and draw a new sample with --redraw (again=True)."
+                    f"The voter {seat.voter!r} failed on every sampled row: "
+                    f"{draws[0].failure or 'it gave no output'}. Fix the cause, and draw a new sample "
+                    "with --redraw (again=True). If it failed in the batch too, run a new batch."
                 )
             known = [draw.usd for draw in draws if draw.key and draw.usd is not None]
             prices += [statistics.fmean(known)] if known else []

@@ -139,7 +139,7 @@ def _inherit(row: AuditRow, old: AuditRow) -> None:
         return
     if (row.shown, row.effects) == (old.shown, old.effects):
         row.judgment, row.value = old.judgment, old.value
-    if row.run_id == old.run_id and not any(draw.failure for draw in old.draws):
+    if row.run_id == old.run_id and old.results and not any(draw.failure for draw in old.draws):
         row.draws, row.digests, row.fleet = old.draws, old.digests, old.fleet
         for data in old.outputs.values():
             row.add(data)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from itertools import chain
 from typing import NamedTuple
 
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     Certificate,
     CostReported,
+    DecisionApplied,
     OutputProposed,
     OwnerClaimed,
     Payload,
@@ -19,7 +19,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.trace import Trace
+from agentraft_ray._protocol.trace import Trace, TraceEntry, select
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.traces import CallReader
@@ -39,7 +39,8 @@ class StoredReply(NamedTuple):
     Attributes:
         data: The encoded output, or None if the sample raised or the output was not kept.
         version: The version of the pipeline that ran the step.
-        seat: For a sample, its voter and the number of that voter's earlier seats.
+        seat: For a sample, its `StepSpec.seat`.
+        source: For a sample, its `StepVersion.source`.
         verdict: The verdict, if it ended the step's automatic attempts.
     """
 
@@ -48,6 +49,7 @@ class StoredReply(NamedTuple):
     version: str
     trace: Trace
     seat: tuple[str, int] | None = None
+    source: str = ""
     verdict: Certificate | None = None
     cost: Cost = FREE
     calls: tuple[TracedCall, ...] = ()
@@ -126,6 +128,7 @@ class _Reader:
     def __init__(self, step: int, ancestors: set[int]) -> None:
         self.version = ""
         self.replies: list[tuple[Payload | None, StoredReply]] = []
+        self._has_ended = False
         self._step, self._ancestors = step, ancestors
         self._reported: dict[int, Cost] = defaultdict(lambda: FREE)
 
@@ -135,8 +138,11 @@ class _Reader:
                 self.version = code.version
             case StepCommitted() if record.certificate.step in self._ancestors:
                 self.replies.clear()  # A rollback has replaced their input.
-            case _ if self.replies and self.replies[-1][1].verdict:
+                self._has_ended = False
+            case _ if self._has_ended:
                 pass  # Later outputs may come from a human, or follow a human's hint.
+            case DecisionApplied(step=self._step):
+                self._has_ended = True
             case CostReported(step=self._step):
                 self._reported[record.sample] += record.cost
             case SampleRecorded(step=self._step):
@@ -146,6 +152,7 @@ class _Reader:
             case OutputProposed(certificate=last) | StepCommitted(certificate=last) if (
                 last is not None and last.step == self._step
             ):
+                self._has_ended = True
                 self.replies.append(
                     (record.output, self._reply(state, last)._replace(verdict=last))
                 )
@@ -156,10 +163,15 @@ class _Reader:
         )
 
     def _sample(self, state: RunState, record: SampleRecorded) -> None:
-        stage, stages = state.stage(self._step), state.plan.step(self._step).voters
-        before = [*chain(*stages[: stage.number]), *stage.voters[: record.sample]]
         reply = self._reply(state, record)._replace(
-            seat=(record.voter, before.count(record.voter)),
+            seat=state.plan.step(self._step).seat(state.stage(self._step).number, record.sample),
+            source=record.source,
             cost=record.cost + self._reported.pop(record.sample, FREE),
         )
+        if record.reused_calls is not None:
+            calls = [
+                TraceEntry(at, b"", digest, 0, is_generated)
+                for at, digest, is_generated in record.reused_calls
+            ]
+            reply = reply._replace(trace=select(calls, (), None))
         self.replies.append((record.output, reply))

@@ -353,6 +353,24 @@ async def test_report_names_the_worst_field_and_a_missed_class() -> None:
     assert "misses 'kind = fraud' in 2 of 2 rows" in str(report)
 
 
+async def test_samples_are_reused_with_another_key_and_verifier() -> None:
+    async with audited([1], answer_column=None) as (_, audit):
+        step = replace(STEP, vote=replace(VOTE, key=keys.text), verifier=CallableVerifier(bool))
+        await audit.draw(coordinator_for(step))
+        assert not _calls
+        await audit.draw(coordinator_for(replace(STEP, version="2")), again=True)
+        assert _calls == ["a", "b", "big"]
+
+
+async def test_corrected_result_is_still_the_models_error() -> None:
+    async with audited([1], Step("count", count)) as (coordinator, audit):
+        [row] = await coordinator.batch(name="rows").aio.rows()
+        await coordinator.correct(row.run_id, "1", by="ann", note="Miscounted.")
+        await audit.draw(coordinator)
+        assert (await audit.estimate()).rate.value == 0
+        assert (await audit.calibrate(0.5)).policies[0].wrong == Proportion(1, 1)
+
+
 async def test_flat_list_is_staged_by_price() -> None:
     async with audited(range(16), replace(STEP, vote=Vote(["big", "a", "b"]))) as (plain, audit):
         await audit.draw(plain)
