@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 
 from agentraft_ray._cli.batch_definition import last_definition, last_prompt
@@ -14,6 +13,7 @@ from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.client import Client
 from agentraft_ray.cluster._pipeline_references import load_pipeline
+from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
 from agentraft_ray.pipeline import Pipeline
@@ -35,12 +35,6 @@ class DecidedRuns:
         """Note a run without a parent that has received a decision."""
         self._waiting.add(run_id)
 
-    async def can_continue(self, run_id: str) -> bool:
-        """Return True if this process can load the pipeline of a run without a parent."""
-        with contextlib.suppress(AgentRaftError):
-            return await self._pipeline(run_id) is not None
-        return False
-
     async def continue_all(self) -> None:
         """Run the noted runs until they end or wait. Runs with a live owner stay noted."""
         async with self._turn:
@@ -60,13 +54,10 @@ class DecidedRuns:
                 raise
 
     async def _continue(self, run_id: str) -> None:
-        client = self._client
         try:
-            if (compiled := await self._pipeline(run_id)) is None:
+            if (compiled := await self.pipeline_of(run_id)) is None:
                 return
-            async with coordinator_of(
-                compiled, client.store, client.logs.cipher, lease_ttl_s=client.lease_ttl_s
-            ) as coordinator:
+            async with self._coordinator(compiled) as coordinator:
                 if name := batch_of(run_id):
                     await coordinator.batch(name=name).aio.continue_decided()
                 else:
@@ -76,7 +67,26 @@ class DecidedRuns:
         except AgentRaftError as error:
             _log.warning("The decision is stored, but run %s did not continue: %s", run_id, error)
 
-    async def _pipeline(self, run_id: str) -> CompiledPipeline | None:
+    async def correct(self, run_id: str, value: object, *, by: str, note: str) -> None:
+        """Call `Coordinator.correct` with the run's pipeline."""
+        if (compiled := await self.pipeline_of(run_id)) is None:
+            raise InvalidConfig(
+                f"The pipeline of run {run_id} is not in an importable module. Call "
+                "Coordinator.correct in its program."
+            )
+        async with self._coordinator(compiled) as coordinator:
+            await coordinator.correct(run_id, value, by=by, note=note)
+
+    def _coordinator(self, compiled: CompiledPipeline) -> Coordinator:
+        logs, lease_ttl_s = self._client.logs, self._client.lease_ttl_s
+        return coordinator_of(compiled, logs.store, logs.cipher, lease_ttl_s=lease_ttl_s)
+
+    async def pipeline_of(self, run_id: str) -> CompiledPipeline | None:
+        """Load the pipeline of a run without a parent, or return None if it is not importable.
+
+        Raises:
+            InvalidConfig: The pipeline has changed, or the run's batch is paused.
+        """
         client = self._client
         if not (name := batch_of(run_id)):
             fingerprint = (await client.logs.admitted_plan(run_id)).fingerprint
@@ -85,7 +95,7 @@ class DecidedRuns:
                 raise InvalidConfig("Its pipeline has changed.")
             return compiled
         head, prompt = await BatchTable(client.logs, name).head(), await last_prompt(client, name)
-        if head.pause is not None:
+        if head.pause is not None and not await client.has_ended(run_id):
             raise InvalidConfig("Its batch is paused.")
         definition = await last_definition(client, name)
         compiled = await self._load(definition, prompt.pipeline if prompt else None)

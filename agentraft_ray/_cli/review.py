@@ -27,6 +27,7 @@ from agentraft_ray._cli.review_csv import (
     export_items,
     import_decisions,
     text_of,
+    value_of,
     wait_of,
 )
 from agentraft_ray._cli.serve import run_monitor
@@ -35,8 +36,10 @@ from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import add_project_to_path
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.disputes import Draft
 from agentraft_ray.batch import AsyncBatch, RowFilter
-from agentraft_ray.batch._outcomes import decided_rows
+from agentraft_ray.batch._outcomes import decided_rows, shipped_output
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
 from agentraft_ray.client._decisions import RunDecisions, send_held
@@ -50,7 +53,10 @@ _FILE = click.Path(dir_okay=False, path_type=Path)
 @click.command()
 @click.argument("item", required=False)
 @click.argument(
-    "choice", required=False, metavar="[DECISION]", type=click.Choice(get_args(DecisionKind))
+    "choice",
+    required=False,
+    metavar="[DECISION]",
+    type=click.Choice([*get_args(DecisionKind), "correct"]),
 )
 @click.argument("value", required=False)
 @click.option(
@@ -105,6 +111,7 @@ def review(
 
     ITEM is RUN:WAIT from the list, or the id of a run that waits for one decision. DECISION is
     accept, reject, answer or release. VALUE is the answer, the correct output or a candidate's id.
+    To change the result of a run that has succeeded, pass its id and correct.
 
     A decided run continues here, unless its pipeline is defined in a script or a notebook. Run such
     a program again to apply the decisions.
@@ -116,6 +123,7 @@ def review(
       agentraft review memo-17 reject --note "Name the quarter."
       agentraft review ITEM accept "We refund 20 EUR."
       agentraft review ITEM accept --field total=60.30
+      agentraft review RUN correct --field total=60.30 --note "Misread"
       agentraft review --batch november --all accept --cause approval:reply
       agentraft review --export items.csv
       agentraft review --import items.csv
@@ -140,6 +148,9 @@ def review(
                 printer.result({"rows": number}, f"{bulk.title()}ed {count(number, 'row')}.")
                 table = BatchTable(client.logs, batch)
                 decided += map(table.run_id, await decided_rows(client, table))
+            elif item and choice == "correct":
+                await _correct(client, item, value, fields, by, note)
+                printer.result({"corrected": item}, "Corrected. The log keeps the earlier result.")
             elif item and choice:
                 named = await _item_named(client, item, step, choice)
                 decided.append(named)
@@ -184,6 +195,17 @@ async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None
             printer.note(f"Still waiting ({wait.cause}): agentraft review {run_id}:{wait.id}")
 
 
+async def _correct(
+    client: Client, run_id: str, text: str | None, fields: tuple[str, ...], by: str, note: str
+) -> None:
+    from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415 - slow import
+
+    old = decode_output(await shipped_output(client, run_id))
+    new = Draft(old, ()).answered(_answers(fields)) if text is None else value_of(text, old)
+    with only_results_on_stdout():
+        await DecidedRuns(client).correct(run_id, new, by=by, note=note)
+
+
 def _check_usage(
     *,
     item: str | None,
@@ -215,7 +237,11 @@ def _check_usage(
             "Filters do not apply to ITEM, --web or --import.",
         ),
         (choice == "answer" and not value, "answer requires a VALUE."),
-        (fields and choice != "accept", "--field requires ITEM and accept."),
+        (fields and choice not in ("accept", "correct"), "--field requires accept or correct."),
+        (
+            choice == "correct" and (step or not note or (value is None) != bool(fields)),
+            "correct requires --note and either VALUE or --field, and takes no --step.",
+        ),
         (any("=" not in field for field in fields), "--field must be NAME=VALUE."),
         (
             choice in ("reject", "release") and value,

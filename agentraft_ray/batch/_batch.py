@@ -282,6 +282,7 @@ class AsyncBatch:
         version = PipelineVersion.of(runner.compiled)
 
         async def run(table: BatchTable) -> None:
+            await send_held(self._client.logs, f"{self.name}.", waits=False)
             await self._refresh(table, ["failed"])  # A decision reopens a failed run.
             async with self._driving(table, runner, version, frozenset(), lambda _: None) as head:
                 rows = await decided_rows(self._client, table)

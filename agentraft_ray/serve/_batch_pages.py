@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
-import json
 from collections import Counter
 from collections.abc import Callable, Collection
 from functools import partial
@@ -17,14 +16,18 @@ from typing import Any, Literal
 import msgspec
 from pydantic import BaseModel
 
-from agentraft_ray._protocol.records import OutputProposed, abbreviated
-from agentraft_ray._values.codec import decode_output, output_as_json
+from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.waits import find_wait
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.disputes import items_of, kind_of
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
-from agentraft_ray.client._outputs import payload_data
+from agentraft_ray.client._accepted import Offer
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
+from agentraft_ray.serve._form import text_of
 from agentraft_ray.taxonomy import CostView
 
 __all__ = [
@@ -64,6 +67,7 @@ class RowView(BaseModel):
     `inputs` and `output` map up to 20 fields to shortened text, or are null if unavailable. A value
     without fields, such as a string, appears under the key "". For a waiting row, `output` is the
     output that awaits approval, and `digest` is the id of that wait, or of a step start.
+    `disputed` names the fields of `output` on which the voters did not agree.
     """
 
     position: int
@@ -85,6 +89,7 @@ class RowView(BaseModel):
     inputs: dict[str, str] | None = None
     output: dict[str, str] | None = None
     digest: str | None = None
+    disputed: list[str] = []
 
 
 class RowPage(BaseModel):
@@ -265,19 +270,26 @@ class BatchPages(AsyncBatch):
             for wait in (await waits(entry.cause) or await waits(None))[:1]:
                 if wait.about == "running" and f"{wait.step} before it runs" not in entry.reason:
                     return  # The row does not show this wait.
-                row.digest, record = wait.id, await logs.record(wait.run_id, wait.position)
-                if isinstance(record, OutputProposed):
-                    data = await payload_data(logs, wait.run_id, record.output, wait.position)
-                    row.output = _preview(decode_output(data))
+                row.digest, state = wait.id, await logs.fold(wait.run_id)
+                if wait.about == "output" and (found := find_wait(state, wait.id)):
+                    _add_offer(row, await Offer.read(logs, state, found))
+
+
+def _add_offer(row: RowView, offer: Offer) -> None:
+    record, disputes = offer.draft
+    row.output = _preview(record)
+    names = {str(name) for dispute in disputes for name in dispute.path[:1]}
+    if offer.is_disagreement:
+        row.disputed = sorted(names if names and isinstance(record, dict) else row.output)
 
 
 def _preview(value: object) -> dict[str, str]:
     """Return the fields of a value as shortened text.
 
     >>> _preview({"total": 12.5, "lines": ["a"]}), _preview("Hello")
-    ({'total': '12.5', 'lines': '["a"]'}, {'': 'Hello'})
+    ({'total': '12.5', 'lines': 'a'}, {'': 'Hello'})
     """
-    plain = output_as_json(value)
+    plain = value if (named := fields_of(value)) is None else dict(named)
     fields = list(plain.items()) if isinstance(plain, dict) and plain else [("", plain)]
     shown = {
         _text(name, _MAX_NAME_CHARS): _text(field_value, _MAX_VALUE_CHARS)
@@ -291,7 +303,10 @@ def _preview(value: object) -> dict[str, str]:
 
 
 def _text(value: object, max_chars: int) -> str:
-    text = abbreviated(
-        value if isinstance(value, str) else json.dumps(value, ensure_ascii=False), max_chars
-    )
-    return text.encode(errors="backslashreplace").decode()
+    if (named := fields_of(value)) is not None:
+        text = ", ".join(f"{text_of(key)}: {_text(item, max_chars)}" for key, item in named.items())
+    elif kind_of(value) == "list":
+        text = "; ".join(_text(item, max_chars) for item in items_of(value)[:max_chars])
+    else:
+        text = text_of(value)
+    return abbreviated(text, max_chars)

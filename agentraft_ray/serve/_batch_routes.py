@@ -5,10 +5,13 @@ An action on a row follows the same rules as that action on the row's run.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+import pathlib
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from tempfile import TemporaryDirectory
 from typing import Annotated
 
 from fastapi import APIRouter, Depends, Path, Query
+from fastapi.responses import FileResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from agentraft_ray._protocol.waits import DecisionKind
@@ -147,6 +150,28 @@ async def get_batch(
 async def get_batch_causes(_: HeavySlot, batch: NamedBatch) -> CausePage:
     """Return the waiting, failed and cancelled rows grouped by cause, most frequent first."""
     return await batch.cause_page()
+
+
+def _private_file() -> Iterator[pathlib.Path]:
+    with TemporaryDirectory(prefix="agentraft-") as folder:
+        yield pathlib.Path(folder, "table.csv")
+
+
+@batch_router.get(
+    "/{name}/export",
+    response_class=FileResponse,
+    responses={200: {"content": {"text/csv": {}}}, **problems(404, 410)},
+)
+async def export_batch(
+    _: HeavySlot,
+    principal: Reader,
+    batch: NamedBatch,
+    path: Annotated[pathlib.Path, Depends(_private_file)],
+) -> FileResponse:
+    """Return the table of `agentraft batch export` as a CSV file."""
+    check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
+    await batch.export(path)
+    return FileResponse(path, media_type="text/csv", filename=f"{batch.name}.csv")
 
 
 @batch_router.get("/{name}/rows", response_model=RowPage, responses=problems(404))

@@ -127,7 +127,7 @@ class _Fields:
             )
             new = self._agreed(blank(example), (*path, len(items)), example, None)
             return FormField(name, label, "list", "", parts, new)
-        return FormField(name, label, _input_for(typical([value, example])), _text(value))
+        return FormField(name, label, _input_for(typical([value, example])), text_of(value))
 
 
 def _input_for(example: Any) -> FieldKind:
@@ -136,7 +136,8 @@ def _input_for(example: Any) -> FieldKind:
     return "fixed" if (kind := kind_of(example)) in ("record", "list") else kind
 
 
-def _text(value: Any) -> str:
+def text_of(value: Any) -> str:
+    """Return a plain value as the text of its input, and a file as its name."""
     if value is None:
         return ""
     if kind_of(value) == "fixed":

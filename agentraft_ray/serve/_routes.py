@@ -58,6 +58,7 @@ from agentraft_ray.serve._schemas import (
 from agentraft_ray.serve._services import BreakerView, Services
 
 __all__ = [
+    "Decider",
     "HeavySlot",
     "IdempotencyKey",
     "Operator",

@@ -63,7 +63,7 @@ class Continuer(Protocol):
     """A component that continues decided runs whose pipelines the server does not list."""
 
     def add(self, run_id: str) -> None: ...
-    async def can_continue(self, run_id: str) -> bool: ...
+    async def pipeline_of(self, run_id: str) -> CompiledPipeline | None: ...
     async def continue_all(self) -> None: ...
 
 
@@ -99,12 +99,15 @@ class Services:
     async def next_step(self, run_id: str) -> str:
         """Describe how to apply a run's decisions, or return "" if this server applies them."""
         root = [run_id, *await self.client.ancestors(run_id)][-1]
-        served = {one.plan.fingerprint for one in self.host.pipelines.values()}
-        if (await self.client.logs.first_record(root)).fingerprint in served or (
-            self.continuer is not None and await self.continuer.can_continue(root)
-        ):
-            return ""
-        return await self.client.next_step(run_id)
+        return "" if await self.pipeline_of(root) else await self.client.next_step(run_id)
+
+    async def pipeline_of(self, run_id: str) -> CompiledPipeline | None:
+        """Return the pipeline of a run without a parent, or None if this server cannot use it."""
+        served = {one.plan.fingerprint: one for one in self.host.pipelines.values()}
+        found = served.get((await self.client.logs.first_record(run_id)).fingerprint)
+        with suppress(AgentRaftError):
+            return found or (await self.continuer.pipeline_of(run_id) if self.continuer else None)
+        return None
 
     @asynccontextmanager
     async def applying_decisions(self) -> AsyncIterator[None]:

@@ -23,6 +23,7 @@ from agentraft_ray._settings import load_settings, settings_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.serve._audit_routes import audit_router
 from agentraft_ray.serve._batch_routes import batch_router
+from agentraft_ray.serve._correction_routes import correction_router
 from agentraft_ray.serve._documents import document_router
 from agentraft_ray.serve._guard import RequestGuard
 from agentraft_ray.serve._review_routes import review_router
@@ -97,6 +98,7 @@ def create_app(settings: ServeSettings, opening: Opening) -> FastAPI:
         run_router,
         review_router,
         document_router,
+        correction_router,
         batch_router,
         audit_router,
         stream_router,

@@ -12,11 +12,12 @@ import pytest
 pytest.importorskip("selenium")
 
 from selenium.webdriver import Keys
+from selenium.webdriver.support.wait import WebDriverWait
 
 from agentraft_ray import Step, StepContext, Task, Vote, wrap
 from agentraft_ray._cli.continuing import DecidedRuns
-from agentraft_ray.batch import AsyncBatch
-from tests.browser.conftest import Page, Threaded
+from agentraft_ray.cluster._pipeline_references import keep, load_pipeline
+from tests.browser.conftest import WAIT_S, Page, Threaded
 from tests.browser.receipts import read, true_receipt, write_receipts
 from tests.browser.test_inbox import SUBMIT, open_inbox, press, shown
 
@@ -33,6 +34,8 @@ def test_receipts_are_cleared_by_keyboard(
     write_receipts(tmp_path / "receipts", 20)
 
     async def run() -> None:
+        # `wrap` records the import path only in a store that other processes can read.
+        await keep(services.client.store, load_pipeline("tests.browser.receipts:read"))
         async with wrap(read, store=services.client.store) as coordinator:
             await coordinator.batch(
                 tmp_path / "receipts", name="october", goal="Read the receipt", max_concurrency=1
@@ -41,6 +44,7 @@ def test_receipts_are_cleared_by_keyboard(
     threaded.run(run())
     open_inbox(page, threaded)
     first = shown(page)
+    assert first["row"] == "receipt-01.jpg"
     page.wait_for_text("Date, Total")
     press(page, "a")
     page.wait_for_text("Choose or type a value")
@@ -67,8 +71,21 @@ def test_receipts_are_cleared_by_keyboard(
 
     page.js("location.hash = '#/batch/october'")
     page.wait_for_text("20 succeeded")
-    threaded.run(AsyncBatch(services.client, "october").export(tmp_path / "out.csv"))
-    rows = csv.DictReader((tmp_path / "out.csv").read_text("utf-8-sig").splitlines())
+    page.until("return document.querySelectorAll('.correct').length === 20")
+    page.screenshot("receipts-table")
+    page.click(".correct")
+    page.until(HAS_IMAGE)
+    page.driver.switch_to.active_element.send_keys("eCorner Shop")
+    page.driver.find_element("name", "note").send_keys("The shop was renamed")
+    page.screenshot("receipt-correction")
+    page.click("#save")
+    page.until("return document.querySelector('.rows')?.innerText.includes('Corner Shop')")
+    target = {"behavior": "allow", "downloadPath": str(tmp_path)}
+    page.driver.execute_cdp_cmd("Browser.setDownloadBehavior", target)
+    page.click("#download")
+    path = tmp_path / "october.csv"
+    WebDriverWait(page.driver, WAIT_S).until(lambda _: path.exists() and path.stat().st_size)
+    rows = csv.DictReader(path.read_text("utf-8-sig").splitlines())
     assert [(row["date"], row["total"]) for row in rows] == [
         (str(receipt.date), str(receipt.total)) for receipt in map(true_receipt, range(1, 21))
     ]

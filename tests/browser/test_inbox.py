@@ -33,7 +33,7 @@ def shown(page: Page, other_than: str = "") -> dict[str, str]:
         """const item = document.querySelector(arguments[0]);
         const text = (selector) => item.querySelector(selector).textContent;
         return item && item.dataset.wait !== arguments[1] &&
-          {id: item.dataset.wait, row: text('h2').slice(4), cause: text('.badge')}""",
+          {id: item.dataset.wait, row: text('h2').replace('Row ', ''), cause: text('.badge')}""",
         f"{READY} .item",
         other_than,
     )
@@ -206,7 +206,8 @@ def test_overruling_and_releasing_need_confirmation(
     page.wait_for_text("Start from the top")
     press(page, "p")
     page.wait_for_text("pickup asks")
-    page.click(".chip.is-question")
+    page.click(".chip.is-unknown_effect")
+    page.js("location.hash = location.hash.replace('unknown_effect', 'question')")
     page.wait_for_text("No items match these filters")
     press(page, "?")
     page.wait_for_text("undo the last decision")

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import csv
 import json
+import subprocess
+import sys
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.cli.conftest import CommandResult
@@ -36,7 +39,6 @@ def name(agentraft: Agentraft, project: Path) -> Iterator[str]:
 
 
 def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:
-    agentraft(*RUN, "--name", name, code=None)
     agentraft("batch", "export", name, "out.jsonl", "--bookkeeping", "--status", "succeeded")
     rows = map(json.loads, (project / "out.jsonl").read_text().splitlines())
     return [(json.loads(row["output"]), row["edited_by"]) for row in rows]
@@ -65,7 +67,7 @@ def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
     assert [f"row {number}:" in error for number in (2, 3, 4, 5)] == [False, True, True, True]
     assert "approval: 4" in agentraft("review", "--batch", name).err
     assert "| plain" in agentraft("review", rows[3]["id"]).out
-    assert "run the batch b" in agentraft("review", rows[3]["id"], "reject").err
+    assert "run the batch" not in agentraft("review", rows[3]["id"], "reject").err
     decisions = ("accept", "accept", "Accept", "accept")
     assert f"3 decided, 0 repeated, 1 stale\nstale: {rows[3]['id']}" in imported(*decisions).out
     assert results(agentraft, project, name) == [
@@ -87,3 +89,40 @@ def test_misspelled_batch_is_not_reported_as_reviewed(agentraft: Agentraft, name
 
 def test_note_without_a_decision_is_rejected(agentraft: Agentraft) -> None:
     assert "--note" in agentraft("review", "--import", "items.csv", "--note", "Hi", code=2).err
+
+
+@pytest.mark.parametrize("start", [["job.py"], ["-m", "job"], ["-c", "import job"]])
+def test_script_is_never_imported(agentraft: Agentraft, project: Path, start: list[str]) -> None:
+    name = f"b{uuid.uuid4().hex}"
+    (project / "job.py").write_text(
+        REPLIES.replace("])\n", f"], name={name!r})\n")
+        + f"from agentraft_ray import wrap\nwrap(pipeline).batch([{{'text': 'Hi'}}], name={name!r}, "
+        "goal='Reply').run()"
+    )
+    subprocess.run([sys.executable, *start], cwd=project, check=True)
+    assert "run the batch" in agentraft("review", "--batch", name, "--all", "accept").err
+    assert "job" not in sys.modules
+    assert "1 rows are decided" in agentraft("batch", "status", name).err
+
+
+def test_monitor_applies_its_last_decision_before_it_stops(
+    agentraft: Agentraft, project: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("AGENTRAFT_SERVE_UNDO_S", "1")
+    command = [sys.executable, "-m", "agentraft_ray", "review", "--web", "--no-open"]
+    wait = agentraft("review", "--batch", name, "--json").document["entries"][0]["wait"]
+    with subprocess.Popen(command, cwd=project, stdout=subprocess.PIPE, text=True) as monitor:
+        try:
+            url, token = monitor.stdout.readline().split()[1].split("/#token=")
+            done = httpx.post(
+                f"{url}/v1/review/{wait['run_id']}/{wait['id']}",
+                json={"kind": "accept", "value": "Better", "undoable": True},
+                headers={"Authorization": f"Bearer {token}"},
+                timeout=60,
+            )
+        finally:
+            monitor.terminate()
+    assert done.json()["next_step"] == ""
+    assert results(agentraft, project, name) == [("Better", "reply: local")]
+    agentraft("review", wait["run_id"], "correct", "Best", "--note", "Tone", "--by", "ann")
+    assert results(agentraft, project, name) == [("Best", "reply: ann")]

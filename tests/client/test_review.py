@@ -24,6 +24,8 @@ from agentraft_ray.checkpoint._log.commands import push, stored_command
 from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
+from agentraft_ray.client._decisions import send_held
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.taxonomy import VerificationResult
@@ -481,3 +483,41 @@ class Attached:
 def test_edit_never_creates_a_file_reference() -> None:
     assert "another file" in converted(Attached, Attached(None), json.dumps({"file": __file__}))
     assert isinstance(converted(File | None, None, json.dumps(__file__)), str)
+
+
+async def test_decision_can_be_undone_by_its_author_until_it_is_sent() -> None:
+    coordinator = shop(encryption_key=bytes(32))
+    await coordinator.run(Task("t", id="r"))
+    client, wait = coordinator.client, (await only_item(coordinator)).wait
+    await client.decide(Decision("r", wait.id, "reject", by="ann", note="secret", undo_s=3_600))
+    page = await client.reviews.page()
+    assert (page.entries, page.counts["approval"]) == ((), 0)
+    assert await send_held(client.logs, waits=False) == await client.store.inbox("r") == []
+    assert "secret" not in repr(client.store._tables)
+    with pytest.raises(WaitEnded, match="reject by ann"):
+        await client.accept("r", "refund")
+    with pytest.raises(WaitEnded):
+        await client.reviews.undo("r", wait.id, by="bob")
+    await client.reviews.undo("r", wait.id, by="ann")
+    assert (await only_item(coordinator)).wait == wait
+    await client.decide(Decision("r", wait.id, "accept", by="ann", undo_s=0.01))
+    assert (await coordinator.resume("r")).success
+    with pytest.raises(WaitEnded):
+        await client.reviews.undo("r", wait.id, by="ann")
+
+
+@pytest.mark.parametrize("on_undecided", ["ask", "fail"])
+@pytest.mark.parametrize("then", ["run", "retry", "continue", "erase"])
+async def test_held_decision_outlives_its_server(then: str, on_undecided: str) -> None:
+    coordinator = shop(on_undecided=on_undecided)
+    batch = coordinator.batch([{"text": "voucher"}], name="b", goal="Reply").aio
+    await batch.run()
+    client, wait = coordinator.client, (await only_item(coordinator)).wait
+    await client.decide(Decision(wait.run_id, wait.id, "accept", Refund(1, "Hi"), undo_s=1e-9))
+    assert (await batch.status()).decided == 1
+    if then == "erase":
+        await client.erase(batch="b")
+    else:
+        await {"run": batch.run, "retry": batch.retry, "continue": batch.continue_decided}[then]()
+        assert [row.output for row in await batch.rows()] == [Refund(1, "Hi")]
+    assert await HeldDecisions(client.logs).read() == {}

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
-from agentraft_ray import Pipeline, Step, Vote
+import pytest
+
+from agentraft_ray import File, Pipeline, Step, Vote, wrap
 from agentraft_ray.serve._auth import new_token
+from agentraft_ray.verifier import CallableVerifier
+from tests.browser.receipts import read, write_receipts
 from tests.serve.batches import reviewed, run_orders
 from tests.serve.served import HERE, Served, served
 
 votes = Pipeline(
     [Step("city", lambda ctx: ctx.voter, vote=Vote(voters=["Oslo", "Rome"]))], name="votes"
+)
+empty = Pipeline(
+    [Step("say", lambda _: "", vote=Vote(["a", "b"]), verifier=CallableVerifier(lambda _: False))]
 )
 PIPELINES = {"big": f"{HERE}:big", "votes": f"{__name__}:votes"}
 
@@ -86,3 +94,50 @@ async def test_batch_filter_reveals_nothing_about_other_pipelines() -> None:
         ]
     assert other == absent
     assert (len(own["entries"]), own["counts"]["disagreement"]) == (1, 2)
+
+
+def bearer(token: str) -> dict[str, str]:
+    return {"Authorization": f"Bearer {token}"}
+
+
+async def test_finding_and_correction_need_a_reason_and_a_scope() -> None:
+    (ann, first), (bob, second) = new_token("ann"), new_token("bob", ["read", "operate"])
+    pipelines = {"empty": f"{__name__}:empty"}
+    async with served(pipelines=pipelines, tokens=f"{first};{second}", token=ann) as server:
+        item = await waiting(server, await server.submit("empty", run_id="r"))
+        post, correct = server.client.post, "/v1/runs/r/correct"
+        for path, body in ((item, {"kind": "accept", "value": ""}), (correct, {"value": "Hi"})):
+            assert (await post(path, json=body | {"note": " "})).is_client_error
+            body["note"] = "Checked"
+            assert (await post(path, json=body, headers=bearer(bob))).status_code == 403
+            assert (await post(path, json=body)).is_success
+            await server.status("r", "succeeded")
+        stale = {"value": "Ho", "note": "Checked", "digest": "0"}
+        assert (await post(correct, json=stale)).status_code == 409
+        assert (await server.client.get("/v1/runs/r/result")).json()["form"]["value"][
+            "text"
+        ] == "Hi"
+
+
+@pytest.mark.slow
+async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) -> None:
+    (ann, first), (bob, second) = new_token("ann"), new_token("bob")
+    write_receipts(tmp_path / "old", 2)
+    async with served(drives=False, tokens=f"{first};{second} votes", token=ann) as server:
+        async with wrap(read, store=server.services.client.store) as coordinator:
+            await coordinator.batch(tmp_path / "old", name="b", goal="Read").aio.run()
+            moved = (tmp_path / "old").rename(tmp_path / "new")
+            await (batch := coordinator.batch(moved, name="b", goal="Read").aio).run()
+            run_id = (await batch.rows())[1].run_id
+        other, own = (
+            f"/v1/runs/{run_id}/documents/{File(path).digest}" for path in sorted(moved.iterdir())
+        )
+        get = server.client.get
+        assert (await get(own)).json()["image"].startswith("data:image/jpeg;base64,/9j/")
+        assert (await get(other)).status_code == 404
+        assert (await get(f"{own}?page=1")).is_client_error
+        for path in (own, "/v1/batches/b/export"):
+            assert (await get(path, headers=bearer(bob))).status_code == 403
+        assert (await get("/v1/batches/b/rows")).json()["rows"][0]["disputed"] == ["date", "total"]
+        (moved / "receipt-02.pdf").write_text("A secret")
+        assert "has changed" in (await get(own)).json()["detail"]

@@ -65,6 +65,15 @@ export async function get(path, signal) {
   return JSON.parse(text, /[:,[]-?\d{16}/.test(text) ? keepLargeInteger : undefined);
 }
 
+// A plain link would not carry the token.
+export async function download(path, name) {
+  const answer = await fetch(path, { headers: headers() });
+  if (!answer.ok) throw await refused(answer);
+  const href = URL.createObjectURL(await answer.blob());
+  Object.assign(document.createElement("a"), { href, download: name }).click();
+  URL.revokeObjectURL(href);
+}
+
 // JavaScript rounds integers above 2 ** 53, so a long id in a call's arguments would be displayed as another id.
 function keepLargeInteger(_, value, context) {
   return /^-?\d{16,}$/.test(context?.source ?? "") && !Number.isSafeInteger(value) ? JSON.rawJSON(context.source) : value;

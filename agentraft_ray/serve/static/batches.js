@@ -1,12 +1,14 @@
 // The list of batches, and the page of one batch. The server sorts and pages the rows, so the size of a batch does not matter here.
 
-import { get, pause, post, session } from "./api.js";
+import { download, get, pause, post, session } from "./api.js";
 import { keepReading, table } from "./boards.js";
 import { ago, ask, badge, count, duration, field, h, keepingFocus, money, number, replace, reviewLink, runLink, toast } from "./dom.js";
+import { labelOf } from "./record-form.js";
 
 const STATUSES = ["succeeded", "failed", "cancelled", "waiting", "running", "pending"];
 const PAGE_ROWS = 50;
 const MAX_SELECTED = 200; // the server's limit for one request
+const MAX_COLUMNS = 21; // as many as the server sends for one row
 const POLL_MS = 2000;
 const IDLE_FACTOR = 10; // Reload after ten times the duration of the last read.
 const NO_FILTER = { status: null, cause: null, outcome: null, blocked: null };
@@ -28,7 +30,7 @@ const OUTCOMES = {
 const SORTS = { position: "#", id: "id", status: "status", attempts: "attempts", cost: "cost", seconds: "time" };
 const ACTIONS = {
   retry: { label: "Retry", done: "Queued", statuses: ["failed", "cancelled", "waiting"], about: "Committed steps are kept, and no effect runs twice. An output or question that waits for a human is discarded." },
-  accept: { label: "Accept", done: "Accepted", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are approved. This page may show only the beginning of an output. Rejected outputs, disagreements and questions are skipped." },
+  accept: { label: "Accept", done: "Accepted", statuses: ["waiting"], about: "The outputs and step starts that these rows are waiting on are accepted. This page may show only the beginning of an output. Disagreements and questions are skipped. So are outputs with a finding, unless you select all rows of their cause and give a note." },
   cancel: { label: "Cancel", done: "Cancelled", statuses: ["pending", "running", "waiting"], about: "Effects that have happened are not undone. A cancelled row can be retried." },
 };
 
@@ -70,8 +72,8 @@ class BatchPage {
     this.tools = h("div", { class: "row selection" });
     this.rows = h("div", { class: "scroll", id: "rows" });
     this.pager = h("div", { class: "row end" });
-    replace(main, h("p", { class: "crumb" }, h("a", { href: "#/batches" }, "← Batches")), this.head, this.chart, this.causes,
-      h("section", { class: "card", "aria-label": "Rows" }, h("div", { class: "filters" }, this.chips, this.sorter, this.search), this.tools, this.rows, this.pager));
+    replace(main, h("p", { class: "crumb" }, h("a", { href: "#/batches" }, "← Batches")), this.head, this.causes,
+      h("section", { class: "card", "aria-label": "Rows" }, h("div", { class: "filters" }, this.chips, this.sorter, this.search), this.tools, this.rows, this.pager), this.chart);
     document.title = `${batch.name} · AgentRaft`;
     this.drawHead();
   }
@@ -84,7 +86,7 @@ class BatchPage {
       const startedAt = performance.now();
       const isDue = startedAt >= dueAt && !this.isActing;
       try {
-        this.batch = await get(`${this.path}?refresh=${isDue}`, this.signal);
+        this.batch = { ...await get(`${this.path}?refresh=${isDue}`, this.signal), ...(!isDue && { decided: this.batch.decided }) };
         this.drawHead();
         if (isDue && (!dueAt || this.batch.updated_at !== shownAt)) await this.readCauses();
         if (isDue && this.batch.updated_at !== shownAt && !this.selected.size && !this.reading) { // selected rows must not move
@@ -165,11 +167,13 @@ class BatchPage {
     ];
     const isIdle = batch.state === "paused" || batch.state === "interrupted";
     keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
-      batch.waiting > 0 && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
-      batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs")), meter(batch),
+      batch.waiting > batch.decided && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
+      batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
+      h("span", { class: "grow" }), h("button", { type: "button", id: "download", onclick: () => download(`${this.path}/export`, `${batch.name}.csv`).catch((error) => toast(error.message, "bad")) }, "Download CSV")), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
+      batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
       isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", h("br"),
-        "To continue, run its program again, or ", h("code", {}, `agentraft batch run PIPELINE [INPUT] --name ${batch.name}`), ".")));
+        "To continue, repeat the command or the program that started the batch.")));
     keepingFocus(this.chips, () => replace(this.chips, STATUSES.filter((status) => batch[status] || status === this.filter.status).map((status) => h("button", {
       type: "button", class: `chip is-${status}`, "data-key": status, "aria-pressed": String(status === this.filter.status),
       onclick: () => this.show({ status: status === this.filter.status && this.filter.cause === null ? null : status, cause: null }),
@@ -216,8 +220,12 @@ class BatchPage {
     const { rows, next } = this.page;
     const all = h("input", { type: "checkbox", id: "select-page", "aria-label": "Select the rows of this page", onchange: () => this.select(rows, all.checked) });
     all.checked = rows.every((row) => this.isSelected(row));
+    const names = (part) => [...new Set(rows.flatMap((row) => Object.keys(row[part] ?? {})))].slice(0, MAX_COLUMNS);
+    const repeatsId = (name) => rows.every((row) => !row.inputs || row.inputs[name] === row.id || !row.inputs[name]);
+    this.columns = { inputs: names("inputs").filter((name) => !repeatsId(name)), output: names("output"), hasNotes: rows.some((row) => notesOf(row).length) };
+    const titles = [...this.columns.inputs, ...this.columns.output.map((name) => name || "output"), ...(this.columns.hasNotes ? ["notes"] : [])];
     const header = h("tr", {}, session.may("operate") && h("th", { class: "pick" }, h("label", {}, all, h("span", {}, " Select this page"))), ["position", "id", "status"].map((sort) => this.sortHeader(sort)),
-      h("th", { scope: "col" }, "input"), h("th", { scope: "col" }, "output or reason"), ["attempts", "cost", "seconds"].map((sort) => this.sortHeader(sort)));
+      titles.map((name) => h("th", { scope: "col" }, labelOf(name))), ["attempts", "cost", "seconds"].map((sort) => this.sortHeader(sort)));
     keepingFocus(this.rows, () => replace(this.rows, rows.length
       ? h("table", { class: "rows" }, h("thead", {}, header), h("tbody", {}, rows.map((row) => this.row(row))))
       : h("p", { class: "empty" }, this.filter.status === "pending" ? "The pending rows have not been read from the input yet." : "No rows match.")));
@@ -234,14 +242,14 @@ class BatchPage {
     const way = this.order.sort === sort ? (this.order.descending ? "descending" : "ascending") : null;
     const next = { ascending: "descending", descending: "ascending" }[way] ?? (sort === "position" || sort === "id" ? "ascending" : "descending");
     return h("th", { scope: "col", class: sort, "aria-sort": way },
-      h("button", { type: "button", class: "plain", id: `sort-${sort}`, onclick: () => this.sortBy(sort, next) }, SORTS[sort], { ascending: " ↑", descending: " ↓" }[way]));
+      h("button", { type: "button", class: "plain", id: `sort-${sort}`, onclick: () => this.sortBy(sort, next) }, labelOf(SORTS[sort]), { ascending: " ↑", descending: " ↓" }[way]));
   }
 
   row(row) {
     const label = row.id ?? "no id";
     const box = h("input", { type: "checkbox", id: `select-${row.position}`, "aria-label": `Select ${label}`, onchange: () => this.select([row], box.checked) });
     box.checked = this.isSelected(row);
-    const result = [...Object.entries(row.output ?? {}), row.reason && [row.output ? "reason" : "", row.reason], ...row.effects.map((effect) => ["effect", effect])];
+    const valueCell = (kind, name, text) => h("td", { class: kind, "data-name": labelOf(name) }, text && h("bdi", {}, text));
     const isOpen = this.expanded.has(row.position);
     const toggle = () => { if (!this.expanded.delete(row.position)) this.expanded.add(row.position); this.drawRows(); };
     const cell = (name, ...content) => h("td", { class: name }, content);
@@ -251,8 +259,11 @@ class BatchPage {
       }, `${number(row.position)} ${isOpen ? "▾" : "▸"}`)),
       h("th", { scope: "row", class: "id" }, row.run_id ? h("a", { href: runLink(row.run_id), "data-key": row.run_id }, label) : label),
       cell("status", row.outcome === "unfinished" ? badge(row.status) : h("span", { class: `badge is-${OUTCOMES[row.outcome][0]}`, title: row.accepted }, spaced(row.outcome)),
+        row.status === "succeeded" && h("a", { class: "correct meta", href: `#/result/${row.run_id}` }, session.may("overrule") ? "Correct" : "View"),
         row.blocked_actions > 0 && h("span", { class: "dim" }, ` ${number(row.blocked_actions)} blocked`), row.input_changed && h("div", { class: "dim" }, "input changed"), row.outdated && h("div", { class: "dim" }, "outdated result")),
-      cell("given", fields(Object.entries(row.inputs ?? {}))), cell("result", fields(result.filter(Boolean))),
+      this.columns.inputs.map((name) => valueCell("given", name, row.inputs?.[name])),
+      this.columns.output.map((name) => valueCell("result", name, row.disputed.includes(name) ? h("span", { class: "badge is-waiting" }, "disputed") : row.output?.[name])),
+      this.columns.hasNotes && valueCell("result dim", "", notesOf(row).join("\n")),
       cell("attempts", number(row.attempts)), cell("cost", money(row.cost), isOpen && h("div", { class: "dim" }, count(row.cost.tokens, "token"))),
       cell("seconds", row.attempts ? duration(row.cost.seconds) : ""));
   }
@@ -348,8 +359,8 @@ function meter(batch) {
     }));
 }
 
-function fields(all) {
-  return all.map(([name, text]) => h("div", {}, name && h("bdi", { class: "dim" }, `${name}: `), h("bdi", {}, text)));
+function notesOf(row) {
+  return [!row.disputed.length && row.reason, ...row.effects.map((effect) => `effect: ${effect}`)].filter(Boolean);
 }
 
 function spaced(name) {

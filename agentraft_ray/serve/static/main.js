@@ -8,6 +8,7 @@ import { breakersPage } from "./boards.js";
 import { ask, field, h, replace, toast } from "./dom.js";
 import * as changes from "./changes.js";
 import { keepBadgeCurrent, REVIEW_KEYS, reviewPage } from "./review.js";
+import { resultPage } from "./result.js";
 import { runPage } from "./run.js";
 import { runsPage } from "./runs.js";
 
@@ -22,7 +23,7 @@ async function show() {
   const [route, query] = location.hash.split("?");
   const [, page = "", id = "", step = "", attempt] = route.split("/");
   for (const anchor of document.querySelectorAll("nav a")) {
-    const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches", audit: "batches" }[page] ?? page);
+    const isHere = anchor.dataset.page === ({ "": "runs", run: "runs", batch: "batches", audit: "batches", result: "batches" }[page] ?? page);
     if (isHere) anchor.setAttribute("aria-current", "page");
     else anchor.removeAttribute("aria-current");
   }
@@ -30,6 +31,7 @@ async function show() {
   if (page !== "review") keepBadgeCurrent(signal);
   try {
     if (page === "run") await runPage(main, signal, decodeURIComponent(id), decodeURIComponent(step), attempt);
+    else if (page === "result") await resultPage(main, signal, decodeURIComponent(id));
     else if (page === "batches") await batchesPage(main, signal);
     else if (page === "batch") await batchPage(main, signal, decodeURIComponent(id));
     else if (page === "audit") await auditPage(main, signal, decodeURIComponent(id));

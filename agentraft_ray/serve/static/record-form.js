@@ -14,7 +14,10 @@ export const FORM_KEYS = [["1 to 9", "choose a value for the marked field"], ["â
 export const labelOf = (name) => name.replaceAll("_", " ").replace(/^./, (first) => first.toUpperCase());
 
 const hasParts = ({ kind }) => kind === "record" || kind === "list";
-const plain = ({ kind, text, marks }) => h("bdi", { class: text ? "shown" : "dim" }, text ? highlighted(kind === "boolean" ? BOOLEANS[text] : text, marks ?? []) : "(none)");
+const isDay = (text) => new Date(text).toJSON()?.slice(0, 10) === text;
+// The name of the month makes a swapped day and month obvious.
+const spelled = (kind, text) => (kind === "date" && isDay(text) ? new Date(text).toLocaleDateString([], { dateStyle: "medium", timeZone: "UTC" }) : kind === "boolean" ? BOOLEANS[text] : text);
+const plain = ({ kind, text, marks }) => h("bdi", { class: text ? "shown" : "dim" }, text ? highlighted(marks?.length ? text : spelled(kind, text), marks ?? []) : "(none)");
 const renamed = (field, from, to) => field && { ...field, name: to + field.name.slice(from.length), parts: field.parts.map((part) => renamed(part, from, to)), blank: renamed(field.blank, from, to) };
 
 export class RecordForm {
