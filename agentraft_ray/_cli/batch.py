@@ -455,6 +455,8 @@ class _Job:
             self._prompt = with_client(
                 self._deployment, lambda client: last_prompt(client, self._name), follows=True
             )
+            if self._prompt:
+                self._printer.note("Using the stored prompt. After an edit, pass --prompt again.")
         if pipeline or self._prompt:
             work = resolve_pipeline(
                 pipeline, self._verifier, self._settings, last.settings if last else None

@@ -191,7 +191,10 @@ async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None
     for text in sorted({await client.next_step(run_id) for run_id in run_ids} - {""}):
         printer.note(text)
     for run_id in run_ids:
-        for wait in (await RunDecisions.read(client.logs, run_id)).undecided():
+        run = await RunDecisions.read(client.logs, run_id)
+        if (end := run.state.finished) and (len(run_ids) == 1 or end.error):
+            printer.note(f"Run {run_id}: {end.outcome}")
+        for wait in run.undecided():
             printer.note(f"Still waiting ({wait.cause}): agentraft review {run_id}:{wait.id}")
 
 

@@ -95,6 +95,7 @@ from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._decisions import send_held
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
@@ -279,9 +280,9 @@ class AsyncBatch:
     async def continue_decided(self) -> None:
         """Continue only the rows that have a decision. Unlike `run`, this does not end a pause."""
         runner = self._require_runner()
-        version = PipelineVersion.of(runner.compiled)
 
         async def run(table: BatchTable) -> None:
+            version = self._checked_version(await table.head(), frozenset())
             await send_held(self._client.logs, f"{self.name}.", waits=False)
             await self._refresh(table, ["failed"])  # A decision reopens a failed run.
             async with self._driving(table, runner, version, frozenset(), lambda _: None) as head:
@@ -735,7 +736,10 @@ class AsyncBatch:
             head = await table.head()  # The driver may have finished since the first read.
         status = _status_of(self.name, head, is_driven=is_driven)
         if refreshes and (status.waiting or status.failed or status.state == "interrupted"):
-            status = replace_field(status, decided=len(await decided_rows(self._client, table)))
+            held = [one.run_id for one in (await HeldDecisions(self._client.logs).read()).values()]
+            status = replace_field(
+                status, decided=len(await decided_rows(self._client, table, held))
+            )
         if status.state == "interrupted" and not head.is_read:
             return replace_field(status, reason=_UNREAD.format(head.size))
         return status

@@ -27,7 +27,6 @@ from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client import Client
-from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.errors import AgentRaftError, LogCorrupted, RunExpired, RunNotFound, StoreError
 from agentraft_ray.result import RunResult, complete, status_result_of
 from agentraft_ray.taxonomy import Cost
@@ -279,18 +278,19 @@ async def refresh(client: Client, table: BatchTable, entries: Sequence[Entry]) -
     )
 
 
-async def decided_rows(client: Client, table: BatchTable) -> list[Entry]:
-    """Return the rows with a stored decision that their run has not applied."""
-    held = [f"{one.run_id}." for one in (await HeldDecisions(client.logs).read()).values()]
+async def decided_rows(client: Client, table: BatchTable, held: Sequence[str] = ()) -> list[Entry]:
+    """Return the rows with a decision in their inbox, or with one of the runs in `held`."""
     kinds, found = {*DECISION_OF, "wake"}, list[Entry]()  # A decided child wakes its parent.
-    async for entries in table.scan(["waiting", "running", "failed"]):
+    async for entries in table.scan(
+        ["waiting", "running", "failed"] if held else ["waiting", "running"]
+    ):
         rows = {table.run_id(entry): entry for entry in entries if entry.has_run}
         inboxes = await client.store.inboxes([key for key in rows if rows[key].status != "failed"])
         for run_id, entry in rows.items():
             events = (
                 command_event(run_id, one, client.logs.cipher) for one in inboxes.get(run_id, ())
             )
-            is_held = any(other.startswith(f"{run_id}.") for other in held)
+            is_held = any(f"{other}.".startswith(f"{run_id}.") for other in held)
             if is_held or any(event.kind in kinds for event in events):
                 found.append(entry)
     return found

@@ -186,7 +186,7 @@ def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
     wait_id = agentraft("show", "asks", "--json").document["waits"][0]["id"]
     assert "has ended" in agentraft("review", f"asks:{'0' * 32}", "accept", code=1).err
     denied = agentraft("review", "asks", "reject", "--note", "too long", "--by", "ann")
-    assert "agentraft resume asks" in denied.err
+    assert "Still waiting (approval)" in denied.err
     assert "decision  recorded; to resume: agentraft resume asks" in agentraft("show", "asks").out
     agentraft("resume", "asks", "--quiet", code=3)
     assert "decided" not in agentraft("show", "asks").out
@@ -218,7 +218,7 @@ def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     )
     assert "must be one of answer" in agentraft("review", "question", "accept", code=1).err
     assert "one of 'yes', 'no'" in agentraft("review", "question", "answer", "maybe", code=1).err
-    assert "agentraft resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
+    assert "Run question: succeeded" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
         "the suggested command must work exactly as printed"
     )
     assert agentraft("resume", "question").out == "paid: yes\n"

@@ -51,7 +51,7 @@ def test_retry_with_a_corrected_prompt(
 ) -> None:
     (project / "prompt.txt").write_text("Repeat {nett}")
     agentraft("batch", "run", *PROMPT, "in.csv", "--name", "totals", code=1)
-    assert "--prompt" in agentraft("batch", "retry", "totals", code=2).err
+    assert "--prompt" in agentraft("batch", "retry", "totals", code=1).err
     (project / "prompt.txt").write_text("Repeat {net}")
     agentraft("batch", "retry", "totals", *PROMPT, code=0)
     assert len(model.requests) == 2
@@ -76,3 +76,22 @@ def test_models_vote_on_a_folder(agentraft: Agentraft, project: Path, model: Mod
     agentraft("batch", "run", *PROMPT, "--model", "openai:big", "scans/", "-o", "out.csv", code=0)
     assert sorted(request.model for request in model.requests) == ["big", "small"]
     assert "a.pdf" in (project / "out.csv").read_text()
+
+
+def test_review_continues_a_prompt(agentraft: Agentraft, project: Path, model: ModelServer) -> None:
+    model.script = lambda request: Reply(verdict={"total": len(request.model)})
+    (project / "prompt.txt").write_text("Read {file}")
+    (project / "scans").mkdir()
+    (project / "scans/a.pdf").write_bytes(form("12"))
+    ran = agentraft(
+        "batch", "run", *PROMPT, "--model", "openai:big", "scans/", "--name", "due", code=3
+    )
+    assert "PIPELINE" not in ran.err
+    item = agentraft("review", "--batch", "due").out.split()[0]
+    shown = agentraft("review", item).out
+    assert 'a.pdf", application/pdf' in shown
+    assert "total: 5 (openai:small) or 3 (openai:big)" in shown
+    agentraft("review", item, "accept", "--field", "total=12")
+    agentraft("batch", "export", "due", "out.parquet")
+    assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [12]
+    assert len(model.requests) == 2

@@ -95,8 +95,8 @@ def test_note_without_a_decision_is_rejected(agentraft: Agentraft) -> None:
 def test_script_is_never_imported(agentraft: Agentraft, project: Path, start: list[str]) -> None:
     name = f"b{uuid.uuid4().hex}"
     (project / "job.py").write_text(
-        REPLIES.replace("])\n", f"], name={name!r})\n")
-        + f"from agentraft_ray import wrap\nwrap(pipeline).batch([{{'text': 'Hi'}}], name={name!r}, "
+        REPLIES.replace("])\n", f"], name={name!r})\n") + f"from agentraft_ray import wrap\n"
+        f"wrap(pipeline).batch([{{'text': 'Hi'}}], name={name!r}, "
         "goal='Reply').run()"
     )
     subprocess.run([sys.executable, *start], cwd=project, check=True)
