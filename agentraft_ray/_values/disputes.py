@@ -110,7 +110,10 @@ class Draft(NamedTuple):
             InvalidConfig: A dispute has no answer, a field is unknown, or a text is invalid.
         """
         disputes = {dispute.field: dispute for dispute in self.disputes}
-        if missing := [name for name in disputes if name not in answers]:
+        removed = tuple(name + end for name in answers if answers[name] is None for end in ".[")
+        if missing := [
+            name for name in disputes if not (name in answers or name.startswith(removed))
+        ]:
             raise InvalidConfig(f"Every disputed field needs a value. Missing: {missing!r:.300}.")
         unused = dict(answers)
         record = _Answers(unused, disputes).applied(self.record, (), None)

@@ -186,8 +186,9 @@ def test_output_is_shown_in_full_and_escaped_for_approval(
     page.click(".wait .review")
     page.wait_for_text("\n[U+202E]19")
     page.wait_for_text("Pay [U+202E]19")
-    texts = "return [...document.querySelectorAll('.fields textarea')].map((one) => one.value)"
-    assert "".join(page.js(texts)).count("a line") == 8_000
+    page.click(f"{READY} .item")
+    page.driver.find_element("css selector", ".items option:last-child").click()
+    page.until("return document.querySelector(`[data-field$='[7999]']`)?.value === 'a line'")
     page.click(f"{READY} .accept")
     page.until("return document.querySelector('.badge.is-succeeded')")
 

@@ -39,9 +39,8 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
     def encoded(name: str) -> str:
         return base64.b64encode((tmp_path / "receipts" / name).read_bytes()).decode()
 
-    async def table_after(block: Block, name: str) -> list[dict[str, str]]:
-        code = block.code.replace("python answer", "echo 90.95 | python answer")
-        commands = [replace(block, skip_reason="", code=code)]
+    async def table_after(block: Block, name: str, first: str = "") -> list[dict[str, str]]:
+        commands = [replace(block, skip_reason="", code=first + block.code)]
         await asyncio.to_thread(follow_tutorial, commands, tmp_path, environment)
         return list(csv.DictReader((tmp_path / name).read_text().splitlines()))
 
@@ -58,7 +57,8 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         assert waiting["file"].endswith(misread)
         assert "1 disputed field: total" in waiting["reason"]
 
-        rows = await table_after(answer, "receipts.csv")
+        decide = "agentraft review $(agentraft review | cut -d' ' -f1) accept --field total=90.95\n"
+        rows = await table_after(answer, "receipts.csv", decide)
         assert [row["total"] for row in rows] == ["60.5"] * 2 + ["90.95"] + ["60.5"] * 9
         assert len(server.requests) == 24
 

@@ -348,3 +348,9 @@ async def test_accepted_value_keeps_its_class() -> None:
             await coordinator.accept("run", "read", unclear)
     await coordinator.accept("run", "read", Deny("Fine"))
     assert (await coordinator.resume("run")).output == Deny("Fine")
+
+
+async def test_removed_row_needs_no_answers() -> None:
+    coordinator = voting(lines(1, 2), [*lines(1), {**lines(2)[0], "price": 0}])
+    assert list(await disputed(coordinator)) == ["[1].price"]
+    assert await resolved(coordinator, {"[1]": None}) == lines(1)
