@@ -92,7 +92,7 @@ class Replayer:
                 "cancel the row, and draw a new sample if it has run again."
             )
         logs = [*await self._generations(entry, row.run_id), log]
-        is_same_code = entry.code == self._compiled.code or not self.digests["code"]
+        is_same_code = not self.digests["code"] or self._has_same_code(entry, logs)
         is_unchanged = is_same_code and logs[0].first_version == self._compiled.version
         if log.earlier is None or (has_answers and not is_unchanged):
             row.results = []
@@ -115,10 +115,20 @@ class Replayer:
             row.draws = [_verified(row, [*replies, *log.replies])]
         else:
             raise InvalidConfig(
-                f"Row {entry.id!r} must have run with this version and code of the pipeline, "
+                f"Row {entry.id!r} must have run with this version of the pipeline, and only once "
+                "if the step has code but no version=, "
                 f"because step {self.step.name!r} has no voters to call. Run a new batch."
             )
         row.digests = self.digests
+
+    def _has_same_code(self, entry: Entry, logs: Sequence[StepLog]) -> bool:
+        """Return True if all replies to a row's input are known to come from the present code."""
+        source = self._compiled.versions[self.step.name].source
+        earlier = [log for log in logs[:-1] if _inputs(log) == _inputs(logs[-1]) and log.replies]
+        # A row stores the digest of its latest code, and only samples store earlier digests.
+        return entry.code == self._compiled.code and all(
+            source and log.replies[0].source == source for log in earlier
+        )
 
     def _is_current(self, reply: StoredReply) -> bool:
         """Return True if the step would give a reply in the same way now."""
@@ -150,8 +160,8 @@ class Replayer:
             if not any(draw.output for draw in draws):
                 raise InvalidConfig(
                     f"The voter {seat.voter!r} failed on every sampled row: "
-                    f"{draws[0].failure or 'it gave no output'}. Fix the cause, and draw a new sample "
-                    "with --redraw (again=True). If it failed in the batch too, run a new batch."
+                    f"{draws[0].failure or 'it gave no output'}. Fix the cause, and draw a new "
+                    "sample with --redraw (again=True). If the batch has the error, run a new one."
                 )
             known = [draw.usd for draw in draws if draw.key and draw.usd is not None]
             prices += [statistics.fmean(known)] if known else []

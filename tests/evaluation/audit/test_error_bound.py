@@ -16,6 +16,7 @@ import pytest
 from agentraft_ray import (
     ErrorType,
     Pipeline,
+    Price,
     RulesVerifier,
     Step,
     StepContext,
@@ -23,6 +24,7 @@ from agentraft_ray import (
     VerificationResult,
     Vote,
     keys,
+    llm,
     wrap,
 )
 from agentraft_ray._util.intervals import Proportion
@@ -34,6 +36,7 @@ from agentraft_ray.evaluation._audit.recorder import VoteRecorder
 from agentraft_ray.evaluation._audit.step_log import read_step
 from agentraft_ray.pipeline import ErrorBound
 from agentraft_ray.taxonomy import Cost
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, Verifier
 
 RULES = RulesVerifier()
@@ -308,7 +311,7 @@ async def test_training_on_selected_rows_excludes_the_whole_batch() -> None:
 
 @pytest.mark.parametrize("vote", [None, Vote(["a"])])
 async def test_corrections_neither_certify_nor_become_cases(vote: Vote | None) -> None:
-    step = Step("count", count, vote=vote, needs_approval=True)
+    step = Step("count", count, vote=vote, needs_approval=True, version="1")
     async with audited([1], step) as (coordinator, audit):
         batch = coordinator.batch(name="rows").aio
         await coordinator.accept((await batch.rows())[0].run_id, "count", "1")
@@ -369,6 +372,27 @@ async def test_corrected_result_is_still_the_models_error() -> None:
         await audit.draw(coordinator)
         assert (await audit.estimate()).rate.value == 0
         assert (await audit.calibrate(0.5)).policies[0].wrong == Proportion(1, 1)
+
+
+async def test_repeated_row_of_unknown_code_does_not_certify() -> None:
+    async with audited([1], Step("count", count), answer_column=None) as (coordinator, audit):
+        await coordinator.batch(name="rows").aio.fork("count")
+        with pytest.raises(InvalidConfig, match="only once"):
+            await audit.draw(coordinator)
+
+
+@pytest.mark.slow
+async def test_prompt_is_sent_only_to_voters_without_a_sample() -> None:
+    async with ModelServer(lambda _: Reply(text="1")) as server:
+        ask = llm("Count {n}", base_url=server.base_url("openai"), api_key="key")
+        vote = Vote([["openai:a", "openai:b"], ["openai:c"]])
+        prices = {f"openai:{name}": Price(usd, usd) for name, usd in (("a", 1), ("b", 1), ("c", 8))}
+        async with coordinator_for(Step("count", ask, vote=vote), prices=prices) as coordinator:
+            await coordinator.batch([{"n": 1, "is": 1}], name="rows", answer_column="is").aio.run()
+            await (audit := Audit(coordinator, "rows")).draw(coordinator)
+            found = await audit.outcomes()
+    assert sorted(request.model for request in server.requests) == ["a", "b", "c"]
+    assert found.outcomes[found.names["as declared"]] == [(True, False, pytest.approx(0.25))]
 
 
 async def test_flat_list_is_staged_by_price() -> None:
