@@ -334,6 +334,8 @@ def _print_item(item: ReviewItem) -> None:
     effects = "\n".join(describe_action(effect, wait.run_id) for effect in item.effects)
     _section(f"effects so far: {item.effects_total:,}", effects)
     _section("original output", item.original)
+    for made in item.decided:
+        _section(f"value {made.id}, {made.kind}ed by {made.by} {made.note}", made.shown)
     title = "output" if wait.edited_by is None else f"output, edited by {wait.edited_by}"
     _section(title, None if wait.cause == "disagreement" else item.output)
     if item.disputes:

@@ -66,9 +66,9 @@ def decision_of(item: ReviewItem, kind: str, text: str | None, by: str, note: st
     )
     if text is None:
         return decision
-    if item.candidates and re.fullmatch("#[0-9a-f]{12}", text.strip()):
+    if (item.candidates or item.decided) and re.fullmatch("#[0-9a-f]{12}", text.strip()):
         return replace(decision, candidate=text.strip()[1:])
-    if text in (one.id for one in item.candidates):
+    if text in [one.id for one in item.candidates] + [one.id for one in item.decided]:
         return replace(decision, candidate=text)
     is_json = kind == "accept" and item.output is not None
     return replace(decision, value=value_of(text, item.merged) if is_json else text)
@@ -142,7 +142,10 @@ def _cells(item: ReviewItem) -> dict[str, str]:
         "effects": "\n".join(describe_action(effect, wait.run_id) for effect in item.effects),
         "question": clean(" | ".join([wait.question, *wait.options])),
         "finding": clean(item.finding),
-        "candidates": "\n".join(f"#{one.id}: {one.shown.text}" for one in candidates),
+        "candidates": "\n".join(
+            [f"#{one.id}: {one.shown.text}" for one in candidates]
+            + [f"#{one.id} ({one.kind}ed by {one.by}): {one.shown.text}" for one in item.decided]
+        ),
         "disputes": clean(disputes_text(item)),
         "output": clean(text_of(item.merged)) if item.disputes else shown,
         "value": draft,

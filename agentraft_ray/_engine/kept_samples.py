@@ -15,7 +15,7 @@ __all__ = ["copied_samples"]
 def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> list[Record]:
     """Return the records to append to `fork` for the samples of the votes that it runs again.
 
-    Each sample follows copies of its calls, which its verifier reads. The copies have no cost.
+    Each sample follows copies of its calls, which its verifier reads. The fork does not pay for them.
     """
     plan, copies = fork.plan, list[Record]()
     if not any(step.votes for step in plan.spec.block):
@@ -55,5 +55,4 @@ def _copied_call(record: Record, step: int) -> CallRecorded:
         path=b"",
         is_delivered=False,
         check=record.check and replace(record.check, is_copy=True),
-        details=record.details and replace(record.details, cost=FREE),
     )

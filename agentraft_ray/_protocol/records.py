@@ -93,6 +93,11 @@ class Payload(_Value, frozen=True):
     size: int
     data: bytes | None
 
+    @property
+    def id(self) -> str:
+        """The short name under which a reviewer selects the value."""
+        return self.digest.hex()[:12]
+
 
 class Remarks(_Value, frozen=True):
     """A verifier's human-readable explanation of its verdict."""

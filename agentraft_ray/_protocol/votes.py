@@ -86,7 +86,7 @@ class Candidate:
 
     @property
     def id(self) -> str:
-        return self.output.digest.hex()[:12]
+        return self.output.id
 
 
 @dataclass(slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.waits import OpenWait
+from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
 from agentraft_ray._values.codec import Kept, decode_output, decode_raw, encode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import Draft
@@ -33,12 +33,14 @@ class Offer:
         output: The waiting output. In a disagreement, it is one of the candidates.
         candidates: The distinct answers of a vote, by id.
         merged: The `Draft` of a disagreement about fields, or b"".
+        decided: The values of the earlier decisions, by id.
     """
 
     output: bytes
     candidates: dict[str, bytes]
     merged: bytes
     is_disagreement: bool
+    decided: dict[str, bytes] = field(default_factory=dict)
 
     @classmethod
     async def read(cls, logs: RunLogs, state: RunState, wait: OpenWait) -> Offer:
@@ -52,11 +54,13 @@ class Offer:
         is_disagreement, poll = wait.cause == "disagreement", state.polls.get(wait.step)
         count = state.disputed(wait.step) if is_disagreement else None
         candidates = poll.candidates() if poll else []
+        decided = [decision.output for decision in earlier_decisions(state, wait)]
         return cls(
             await data(state.proposed[wait.step].output),
             {one.id: await data(one.output) for one in candidates},
             await data(count.output if count else None),
             is_disagreement,
+            {output.id: await data(output) for output in decided if output.size},
         )
 
     @property
@@ -65,7 +69,14 @@ class Offer:
         return Draft.decode(self.merged) if self.merged else Draft(decode_output(self.output), ())
 
     def narrowed(self, candidate: str) -> Offer:
-        """Return the offer of one candidate, or raise InvalidConfig."""
+        """Return the offer of one candidate or decided value, or raise InvalidConfig."""
+        if candidate not in self.candidates and (earlier := self.decided.get(candidate)):
+            if len({_class_of(earlier), _class_of(self.output)} - {None}) > 1:
+                raise InvalidConfig(
+                    "The earlier value has another class. Edit or reject the output."
+                )
+            draft = Draft(decode_output(earlier), ()).encode()
+            return Offer(self.output, self.candidates, draft, self.is_disagreement)
         if (data := self.candidates.get(candidate)) is None:
             raise InvalidConfig(
                 f"the candidate must be one of {list(self.candidates)}, got {candidate!r:.100}."
@@ -96,6 +107,11 @@ class Offer:
                 f"the value must be at most {limit:,} characters, got {len(text):,}."
             )
         return replace(command, kind="edit", value=text, data=self.output)
+
+
+def _class_of(data: bytes) -> object:
+    raw = decode_raw(data)
+    return raw.content[0] if isinstance(raw, Kept) and raw.kind == "instance" else None
 
 
 def _as_json(data: bytes) -> str:

@@ -74,16 +74,20 @@ class EarlierDecision:
     """A decision on an earlier output, beside which a new output waits.
 
     Attributes:
+        id: The id of the value. See `Decision.candidate`.
         kind: "accept" or "reject".
         value: The decided value as plain data. Pass it to `accept` to keep it.
+        shown: The value as text.
         by: The reviewer's name.
         note: The reviewer's note.
         at: When the decision was made, in seconds since the epoch.
         run_id: The run in which it was made.
     """
 
+    id: str
     kind: str
     value: Any
+    shown: ShownValue
     by: str
     note: str
     at: float
@@ -200,7 +204,7 @@ async def review_item(
         else []
     )
     earlier = [item for item in reversed(earlier_decisions(state, wait)) if item.kind != "lost"]
-    decided = [(item, await read(item.output)) for item in earlier]
+    decided = [(item, offer.decided[item.output.id]) for item in earlier if offer]
 
     def formatted() -> ReviewItem:
         compared = _compared([data for _, data, _ in votes], max_chars)
@@ -226,6 +230,8 @@ async def review_item(
             disputes=draft.disputes,
             decided=tuple(
                 EarlierDecision(
+                    id=item.output.id,
+                    shown=_shown(data, max_chars),
                     kind=item.kind,
                     value=decode_output(data),
                     by=item.by,

@@ -21,7 +21,7 @@ from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES
 from agentraft_ray.client._views import wait_view
 from agentraft_ray.serve._auth import Principal, check_pipeline_access
-from agentraft_ray.serve._form import Form, FormChoice, field_of, form_of
+from agentraft_ray.serve._form import Form, FormChoice, FormField, field_of, form_of
 from agentraft_ray.serve._routes import (
     HeavySlot,
     IdempotencyKey,
@@ -93,6 +93,7 @@ class FormItem(ReviewItem):
     """An item with its form, which is never truncated."""
 
     form: Form
+    decided_fields: tuple[FormField, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +213,8 @@ async def _with_form(logs: RunLogs, item: ReviewItem) -> FormItem:
         offer = await Offer.read(logs, run.state, run.wait(item.wait.id))
         form = await form_of(logs, run_id, Draft(item.merged, ()), offer.output)
         form = await runtime_threads.run(_with_candidates, form, item, offer)
-    return FormItem(**vars(_as_json(item)), form=form)
+    decided = tuple(field_of(Draft(one.value, ())) for one in item.decided)
+    return FormItem(**vars(_as_json(item)), form=form, decided_fields=decided)
 
 
 def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
@@ -237,5 +239,9 @@ def _as_json(item: ReviewItem) -> ReviewItem:
         for one in item.disputes
     ]
     return replace(
-        item, candidates=tuple(candidates), merged=json_value(item.merged), disputes=tuple(disputes)
+        item,
+        candidates=tuple(candidates),
+        merged=json_value(item.merged),
+        disputes=tuple(disputes),
+        decided=tuple(replace(one, value=json_value(one.value)) for one in item.decided),
     )

@@ -54,7 +54,7 @@ export class ItemCard {
     this.element = h("article", { class: "card item", tabindex: -1, "data-wait": wait.id, "aria-label": titleOf(item) },
       h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait.cause), h("span", { class: "grow" }),
         item.batch && h("a", { class: "meta", href: `#/batch/${item.batch}` }, `Batch ${item.batch}`), h("a", { class: "meta", href: runLink(wait.run_id) }, "History")),
-      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.record.element,
+      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.earlier(), this.record.element,
       item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), this.effects(), answer,
       h("footer", {}, this.alert, session.may("operate") ? this.note : h("p", { class: "dim" }, "This token is read-only. Decisions need the scope ", h("code", {}, "operate"), "."), this.buttons));
     this.drawControls();
@@ -73,6 +73,19 @@ export class ItemCard {
     ];
   }
 
+  // The decisions on earlier outputs of the step. The finding says why the latest one does not apply.
+  earlier() {
+    const { decided, decided_fields: fields, finding } = this.item;
+    if (!decided.length) return this.wait.cause === "approval" && !this.wait.invalid_edit && finding && h("p", { class: "finding" }, finding);
+    return h("div", { class: "finding earlier" }, h("strong", {}, finding), decided.map((one, at) => h("details", { open: !at || one === this.accepted },
+      h("summary", {}, `${one.kind === "accept" ? "Accepted" : "Rejected"} by ${one.by || "a reviewer"}${one.note && `: ${one.note}`}`), this.record.draw(fields[at], true))));
+  }
+
+  // The latest accepted value that nobody has rejected since.
+  get accepted() {
+    return this.item.decided.find((one, at, all) => one.kind === "accept" && all.findIndex(({ id }) => id === one.id) === at);
+  }
+
   effects() {
     const { effects, effects_total: total } = this.item;
     return total > 0 && part(total > effects.length ? `Effects so far (the latest ${effects.length} of ${number(total)})` : `Effects so far (${total})`,
@@ -88,6 +101,7 @@ export class ItemCard {
       this.allows("answer") && !this.allows("accept") && wait.options.map((value, index) => keyButton(digit(index), value, () => this.decide("answer", { value }), { class: "answer" })),
       this.allows("answer") && this.form && [keyButton("e", "Type", () => this.fields[0]?.focus()), keyButton("Ctrl+Enter", "Answer", () => this.decide("answer", { value: this.form.answer() }), { class: "main answer" })],
       this.allows("release") && keyButton("r", "Release…", () => this.release()),
+      this.allows("accept") && this.accepted && keyButton("k", "Keep the accepted value", () => this.decide("accept", { candidate: this.accepted.id })),
       this.allows("accept") && keyButton("a", "Accept", () => this.accept(), { class: "main accept" }));
   }
 
