@@ -15,7 +15,7 @@ __all__ = ["copied_samples"]
 def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> list[Record]:
     """Return the records to append to `fork` for the samples of the votes that it runs again.
 
-    Each sample follows copies of its calls, which its verifier reads. The fork does not pay for them.
+    Each sample follows copies of its calls, which its verifier reads. They are not charged again.
     """
     plan, copies = fork.plan, list[Record]()
     if not any(step.votes for step in plan.spec.block):

@@ -12,11 +12,20 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._protocol.records import CallRecorded, SampleRecorded
 from agentraft_ray._util.identity import digest
 from agentraft_ray.trace import CallStatus
 
-__all__ = ["EMPTY_TRACE", "Trace", "TraceEntry", "entries_from", "entry_of", "select", "status_of"]
+__all__ = [
+    "EMPTY_TRACE",
+    "Trace",
+    "TraceEntry",
+    "entries_from",
+    "entry_of",
+    "reused_entries",
+    "select",
+    "status_of",
+]
 
 
 class _HasPosition(Protocol):
@@ -99,6 +108,14 @@ def entry_of(record: CallRecorded, position: int) -> TraceEntry | None:
         details.sample,
         record.is_generated,
     )
+
+
+def reused_entries(record: SampleRecorded) -> list[TraceEntry]:
+    """Return the trace entries of a sample that an earlier vote has drawn."""
+    return [
+        TraceEntry(position, b"", content, record.sample, is_generated)
+        for position, content, is_generated in record.reused_calls or ()
+    ]
 
 
 def entries_from(entries: Reversible[_Positioned], start: int) -> list[_Positioned]:

@@ -20,7 +20,7 @@ from agentraft_ray._protocol.records import (
     SampleRecorded,
     StageTally,
 )
-from agentraft_ray._protocol.trace import TraceEntry
+from agentraft_ray._protocol.trace import TraceEntry, reused_entries
 
 __all__ = ["Candidate", "Poll", "Standing", "needs_field_count", "standing"]
 
@@ -112,10 +112,7 @@ class Poll:
 
     def add(self, record: SampleRecorded, stage: int, calls: list[TraceEntry]) -> None:
         if record.reused_calls is not None:
-            calls = self.reused[record.attempt, record.sample] = [
-                TraceEntry(position, b"", digest, record.sample, is_generated)
-                for position, digest, is_generated in record.reused_calls
-            ]
+            calls = self.reused[record.attempt, record.sample] = reused_entries(record)
         self.samples.append(record)
         self.origins.append((stage, calls))
         self.counts.pop(record.attempt, None)  # A fork has replaced a voter.

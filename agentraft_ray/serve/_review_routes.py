@@ -90,7 +90,7 @@ class WaitDecision(FormAnswers):
 
 @dataclass(frozen=True, kw_only=True)
 class FormItem(ReviewItem):
-    """An item with its form, which is never truncated."""
+    """An item with its form, which is never truncated, and the fields of each decided value."""
 
     form: Form
     decided_fields: tuple[FormField, ...]

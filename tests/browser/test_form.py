@@ -128,3 +128,26 @@ def test_record_of_5000_lines_is_corrected(page: Page, serve: Callable[..., Thre
     lines[4_000]["price"] = 40.5
     added = {"id": None, "item": "New", "price": 7.0}
     assert repr(threaded.run(run())) == repr({"lines": [lines[1], *lines[3:], added]})
+
+
+def test_earlier_value_is_kept_with_one_key(
+    page: Page, serve: Callable[..., Threaded], tmp_path: Path
+) -> None:
+    threaded = serve(drives=False, undo_s=0)
+    write_receipts(tmp_path, 1)
+    coordinator = wrap(read, store=threaded.server.services.client.store)
+    batch = coordinator.batch(tmp_path, name="october", goal="Read the receipt").aio
+    threaded.run(batch.run())
+    [row] = threaded.run(batch.rows())
+    threaded.run(coordinator.accept(row.run_id, "read", true_receipt(1), by="ann"))
+    threaded.run(batch.run())
+    threaded.run(batch.fork("read"))
+    open_inbox(page, threaded)
+    shown(page)
+    page.wait_for_text("Accepted by ann")
+    page.screenshot("earlier-decision")
+    press(page, "k")
+    page.wait_for_text("Nothing needs review")
+    assert threaded.run(batch.run()).succeeded == 1
+    assert threaded.run(batch.rows())[0].output == true_receipt(1)
+    threaded.run(coordinator.close())

@@ -107,7 +107,8 @@ def test_approving_child_run_output_lets_parent_resume(agentraft: Command) -> No
 
 def test_fresh_retry_repeats_calls_but_not_effects(agentraft: Command) -> None:
     agentraft("run", "journaled:fresh", "--goal", "g", "--id", "fresh-1", code=1)
-    agentraft("retry", "fresh-1", code=1)
+    agentraft("retry", "fresh-1", "--discard", "samples", code=1)
+    assert "discarding samples" in agentraft("show", "fresh-1", "--log").out
     assert agentraft("retry", "fresh-1", "--fresh").out == "1.0\n"
     assert "without replaying calls" in agentraft("show", "fresh-1", "--log").out
 

@@ -24,6 +24,7 @@ from agentraft_ray import (
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.client import Client, ReviewItem
 from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig
+from agentraft_ray.evaluation._audit.step_log import read_step
 from agentraft_ray.verifier import Verifier, VerifyInput
 
 TASK = Task("Read the receipt", id="r")
@@ -253,6 +254,8 @@ async def test_new_key_and_verifier_reuse_samples_with_their_calls(desk: Desk) -
     result = await desk.fork(step, (await desk.fork(step)).run_id)
     assert result.output == large
     assert checker.seen == [["page 1"]] * 2
+    audited = await read_step(desk.client, result.run_id, "read")
+    assert [len(reply.calls) for reply in audited.replies if reply.seat] == [1, 1]
 
 
 async def test_retry_draws_only_the_sample_that_raised(desk: Desk) -> None:
@@ -305,6 +308,14 @@ async def test_step_that_is_added_later_receives_the_correction(desk: Desk) -> N
         assert (await coordinator.resume(await coordinator.fork("r", "book"))).output == 60
         with pytest.raises(FingerprintMismatch, match="a reviewer has replaced"):
             await coordinator.fork(other, "book")
+
+
+async def test_fork_of_a_parallel_step_keeps_the_correction(desk: Desk) -> None:
+    steps = Step("scan", lambda ctx: "page"), desk.step(WRONG, after=())
+    async with desk.wrap(*steps) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.correct("r", RIGHT)
+        assert (await coordinator.resume(await coordinator.fork("r", "scan"))).output == RIGHT
 
 
 async def test_correction_reaches_the_table_of_its_batch(desk: Desk) -> None:

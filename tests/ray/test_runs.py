@@ -214,6 +214,11 @@ async def test_disputed_field_is_resolved(cluster: Cluster) -> None:
     await coordinator.accept("fields", "read", fields={"total": "$2"})
     output = (await coordinator.resume("fields")).output
     assert (output["total"], output["summary"]) == ("$2", "By a")
+    await coordinator.correct("fields", output | {"total": "$3"}, by="ann")
+    assert (await coordinator.resume("fields")).output["total"] == "$3"
+    fork = await coordinator.fork("fields", "read")
+    assert "ann has accepted" in (await coordinator.resume(fork)).waiting_for[0]
+    assert "(reused)" in str(await coordinator.client.timeline(fork))
 
 
 async def test_hooks_are_called_in_order_on_callers_loop(cluster: Cluster, tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.trace import Trace, TraceEntry, select
+from agentraft_ray._protocol.trace import Trace, reused_entries, select
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.traces import CallReader
@@ -169,9 +169,5 @@ class _Reader:
             cost=record.cost + self._reported.pop(record.sample, FREE),
         )
         if record.reused_calls is not None:
-            calls = [
-                TraceEntry(at, b"", digest, 0, is_generated)
-                for at, digest, is_generated in record.reused_calls
-            ]
-            reply = reply._replace(trace=select(calls, (), None))
+            reply = reply._replace(trace=select(reused_entries(record), (), None))
         self.replies.append((record.output, reply))

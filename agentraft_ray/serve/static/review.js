@@ -15,7 +15,7 @@ const SKIPPED_SHOWN = 8;
 const ARROWS = { ArrowRight: "s", ArrowLeft: "p" };
 const DONE = { accept: "accepted", reject: "rejected", answer: "answered", release: "released" };
 
-export const REVIEW_KEYS = [["a", "accept"], ["d", "reject"], ["u", "undo the last decision"], ...FORM_KEYS, ["Ctrl+Enter", "accept or answer while typing"],
+export const REVIEW_KEYS = [["a", "accept"], ["d", "reject"], ["k", "keep the value that was accepted earlier"], ["u", "undo the last decision"], ...FORM_KEYS, ["Ctrl+Enter", "accept or answer while typing"],
   ["n", "add a note"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
 
 // The holder of this tab's claims. It is stored only during a reload, so a duplicated tab gets its own.

@@ -205,6 +205,12 @@ async def check_retry_and_fork(store: RedisCheckpointStore, location: Path) -> N
     assert (await listed(client), await counts(store)) == (["fork", "bad", "good"], (3, 0))
     assert rows(location) == ["bad", "bad", "fork", "good"]
     assert (await client.audit("bad")).is_sound
+    async with coordinator(store) as runner:
+        await runner.correct("good", 7)
+        assert await counts(store) == (3, 0)
+        await client.archive()
+        assert ((await runner.result("good")).output, await counts(store)) == (7, (3, 0))
+        assert (await runner.resume(await client.fork("fork", "send"))).status == "waiting"
 
 
 async def test_archived_run_can_be_retried_and_forked(
