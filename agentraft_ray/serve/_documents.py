@@ -27,7 +27,7 @@ document_router = APIRouter(prefix="/v1/runs", tags=["review"], responses=proble
 
 
 @dataclass(frozen=True, slots=True)
-class Document:
+class FormDocument:
     """A file that a run refers to."""
 
     digest: str
@@ -44,7 +44,7 @@ class DocumentPage:
 
 
 @dataclass(frozen=True, slots=True)
-class Sources:
+class FormSources:
     """The values that a human needs to check the open steps of a run, or its result.
 
     Attributes:
@@ -56,7 +56,7 @@ class Sources:
     waiting: list[Any]
 
     @classmethod
-    async def read(cls, logs: RunLogs, run_id: str) -> Sources:
+    async def read(cls, logs: RunLogs, run_id: str) -> FormSources:
         """Read the values from the run's log."""
         state = await logs.fold(run_id)
         plan, steps = state.plan, state.ready or [state.plan.size - 1]
@@ -79,9 +79,9 @@ class Sources:
                 found.setdefault(file.digest, file)
         return found
 
-    def documents(self) -> tuple[Document, ...]:
+    def documents(self) -> tuple[FormDocument, ...]:
         """Return the files without their locations."""
-        return tuple(Document(digest, name_of(file)) for digest, file in self.files().items())
+        return tuple(FormDocument(digest, name_of(file)) for digest, file in self.files().items())
 
 
 def name_of(file: File) -> str:
@@ -102,7 +102,7 @@ async def get_document_page(
     """Return a page of one of the documents in a run's form."""
     logs = services.client.logs
     check_pipeline_access(principal, (await logs.admitted_plan(run_id)).spec.name)
-    files = await runtime_threads.run((await Sources.read(logs, run_id)).files)
+    files = await runtime_threads.run((await FormSources.read(logs, run_id)).files)
     if digest not in files:
         raise Refusal(404, "not-found", f"Run {run_id} does not refer to this file.")
     return await runtime_threads.run(_page, files[digest], page)

@@ -23,7 +23,7 @@ from agentraft_ray._values.disputes import (
 from agentraft_ray._values.file import as_file
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.serve._documents import Document, Sources, name_of
+from agentraft_ray.serve._documents import FormDocument, FormSources, name_of
 
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
@@ -65,7 +65,7 @@ class Form:
     """A value to check, with the run's documents, and its other inputs as `context`."""
 
     run_id: str
-    documents: tuple[Document, ...]
+    documents: tuple[FormDocument, ...]
     context: tuple[FormField, ...]
     value: FormField | None
 
@@ -75,7 +75,7 @@ async def form_of(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes
 
     `stored` is the encoded value, which has the names of its classes.
     """
-    sources = await Sources.read(logs, run_id)
+    sources = await FormSources.read(logs, run_id)
 
     def build() -> Form:
         context = [

@@ -187,7 +187,6 @@ def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
     assert "has ended" in agentraft("review", f"asks:{'0' * 32}", "accept", code=1).err
     denied = agentraft("review", "asks", "reject", "--note", "too long", "--by", "ann")
     assert "Still waiting (approval)" in denied.err
-    assert "decision  recorded; to resume: agentraft resume asks" in agentraft("show", "asks").out
     agentraft("resume", "asks", "--quiet", code=3)
     assert "decided" not in agentraft("show", "asks").out
     assert "takes no VALUE" in agentraft("review", "asks", "reject", "publish", code=2).err

@@ -102,6 +102,8 @@ def test_script_is_never_imported(agentraft: Agentraft, project: Path, start: li
     subprocess.run([sys.executable, *start], cwd=project, check=True)
     assert "run the batch" in agentraft("review", "--batch", name, "--all", "accept").err
     assert "job" not in sys.modules
+    run_id = agentraft("batch", "rows", name, "--json").document["rows"][0]["run_id"]
+    assert "decision  recorded" in agentraft("show", run_id).out
     assert "1 rows are decided" in agentraft("batch", "status", name).err
 
 

@@ -4,7 +4,7 @@ import { session } from "./api.js";
 import { ask, badge, field, h, notice, number, replace, runLink } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
 import { formOf } from "./form.js";
-import { RecordForm } from "./record-form.js";
+import { labelOf, RecordForm } from "./record-form.js";
 import { remarksOf, valueBox } from "./values.js";
 
 export const CAUSES = { approval: "approval", rejected: "rejected", disagreement: "disagreement", unknown_effect: "unknown effect", question: "question" };
@@ -90,7 +90,7 @@ export class ItemCard {
     const { effects, effects_total: total } = this.item;
     return total > 0 && part(total > effects.length ? `Effects so far (the latest ${effects.length} of ${number(total)})` : `Effects so far (${total})`,
       h("ol", { class: "actions" }, effects.map((one) => h("li", {}, h("div", { class: "call-head" }, h("span", { class: "name" }, one.name), badge(one.status)),
-        Object.keys(one.arguments).length > 0 && valueBox(one.arguments), (one.error ?? one.result) !== null && h("div", { class: "dim" }, valueBox(one.error ?? one.result))))));
+        Object.keys(one.arguments).length > 0 && h("dl", { class: "facts" }, Object.entries(one.arguments).map(([name, value]) => [h("dt", {}, labelOf(name)), h("dd", {}, valueBox(value))])), (one.error ?? one.result) !== null && h("div", { class: "dim" }, valueBox(one.error ?? one.result))))));
   }
 
   drawControls() {
