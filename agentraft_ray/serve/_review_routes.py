@@ -131,7 +131,7 @@ async def claim_next_wait(
         after=posted.after,
         max_chars=_TEXT_CHARS,
     )
-    return ClaimedItem(item and await _with_form(services.client.logs, item))
+    return ClaimedItem(await _with_form(services.client.logs, item) if item else None)
 
 
 @review_router.get("/{run_id}/{wait_id}", response_model=FormItem)

@@ -81,10 +81,10 @@ def test_models_vote_on_a_folder(agentraft: Agentraft, project: Path, model: Mod
 def test_review_continues_a_prompt(agentraft: Agentraft, project: Path, model: ModelServer) -> None:
     model.script = lambda request: Reply(verdict={"total": len(request.model)})
     (project / "prompt.txt").write_text("Read {file}")
-    (project / "scans").mkdir()
-    (project / "scans/a.pdf").write_bytes(form("12"))
+    (project / "bills").mkdir()
+    (project / "bills/a.pdf").write_bytes(form("12"))
     ran = agentraft(
-        "batch", "run", *PROMPT, "--model", "openai:big", "scans/", "--name", "due", code=3
+        "batch", "run", *PROMPT, "--model", "openai:big", "bills/", "--name", "due", code=3
     )
     assert "PIPELINE" not in ran.err
     item = agentraft("review", "--batch", "due").out.split()[0]
