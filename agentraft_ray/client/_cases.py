@@ -40,17 +40,12 @@ from agentraft_ray.verifier.calibration._cases import (
     with_attributes,
 )
 
-__all__ = ["UNCHECKED", "cases_of_run", "cases_of_runs"]
+__all__ = ["UNCHECKED", "cases_of_runs"]
 
 UNCHECKED = "log:unchecked"
 """The origin of an output that shipped because a bulk decision overruled its verifier."""
 
 _ACCEPTED = ("log:approved", "log:corrected")
-
-
-async def cases_of_run(logs: RunLogs, run_id: str) -> list[LabelledCase]:
-    """Return the labelled cases of one run. Raises RunNotFound or LogCorrupted."""
-    return [*(await _read(logs, run_id)).cases().values()]
 
 
 async def cases_of_runs(logs: RunLogs, run_ids: Iterable[str]) -> list[LabelledCase]:

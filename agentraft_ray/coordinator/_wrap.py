@@ -176,7 +176,7 @@ def wrap(
         rollback_on_exhaustion: Whether a step that has run out of retries has the previous step
             verified again, and rolled back if that step is rejected.
         keep_rejected: Whether to store rejected outputs for as long as their run, for
-            ``agentraft verifier cases --collect``. Otherwise the log holds only their digests.
+            ``agentraft verifier train``. Otherwise the log holds only their digests.
         on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when
             verifiers abstain or a step repeats a rejected output. Approving the output later
             resumes the run in both cases.

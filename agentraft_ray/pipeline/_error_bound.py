@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Self
 
-from agentraft_ray._util.calibration_files import load_calibration, save_calibration, version_of
+import msgspec
+
 from agentraft_ray._util.intervals import Proportion
+from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["ErrorBound", "fleet_versions"]
 
@@ -63,11 +67,15 @@ class ErrorBound:
     @property
     def version(self) -> str:
         """A digest of the bound."""
-        return version_of(self)
+        return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:12]
 
     def save(self, path: os.PathLike[str] | str) -> None:
         """Write the bound to a JSON file, atomically. The file contains no outputs."""
-        save_calibration(self, path)
+        target = Path(path).resolve()
+        partial = target.with_name(f"{target.name}.partial")
+        contents = {"version": self.version, **msgspec.to_builtins(self)}
+        partial.write_bytes(msgspec.json.format(msgspec.json.encode(contents)) + b"\n")
+        partial.replace(target)
 
     @classmethod
     def load(cls, path: os.PathLike[str] | str) -> Self:
@@ -76,4 +84,17 @@ class ErrorBound:
         Raises:
             InvalidConfig: The file is unreadable, is not an error bound, or was edited.
         """
-        return load_calibration(cls, path)
+        try:
+            contents = msgspec.json.decode(Path(path).read_bytes())
+            found = msgspec.convert(contents, cls)
+        except (OSError, msgspec.MsgspecError) as error:
+            raise InvalidConfig(
+                f"Cannot read {path} as an error bound: {error}. Create one with `agentraft "
+                "verifier calibrate`."
+            ) from error
+        if contents.get("version") != found.version:
+            raise InvalidConfig(
+                f"{path} was edited, or is from another release: its contents do not match its "
+                "version. Run `agentraft verifier calibrate` again."
+            )
+        return found

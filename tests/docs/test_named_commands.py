@@ -70,7 +70,7 @@ def test_documented_commands_exist() -> None:
 
 @pytest.mark.parametrize(
     "arguments",
-    ["nope", "batch nope", "batch run --nope", "verifier nope", "verifier cases --nope"],
+    ["nope", "batch nope", "batch run --nope", "verifier nope", "verifier train --nope"],
 )
 def test_command_check_detects_errors(arguments: str) -> None:
     assert unknown_words(arguments) == [arguments.rsplit(maxsplit=1)[-1]]

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, get_args
 
-from agentraft_ray._util.calibration_files import version_of
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import Draft
+from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._input import encoded_answer, text_of_id
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry
@@ -343,7 +343,7 @@ class Audit:
 
         def tested(count: int) -> tuple[int, str]:
             results = [[row[:2] for row in one[:count]] for one in found.outcomes.values()]
-            return count, version_of(results)
+            return count, short_digest(results)
 
         async def certify(sample: Sample, _: object) -> BoundReport:
             ledger = sample.ledger

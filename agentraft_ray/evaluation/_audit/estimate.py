@@ -134,8 +134,9 @@ class AuditEstimate:
     def summary(self) -> Iterator[str]:
         """Yield the sentences of the report, without its tables."""
         if self.labels:
+            labels = f"{self.labels:,} label" + "s" * (self.labels > 1)
             yield f"{self.rate} of the results {'were' if self.is_outdated else 'are'} wrong."
-            yield f"This 95 % interval is based on {self.labels:,} labels ({self.wrong:,} wrong)."
+            yield f"This 95 % interval is based on {labels} ({self.wrong:,} wrong)."
         else:
             yield "No estimate yet: no result has a label."
         if self.labels and (self.unlabelled or self.can_grow):

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
-from agentraft_ray._util.calibration_files import version_of
 from agentraft_ray._values.agreement import BLANK, Comparer, Node
 from agentraft_ray._values.alignment import align
 from agentraft_ray._values.codec import decode_output
@@ -16,6 +15,7 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import path_text
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
+from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._answers import Compare, matches_answer, readings_of
 from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.checkpoint._log.outputs import PastType, task_copy
@@ -42,7 +42,7 @@ class RowGrader:
         known = row.known = entry.answer if entry.content == row.content else row.known
         added = row.answer[1] if row.answer and row.answer[0] == row.content else None
         answer = (added or known) if row.is_last_step else None
-        basis = version_of((row.judgment, row.value, answer, sorted(row.outputs)))
+        basis = short_digest((row.judgment, row.value, answer, sorted(row.outputs)))
         step = self._step(row.step)
         is_improvable = step is not _UNKNOWN_STEP and row.grades and not row.grades.is_final
         if not row.shown or (basis == row.graded and not is_improvable and not self.compare):

@@ -6,7 +6,7 @@ import asyncio
 import math
 import pkgutil
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from agentraft_ray.errors import InvalidConfig
@@ -17,6 +17,7 @@ from agentraft_ray.verifier.calibration._cases import LabelledCase
 __all__ = ["MAX_SCORE", "auroc", "score_of", "verifier_at", "verify_cases"]
 
 MAX_SCORE = 1.0
+_DEADLINE_S = 120.0
 
 
 def score_of(verdict: VerificationResult) -> float:
@@ -53,22 +54,13 @@ async def verify_cases(
     verifier: Verifier,
     cases: Sequence[LabelledCase],
     max_concurrency: int = 8,
-    deadline_s: float = 120.0,
-    progress: Callable[[int, int], object] | None = None,
 ) -> list[VerificationResult]:
-    """Verify each case, and return the verdicts in order.
-
-    ``progress(finished, total)`` is called after each verdict.
-    """
-    if max_concurrency < 1:
-        raise InvalidConfig(f"max_concurrency must be at least 1, got {max_concurrency}.")
+    """Verify each case, and return the verdicts in order."""
     pending, verdicts = enumerate(cases), dict[int, VerificationResult]()
 
     async def work() -> None:
         for position, case in pending:
-            verdicts[position] = await ask(verifier, replace(case.request, deadline_s=deadline_s))
-            if progress is not None:
-                progress(len(verdicts), len(cases))
+            verdicts[position] = await ask(verifier, replace(case.request, deadline_s=_DEADLINE_S))
 
     async with asyncio.TaskGroup() as workers:
         for _ in range(max_concurrency):

@@ -36,7 +36,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import decode_view
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
 from agentraft_ray.client import Client
-from agentraft_ray.client._cases import cases_of_run
+from agentraft_ray.client._cases import cases_of_runs
 from agentraft_ray.errors import AgentRaftError, CallFailed, LogCorrupted
 from agentraft_ray.limits import Limits
 from agentraft_ray.trace import TracedCall
@@ -253,7 +253,9 @@ async def test_repeated_output_is_verified_again_if_its_evidence_has_changed(
             coordinator_for(step, verifier=verifier, store=store, keep_rejected=True)
         )
     ).success
-    write_cases(tmp_path / "cases.jsonl", await cases_of_run(RunLogs(store, NoCipher()), TASK.id))
+    write_cases(
+        tmp_path / "cases.jsonl", await cases_of_runs(RunLogs(store, NoCipher()), [TASK.id])
+    )
     cases = read_cases(tmp_path / "cases.jsonl")
     assert [(case.is_right, case.request.calls) for case in cases] == [
         (False, ()),
