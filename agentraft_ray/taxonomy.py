@@ -61,7 +61,7 @@ CORRECTION_HINTS: dict[ErrorType, str] = {
         "side topics."
     ),
     ErrorType.CONTRADICTION: (
-        "The output contradicts earlier outputs. Re-read the earlier outputs and stay consistent "
+        "The output contradicts the inputs or earlier outputs. Re-read them and stay consistent "
         "with them."
     ),
     ErrorType.HALLUCINATION: (

@@ -31,8 +31,8 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.pipeline import Task
-from agentraft_ray.verifier._prompt import request_text
+from agentraft_ray.pipeline import Criticality, Step, Task
+from agentraft_ray.verifier._prompt import Sources
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import (
     LabelledCase,
@@ -252,7 +252,7 @@ class _Reader:
         names = [
             plan.spec.name,
             spec.name,
-            request_text(request_only),
+            Sources(request_only).document().text,
             *(digest.hex() for _, _, digest in before),
         ]
         group = hashlib.sha256("\0".join(names).encode()).hexdigest()[:16]

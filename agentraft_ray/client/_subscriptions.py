@@ -162,6 +162,8 @@ class FoldCache:
             await fold.catch_up()
         if not fold.state.index:
             await require_run(self._logs, run_id)
+            await fold.catch_up()  # The run may have been created after the first read.
+        if not fold.state.index:
             raise AgentRaftError(f"run {run_id}: its log is missing from the store", run_id=run_id)
         self._kept[run_id] = fold
         if len(self._kept) > self._max_runs:

@@ -23,8 +23,8 @@ __all__ = [
     "Scores",
 ]
 
-Mode = Literal["classify", "generate", "score"]
-"""The kind of request: class probabilities, one generated letter, or a text pair's score."""
+Mode = Literal["classify", "generate", "head", "score"]
+"""The kind of request. See `EngineSettings`."""
 
 Input = str | tuple[str, str]
 """A text, or a pair of texts in mode "score"."""
@@ -91,7 +91,9 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         model: A directory, or the id of a model in the local Hugging Face cache. For an adapter,
             its base model.
-        mode: "classify" for texts, "score" for pairs of texts, or "generate" for an instruct model.
+        mode: "classify" for texts, "score" for pairs of texts, "generate" for an instruct model,
+            or "head" for a token classifier whose logits are averaged over the output.
+        form: The name of a published judge's prompt format, or "".
         revision: The revision of a model from the hub.
         digest: The digest of the model's files. A server that finds other files does not start. ""
             accepts any.
@@ -118,6 +120,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     model: str
     mode: Mode = "classify"
+    form: str = ""
     revision: str = ""
     digest: str = ""
     adapter: str = ""
@@ -144,7 +147,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(
                 f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}."
             )
-        if self.mode == "classify" and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
+        if self.mode in ("classify", "head") and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
             raise InvalidConfig(
                 f"max_prompt_tokens must be at least {_MIN_PROMPT_TOKENS}, got "
                 f"{self.max_prompt_tokens}."

@@ -8,29 +8,18 @@ from __future__ import annotations
 
 import functools
 import itertools
-import math
 import re
-import unicodedata
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from agentraft_ray._values.content import leaves, render, structured, windows
 from agentraft_ray._values.file import FILE_TYPES
-from agentraft_ray.verifier._function_words import FUNCTION_WORDS
+from agentraft_ray.verifier._selection import SearchIndex
+from agentraft_ray.verifier._terms import CAMEL_CASE, WORD, stem, terms, words
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.grounding import given_to
 
-__all__ = [
-    "MAX_EVIDENCE_CHARS",
-    "Evidence",
-    "Sentence",
-    "content_terms",
-    "sentences",
-    "stem",
-    "terms",
-    "words",
-]
+__all__ = ["MAX_EVIDENCE_CHARS", "Evidence", "Sentence", "sentences"]
 
 MAX_EVIDENCE_CHARS = 600
 
@@ -38,21 +27,10 @@ _MAX_LINE_CHARS = 500
 _MAX_LABEL_KEYS = 3
 _MAX_FIELD_CHARS = 40
 _MIN_RECORD_FIELDS = 3
-_STEM_CHARS = 5
-_COVERED_WEIGHT = 0.25  # the weight of a word that an already selected line contains
-_MAX_CANDIDATES = 40
 _CACHED_INDEXES = 8
 _CACHED_TEXTS = 32
 _FLAGS = {"yes": True, "true": True, "no": False, "false": False}
 
-# Python's \w excludes combining marks, which are the vowels of Indic scripts.
-_MARKS = "\u0300-\u036f\u0610-\u061a\u064b-\u065f\u0900-\u0963\u0970-\u0dff"
-# In scripts without spaces, each character counts as a word.
-_UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
-_WORD = re.compile(rf"\d+(?:[.,]\d+)*|[{_UNSPACED}]|(?:[^\W\d_{_UNSPACED}]|[{_MARKS}])+")
-_CAMEL_CASE = re.compile(r"(?<=[a-z])(?=[A-Z])")
-_SUFFIX = re.compile(r"(?<=...)(?:ing|ed|ies|es|en|[sey])$|(?<=..)[\u0901\u0902\u093e-\u094c]+$")
-_NUMBER_PADDING = re.compile(r"^0+(?=\d)|[.,]0{1,2}$|[.,](?=\d{3}(?!\d))")
 _LINE = re.compile(r"[^\n\r]+")
 _LIST_MARKER = re.compile(r"\s*(?:(?:[-*•>#]+|\d{1,2}[.)])\s+)*")
 _SENTENCE_END = re.compile(r"(?<![.!?])[.!?]++[\"”’')\]*]*+\s+|[。！？।؟]\s*")
@@ -99,48 +77,17 @@ def sentences(output: Any) -> list[Sentence]:
     ]
 
 
-def words(text: str) -> list[str]:
-    """Return the words and numbers of a text, in their original case."""
-    return _WORD.findall(
-        _CAMEL_CASE.sub(" ", text if text.isascii() else unicodedata.normalize("NFKC", text))
-    )
-
-
-@functools.lru_cache(maxsize=50_000)
-def stem(word: str) -> str:
-    """Return a rough stem of `word`, using suffix rules instead of a dictionary."""
-    if word[0].isdecimal():
-        return _NUMBER_PADDING.sub("", word).replace(",", ".")
-    unaccented = re.sub("[\u0300-\u036f]", "", unicodedata.normalize("NFD", word.casefold()))
-    return _SUFFIX.sub("", unaccented)[:_STEM_CHARS] or word
-
-
-def terms(text: str) -> list[str]:
-    """Return the stems of the words of a text."""
-    return [stem(word) for word in words(text)]
-
-
-def content_terms(text: str) -> list[str]:
-    """Return the stems of the words of a text, without function words."""
-    return [stem(word) for word in words(text) if word.lower() not in FUNCTION_WORDS]
-
-
-class Evidence:
+class Evidence(SearchIndex):
     """A search index of the sources, with one line per sentence or record field.
 
     Attributes:
-        lines: The lines, in the order of the sources.
-        terms: The stems of each line.
-        postings: For each stem, the positions of the lines that contain it.
         flags: The last key and the value of each field that is true, false or null.
         is_record: Whether a large part of the sources consists of short fields.
     """
 
     def __init__(self, values: Iterable[tuple[str, str | bool | None]]) -> None:
-        self.lines: list[str] = []
-        self.terms: list[list[str]] = []
+        super().__init__()
         self.flags: list[tuple[str, bool | None]] = []
-        postings: dict[str, list[int]] = defaultdict(list)
         fields = 0
         for path, value in dict.fromkeys(values):
             label, flag = (
@@ -156,12 +103,8 @@ class Evidence:
             for line, stems in (_cached_lines if len(text) > _MAX_LINE_CHARS else _stemmed_lines)(
                 label, text
             ):
-                self.terms.append(stems)
-                for term in {*stems, *compounds}:
-                    postings[term].append(len(self.lines))
-                self.lines.append(line)
+                self.add(line, stems, compounds)
                 compounds = []
-        self.postings = dict(postings)
         self.is_record = fields >= max(_MIN_RECORD_FIELDS, len(self.lines) / 4)
 
     @staticmethod
@@ -176,55 +119,13 @@ class Evidence:
             tuple(value for source in sources if source is not None for value in _values(source))
         )
 
-    def weight(self, term: str) -> float:
-        """Return the inverse document frequency of a stem among the lines."""
-        return math.log(1 + len(self.lines) / (1 + len(self.postings.get(term, ()))))
-
-    def ranked(self, wanted: Iterable[str]) -> Iterator[int]:
-        """Yield the positions of the lines that share stems with `wanted`, best first.
-
-        Rare stems count more, and stems that an already yielded line contains count less.
-        """
-        weights = {term: self.weight(term) for term in wanted if term in self.postings}
-        shared: dict[int, list[str]] = defaultdict(list)
-        for term in weights:
-            for at in self.postings[term]:
-                shared[at].append(term)
-
-        def gain(at: int) -> float:
-            return sum(weights[term] for term in shared[at]) / math.sqrt(
-                math.sqrt(len(self.terms[at]) + 10)
-            )
-
-        candidates = sorted(shared, key=gain, reverse=True)[:_MAX_CANDIDATES]
-        while candidates:
-            best = max(candidates, key=gain)
-            candidates.remove(best)
-            yield best
-            for term in shared[best]:
-                weights[term] *= _COVERED_WEIGHT
-
     def select(self, sentence: str, max_chars: int = MAX_EVIDENCE_CHARS) -> str:
         """Return up to `max_chars` characters of the lines most relevant to `sentence`.
 
         The lines keep their original order.
         """
-        ranked = list(self.ranked(content_terms(sentence)))
-        neighbours = [
-            near
-            for at in ranked or [0]
-            for near in (at, at + 1, at - 1)
-            if 0 <= near < len(self.lines)
-        ]
-        chosen: list[int] = []
-        chars_left = max_chars + 1
-        for at in dict.fromkeys(
-            [*ranked, *neighbours, *range(min(len(self.lines), _MAX_CANDIDATES))]
-        ):
-            if len(self.lines[at]) < chars_left or not chosen:
-                chosen.append(at)
-                chars_left -= len(self.lines[at]) + 1
-        return "\n".join(self.lines[at] for at in sorted(chosen))[:max_chars]
+        chosen = self.choose(sentence, max_chars + 1, gap_chars=1)
+        return "\n".join(self.lines[at] for at in chosen)[:max_chars]
 
 
 def _stemmed_lines(label: str, text: str) -> list[tuple[str, list[str]]]:
@@ -254,7 +155,7 @@ def _label(path: str) -> str:
     """
     keys = " ".join([key for key in path.split(".") if key][-_MAX_LABEL_KEYS:])
     numbered = re.sub(r"\[(\d+)\]", lambda index: f" #{int(index[1]) + 1}", keys)
-    return " ".join(_CAMEL_CASE.sub(" ", numbered).replace("_", " ").lower().split())
+    return " ".join(CAMEL_CASE.sub(" ", numbered).replace("_", " ").lower().split())
 
 
 def _text(leaf: Any) -> str:
@@ -290,7 +191,7 @@ def _ends_sentence(text: str, start: int, end: re.Match[str]) -> bool:
 def _trimmed(text: str, start: int, end: int) -> Iterator[Sentence]:
     """Yield a span without surrounding spaces, in several parts if it is very long."""
     for part in windows(text[start:end], _MAX_LINE_CHARS, 0):
-        if _WORD.search(part):
+        if WORD.search(part):
             first = start + len(part) - len(part.lstrip())
             yield Sentence(part.strip(), first, first + len(part.strip()))
         start += len(part)

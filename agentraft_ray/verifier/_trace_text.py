@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import render
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._selection import select_evidence
 from agentraft_ray.verifier._trace_sources import messages_of
 
 __all__ = ["TraceText", "trace_text"]
@@ -42,21 +43,20 @@ class _Entry(NamedTuple):
             )
         )
 
-    def text(self, max_value_chars: int) -> str:
-        return "\n".join(
-            [
-                self.title,
-                *(f"  {label}: {_shortened(text, max_value_chars)}" for label, text in self.values),
-            ]
+    def text(self, query: str, max_value_chars: int) -> str:
+        values = (
+            f"  {label}: {select_evidence([[text]], query, max_value_chars).texts[0]}"
+            for label, text in self.values
         )
+        return "\n".join([self.title, *values])
 
 
-def trace_text(calls: Sequence[TracedCall], max_chars: int) -> TraceText:
+def trace_text(calls: Sequence[TracedCall], max_chars: int, query: str = "") -> TraceText:
     """Return the calls as a numbered list of about `max_chars` characters at most.
 
-    Long values are shortened first. If that is not enough, calls are left out, effects and failures
-    last, and a final line counts them. Each value is JSON on a single line, so that a tool result
-    cannot imitate another call.
+    Long values are first reduced to their evidence about `query`. If that is not enough, calls are
+    left out, effects and failures last, and a final line counts them. Each value is JSON on a
+    single line, so that a tool result cannot imitate another call.
     """
     entries: dict[int, _Entry] = {}
     chars_left = max_chars
@@ -70,7 +70,7 @@ def trace_text(calls: Sequence[TracedCall], max_chars: int) -> TraceText:
         entries[index] = entry
     limit = _largest_limit(list(entries.values()), max_chars)
     omitted = [call for index, call in enumerate(calls) if index not in entries]
-    lines = [entries[index].text(limit) for index in sorted(entries)] + (
+    lines = [entries[index].text(query, limit) for index in sorted(entries)] + (
         [_summary(omitted)] if omitted else []
     )
     cut = sum(max(0, len(text) - limit) for entry in entries.values() for _, text in entry.values)
@@ -132,15 +132,6 @@ def _largest_limit(entries: list[_Entry], max_chars: int) -> int:
             else (low, middle - 1)
         )
     return low
-
-
-def _shortened(text: str, max_chars: int) -> str:
-    if len(text) <= max_chars:
-        return text
-    tail = max_chars // 4  # an error message often ends with its cause
-    return (
-        f"{text[: max_chars - tail]} [{len(text) - max_chars} characters left out] {text[-tail:]}"
-    )
 
 
 def _summary(omitted: list[TracedCall]) -> str:

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from agentraft_ray.verifier._evidence import Evidence, sentences, terms
+from agentraft_ray.verifier._evidence import Evidence, sentences
+from agentraft_ray.verifier._terms import terms
 
 FILLER = " ".join(
     f"Paragraph {number} describes the weather in the valley." for number in range(60)

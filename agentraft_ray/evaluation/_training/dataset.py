@@ -15,7 +15,9 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.verifier._evidence import Evidence, sentences, terms
+from agentraft_ray.evaluation._training.chats import numbered_lines
+from agentraft_ray.verifier._evidence import Evidence, sentences
+from agentraft_ray.verifier._terms import terms
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.grounding import given_to
 

@@ -14,13 +14,14 @@ from typing import NamedTuple
 
 from agentraft_ray._values.quoting import offending_values
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
-from agentraft_ray.verifier._evidence import Evidence, content_terms, stem, words
+from agentraft_ray.verifier._evidence import Evidence
 from agentraft_ray.verifier._function_words import (
     FUNCTION_WORDS,
     LANGUAGE_MARKERS,
     NEGATIONS,
     REPORTING_WORDS,
 )
+from agentraft_ray.verifier._terms import content_terms, stem, words
 
 __all__ = [
     "BIAS",

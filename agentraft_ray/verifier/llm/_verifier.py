@@ -45,8 +45,7 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
-from agentraft_ray._values.content import files_in, render, windows
-from agentraft_ray._values.file import File
+from agentraft_ray._values.content import render, windows
 from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -72,9 +71,8 @@ from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import (
     MAX_CONTEXT_CHARS,
     PROMPT_VERSION,
-    PromptContext,
+    Sources,
     attached_files,
-    question,
     system_prompt,
     user_prompt,
 )
@@ -99,7 +97,6 @@ CompleteFunction = Callable[
 _MAX_REASON_CHARS = 500
 _TIME_SHARE = 0.98
 _IN_QUOTES = re.compile(r'["\u201c]([^"\u201c\u201d\n]+)["\u201d]')
-_LONG_CHARS = 100_000  # longer outputs are sanitized in a thread
 
 
 class LLMVerifier(ThresholdVerifier):
@@ -139,7 +136,8 @@ class LLMVerifier(ThresholdVerifier):
         prices: Your own prices, by model. Other prices come from genai-prices (extra ``prices``),
             or are unknown.
         context_chars: The limit on the characters shown from the task's goal and inputs, the step's
-            calls and earlier outputs. The verdict's evidence lists anything omitted.
+            calls and earlier outputs. Of longer sources, the model sees the passages that best
+            match the output, and the verdict's evidence says so.
         window_chars: The size of a window of the output, in characters.
         window_overlap_chars: The overlap between windows. Must be less than half of `window_chars`.
         max_windows: The verifier abstains on an output that needs more windows than this.
@@ -327,29 +325,27 @@ class LLMVerifier(ThresholdVerifier):
             )
         started = time.perf_counter()
         try:
-            context, parts = await self._prepared(request)
-            if not context.files:
-                return await self._verify_windows(request, context, parts, "", started)
+            sources, parts = await in_thread(self._prepare, request)
+            if not sources.files:
+                return await self._verify_windows(request, sources, parts, "", started)
             if self._complete_fn is not None:
-                return abstention([file for _, file in context.files], self.name)
+                return abstention([file for _, file in sources.files], self.name)
             loader = loop_connections().files[self._config.traits_key]
-            async with loader.loaded(self._config, attached_files(context)) as attached:
-                return await self._verify_windows(request, context, parts, attached, started)
+            async with loader.loaded(self._config, attached_files(sources)) as attached:
+                return await self._verify_windows(request, sources, parts, attached, started)
         except (InvalidFile, FileUnavailable, MissingExtra) as error:
             return VerificationResult.abstain(str(error)[:MAX_HINT_CHARS], verifier=self.name)
 
     async def _verify_windows(
         self,
         request: VerifyInput,
-        context: PromptContext,
+        sources: Sources,
         parts: list[str],
         attached: Content,
         started: float,
     ) -> VerificationResult:
         spending = request.spending.part()
-        notes = (
-            f"not shown to the model: {context.left_out} (context_chars={self._context_chars})",
-        ) * bool(context.left_out)
+        notes: tuple[str, ...] = ()
         facts: dict[str, Any] = {
             "verifier": self.name,
             "prompt": PROMPT_VERSION,
@@ -359,10 +355,14 @@ class LLMVerifier(ThresholdVerifier):
                 f"the output needs {len(parts)} windows, more than "
                 f"max_windows={self._max_windows}. Split the step or raise max_windows."
             )
-            return VerificationResult.abstain(reasoning, evidence=notes, **facts)
+            return VerificationResult.abstain(reasoning, **facts)
         lowest = 1.0
         reasons: list[str] = []
         for number, part in enumerate(parts, 1):
+            context = await in_thread(sources.context, part, self._context_chars)
+            if context.left_out:
+                limit = f"context_chars={self._context_chars}"
+                notes = (f"not shown to the model: {context.left_out} ({limit})",)
             left_s = self._time_left(request, started)
             judgement = await self._judge(
                 joined(user_prompt(context, part, number, len(parts)), attached), left_s, spending
@@ -389,28 +389,12 @@ class LLMVerifier(ThresholdVerifier):
             confidence=lowest, reasoning=" ".join(reasons)[:MAX_HINT_CHARS], evidence=notes, **facts
         )
 
-    async def _prepared(self, request: VerifyInput) -> tuple[PromptContext, list[str]]:
-        """Return the prompt context and the output's windows, using a thread if it is slow."""
-        has_files = files_in(request.output, (File,))
-        text = await in_thread(render, request.output) if has_files else render(request.output)
-        size, overlap = self._window
+    def _prepare(self, request: VerifyInput) -> tuple[Sources, list[str]]:
+        """Return the sources and the output's windows. This may read files and the store."""
+        text, (size, overlap) = render(request.output), self._window
         # A longer output has too many windows whatever it contains, so skip sanitizing it.
         is_judged = len(text) <= size * self._max_windows
-
-        def prepare() -> tuple[PromptContext, list[str]]:
-            return question(request, self._context_chars), list(
-                windows(visible(text) if is_judged else text, size, overlap)
-            )
-
-        if (
-            isinstance(request.history, (list, tuple))
-            and len(text) < _LONG_CHARS
-            and not request.calls
-            and not files_in([request.task.inputs, request.history, request.arguments], (File,))
-        ):
-            return prepare()
-        prepared: tuple[PromptContext, list[str]] = await in_thread(prepare)
-        return prepared
+        return Sources(request), list(windows(visible(text) if is_judged else text, size, overlap))
 
     async def _judge(
         self, user: Content, timeout_s: float, spending: Spending

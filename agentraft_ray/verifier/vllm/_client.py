@@ -4,20 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import importlib
+import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import Input, Mode, Scores
-from agentraft_ray.verifier.vllm._prompts import LABEL_SYSTEM, LETTERS, JudgeForm, label_shares
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
+from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request, output_start
+from agentraft_ray.verifier.vllm._published import FORMS, JudgeForm
 
 __all__ = ["ServerClient"]
 
-_MAX_LOGPROBS = 20  # The number of alternatives per token. This is vLLM's default limit.
+_SAMPLING = {
+    "temperature": 0.0,
+    "repetition_penalty": 1.0,  # A model's default would penalize labels that the prompt contains.
+    "logprobs": True,
+    "top_logprobs": 20,  # vLLM's default limit
+}
+_ONE_LETTER = {"max_tokens": 1, "structured_outputs": {"choice": list(LETTERS)}}
+_MIN_LABEL_PROBABILITY = 0.9
 _MAX_BODY_BYTES = 16 * 1024 * 1024
 # vLLM closes idle connections after 5 s, and a request on a closing connection fails.
 _KEEP_ALIVE_S = 3.0
@@ -80,10 +89,9 @@ class ServerClient:
     async def score(
         self,
         model: str,
-        mode: Mode,
+        settings: EngineSettings,
         inputs: Sequence[Input],
         engine: str,
-        form: JudgeForm | None = None,
     ) -> Scores | VerifierFault:
         """Score the inputs without truncating them.
 
@@ -91,17 +99,18 @@ class ServerClient:
 
         Args:
             model: The server's name for the model or adapter.
-            mode: Selects the endpoint.
+            settings: Their mode and form select the endpoint.
             inputs: Texts, or pairs of texts in mode "score".
             engine: The value of `Scores.engine`.
-            form: The prompt format of a third-party judge, in mode "generate".
         """
         try:
-            if mode == "classify":
+            if settings.mode == "classify":
                 return await self._classify(model, inputs, engine)
-            if mode == "score":
+            if settings.mode == "score":
                 return await self._score_pairs(model, inputs, engine)
-            return await self._generate(model, inputs, engine, form)
+            if settings.mode == "head":
+                return await self._average_logits(model, inputs, engine)
+            return await self._generate(model, inputs, engine, FORMS.get(settings.form))
         except Exception as error:  # noqa: BLE001 - any request or parsing error becomes a fault
             return self._fault(error)
 
@@ -143,24 +152,46 @@ class ServerClient:
     async def _generate(
         self, model: str, texts: Sequence[Input], engine: str, form: JudgeForm | None
     ) -> Scores:
-        bodies = [
-            {"model": model, **(form.body(str(text)) if form else _letter_body(str(text)))}
-            for text in texts
+        bodies = (
+            json.loads(text) if form else letter_request(text) | _ONE_LETTER
+            for text in map(str, texts)
+        )
+        responses = await self._post_all(
+            "/v1/chat/completions", ({"model": model, **body, **_SAMPLING} for body in bodies)
+        )
+        replies = [response["choices"][0]["logprobs"]["content"] for response in responses]
+        probabilities = [
+            label_shares(form.answer(tokens), (form.right, form.wrong))
+            if form
+            else label_shares(tokens[0], LETTERS)
+            for tokens in replies
         ]
-        requests = [
-            asyncio.ensure_future(self._request("POST", "/v1/chat/completions", body))
-            for body in bodies
+        return Scores(probabilities, sum(map(_tokens, responses)), engine)
+
+    async def _average_logits(self, model: str, texts: Sequence[Input], engine: str) -> Scores:
+        """Apply a linear head to the mean of the output's tokens, by averaging their logits."""
+        options = {"task": "token_classify", "use_activation": False}
+        response = await self._request(
+            "POST", "/pooling", {"model": model, "input": list(texts), **options}
+        )
+        tokenized = await self._post_all(
+            "/tokenize", ({"model": model, "prompt": text} for text in texts)
+        )
+        probabilities = [
+            _softmax_of_mean(row["data"][output_start(found["tokens"]) :])
+            for row, found in zip(_rows(response), tokenized, strict=True)
         ]
+        return Scores(probabilities, _tokens(response), engine)
+
+    async def _post_all(
+        self, path: str, bodies: Iterable[Mapping[str, Any]]
+    ) -> list[Mapping[str, Any]]:
+        requests = [asyncio.ensure_future(self._request("POST", path, body)) for body in bodies]
         try:
-            responses = await asyncio.gather(*requests)
+            return await asyncio.gather(*requests)
         finally:
             for request in requests:
                 request.cancel()
-        answers = [response["choices"][0]["logprobs"]["content"] for response in responses]
-        probabilities = [
-            form.shares(tokens) if form else _letter_shares(tokens) for tokens in answers
-        ]
-        return Scores(probabilities, sum(map(_tokens, responses)), engine)
 
     async def _request(
         self, method: str, path: str, body: Mapping[str, Any] | None = None
@@ -189,24 +220,32 @@ class ServerClient:
         return fault_of(error, self._source)
 
 
-def _letter_body(text: str) -> dict[str, Any]:
-    return {
-        "messages": [
-            {"role": "system", "content": LABEL_SYSTEM},
-            {"role": "user", "content": text},
-        ],
-        "temperature": 0.0,
-        "max_tokens": 1,
-        "logprobs": True,
-        "top_logprobs": _MAX_LOGPROBS,
-        "structured_outputs": {"choice": list(LETTERS)},
-    }
+def label_shares(token: Mapping[str, Any], labels: Sequence[str]) -> list[float]:
+    """Return the probability of each label at one token of a reply.
+
+    Whitespace is ignored, and a label in lower case matches any case.
+
+    Raises:
+        ValueError: The model would probably answer something else.
+    """
+    shares = dict.fromkeys(labels, 0.0)
+    for candidate in token["top_logprobs"]:
+        word = str(candidate["token"]).strip()
+        for label in shares.keys() & {word, word.casefold()}:
+            shares[label] += math.exp(float(candidate["logprob"]))
+    total = sum(shares.values())
+    if not total >= _MIN_LABEL_PROBABILITY:
+        raise ValueError(
+            f"the labels {', '.join(labels)} must have a probability of at least "
+            f"{_MIN_LABEL_PROBABILITY}, got {total:.2g}. Use a model that answers without thinking."
+        )
+    return [share / total for share in shares.values()]
 
 
-def _letter_shares(tokens: Sequence[Mapping[str, Any]]) -> list[float]:
-    return label_shares(
-        (candidate["token"], float(candidate["logprob"])) for candidate in tokens[0]["top_logprobs"]
-    )
+def _softmax_of_mean(logits: Sequence[Sequence[float]]) -> list[float]:
+    means = [sum(column) / len(logits) for column in zip(*logits, strict=True)]
+    weights = [math.exp(mean - max(means)) for mean in means]
+    return [weight / sum(weights) for weight in weights]
 
 
 def _rows(response: Mapping[str, Any]) -> list[Mapping[str, Any]]:

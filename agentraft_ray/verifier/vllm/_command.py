@@ -50,6 +50,8 @@ def serve_command(settings: EngineSettings, path: str) -> list[str]:
     }
     if settings.mode == "generate":
         options |= {"runner": "generate", "logprobs-mode": "processed_logprobs"}
+    elif settings.mode == "head":
+        options |= {"runner": "pooling"}
     else:
         options |= {"runner": "pooling", "convert": "classify"}
     if settings.gpus > 1 and not is_cpu:

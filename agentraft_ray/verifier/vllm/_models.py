@@ -6,6 +6,7 @@ import functools
 import hashlib
 import json
 import os
+import re
 import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -15,8 +16,10 @@ from typing import Any, Literal
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import MAX_PROMPT_TOKENS, EngineSettings
 from agentraft_ray.verifier._prompt import LABELS, PASS
+from agentraft_ray.verifier.vllm._published import JudgeForm, form_of
 
 __all__ = [
+    "TRAINING_RECORD",
     "Adapter",
     "Kind",
     "ModelFiles",
@@ -25,19 +28,28 @@ __all__ = [
     "is_quantized",
     "label_of",
     "open_model",
+    "published_form",
     "servable_path",
 ]
 
+TRAINING_RECORD = "training.json"
+
 _MAX_HEADER_BYTES = 100 * 1024 * 1024
 _TOKENIZERS = ("tokenizer.json", "tokenizer.model", "vocab.txt", "vocab.json")
-# The digest covers these files, the weights and the first of `_TOKENIZERS`. vLLM reads no others.
+# The digest covers these files, the weights and the first of `_TOKENIZERS`.
+# Requests override the settings of generation_config.json that could change a score.
 _COUNTED = ("config.json", "tokenizer_config.json", "chat_template.jinja")
 _PASSES = {PASS, "NONE", "OK"}
 _ADAPTER_CONFIG = "adapter_config.json"
+_ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _ROBERTA_TYPES = ("roberta", "xlm-roberta", "camembert")
+_LORA_WEIGHT = re.compile(r"base_model\.model\.(.+)\.lora_(?:[AB]\.weight|embedding_[AB])")
+# Besides LoRA matrices, vLLM loads only a decoder's classification head.
+_OTHER_WEIGHTS = (".score.weight", ".base_layer.weight")
+_UNSUPPORTED_LORA = ("use_dora", "alora_invocation_tokens", "lora_bias", "trainable_token_indices")
 
-Kind = Literal["classify", "generate", "pairs"]
-"""The required kind of model: an error classifier, an instruct model or a pair classifier."""
+Kind = Literal["classify", "generate", "head", "pairs"]
+"""An error classifier, an instruct model, a trained head or a pair classifier."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,29 +69,33 @@ class ModelFiles:
         model: The directory or hub id. For an adapter, that of its base model.
         name: The name of the model or adapter in verdicts.
         digest: The digest of `model`'s files, or "" if only a remote server has them.
+        kind: The kind of model.
         labels: The label of each output of the model.
         max_prompt_tokens: The default limit on the length of a prompt.
-        separator: For a pair classifier with several labels, the text that joins a pair.
+        separator: For a head or a pair classifier with several labels, the text that joins a pair.
+        trained_prompt: For a model of ``agentraft verifier train``, the version of its prompt.
         adapter: The adapter, if any.
     """
 
     model: str
     name: str
     digest: str
+    kind: Kind
     labels: tuple[str, ...]
     max_prompt_tokens: int
     separator: str = ""
+    trained_prompt: str = ""
     adapter: Adapter | None = None
 
 
 def open_model(
-    model: str | os.PathLike[str], kind: Kind, revision: str = "", *, is_remote: bool = False
+    model: str | os.PathLike[str], kind: Kind | None, revision: str = "", *, is_remote: bool = False
 ) -> ModelFiles:
     """Validate a model or a LoRA adapter in Hugging Face's format.
 
     Args:
         model: A directory, or the ID of a model in the local Hugging Face cache.
-        kind: The required kind of model.
+        kind: The required kind of model, or None for the kind that its files describe.
         revision: The revision of a model from the hub.
         is_remote: Whether another machine serves the model. A hub ID then needs no local files,
             except for a pair classifier.
@@ -91,13 +107,29 @@ def open_model(
     if is_remote and kind != "pairs" and not Path(name).expanduser().is_dir():
         _check_hub_id(name)
         return ModelFiles(
-            name, f"{name}@{revision}" if revision else name, "", LABELS, MAX_PROMPT_TOKENS
+            name,
+            f"{name}@{revision}" if revision else name,
+            "",
+            kind or "classify",
+            LABELS,
+            MAX_PROMPT_TOKENS,
         )
     path = _directory(name, revision)
     is_local = Path(name).expanduser().is_dir()
     location, title = (str(path), path.name) if is_local else (name, name)
-    if not (path / _ADAPTER_CONFIG).exists():
-        return _plain(path, title, location, kind)
+    if (path / _ADAPTER_CONFIG).exists():
+        files = replace(_adapted(path, kind, revision), name=title)
+    else:
+        files = _plain(path, title, location, kind)
+    record = _json(path / TRAINING_RECORD) if (path / TRAINING_RECORD).exists() else {}
+    return replace(
+        files,
+        max_prompt_tokens=record.get("max_prompt_tokens", files.max_prompt_tokens),
+        trained_prompt=record.get("prompt", ""),
+    )
+
+
+def _adapted(path: Path, kind: Kind | None, revision: str) -> ModelFiles:
     config = _json(path / _ADAPTER_CONFIG)
     base = str(config.get("base_model_name_or_path") or "")
     if config.get("peft_type") != "LORA" or not base:
@@ -111,9 +143,48 @@ def open_model(
             "directory."
         )
     rank = max([int(config.get("r", 8)), *(config.get("rank_pattern") or {}).values()])
-    return replace(
-        open_model(base, kind), name=title, adapter=Adapter(str(path), _adapter_digest(path), rank)
-    )
+    adapter = Adapter(str(path), _adapter_digest(path), rank)
+    if flaw := _adapter_flaw(path, config, _directory(base, "")):
+        raise InvalidConfig(
+            f"vLLM cannot apply the adapter {path}, because {flaw}. Train a plain LoRA adapter on "
+            "the whole model, or merge this one with merge_and_unload() in float32."
+        )
+    return replace(open_model(base, kind), adapter=adapter)
+
+
+def _adapter_flaw(path: Path, config: dict[str, Any], base: Path) -> str:
+    """Return the reason why vLLM 0.32 would reject or silently ignore an adapter, or ""."""
+    if options := [option for option in _UNSUPPORTED_LORA if config.get(option)]:
+        return f"it uses {options[0]}"
+    modules = {name.rpartition(".")[0] for file in _weights(base) for name in _shapes(file)}
+    modules.add("lm_head")  # It is not saved if it shares the embeddings' weights.
+    names = _shapes(path / _ADAPTER_WEIGHTS)
+    for name in names:
+        match = _LORA_WEIGHT.fullmatch(name)
+        if not match and not name.endswith(_OTHER_WEIGHTS):
+            return f"{name} is not a LoRA matrix"
+        if match and match[1] not in modules:
+            return f"its base model has no module {match[1]}"
+        if name.endswith(".score.weight") and "score" not in modules:
+            return "its base model has no classification head"
+    return "" if any(map(_LORA_WEIGHT.fullmatch, names)) else "it has no LoRA matrices"
+
+
+def published_form(model: str | os.PathLike[str]) -> JudgeForm | None:
+    """Return the prompt format of a published judge, by its id, folder name or configuration."""
+    path = Path(model).expanduser().absolute()
+    if not path.is_dir():
+        return form_of(os.fspath(model))
+    if (path / TRAINING_RECORD).exists():
+        return None
+    config = _json(path / (_ADAPTER_CONFIG if (path / _ADAPTER_CONFIG).exists() else "config.json"))
+    origin = Path(config.get("base_model_name_or_path") or config.get("_name_or_path") or "")
+    # In the Hugging Face cache, a model's folder is named after its commit.
+    names = [
+        folder.parents[1].name if folder.parent.name == "snapshots" else folder.name
+        for folder in (path, path.resolve(), origin)
+    ]
+    return form_of(" ".join(names))
 
 
 def servable_path(settings: EngineSettings) -> str:
@@ -171,15 +242,20 @@ def label_of(name: str) -> str:
     return PASS if name.upper() in _PASSES else name.upper()
 
 
-def _plain(path: Path, name: str, model: str, kind: Kind) -> ModelFiles:
+def _plain(path: Path, name: str, model: str, kind: Kind | None) -> ModelFiles:
     config = _json(path / "config.json")
     architecture = str((config.get("architectures") or ["none"])[0])
-    if kind != "generate" and not architecture.endswith("ForSequenceClassification"):
+    if architecture.endswith("ForTokenClassification") and kind in (None, "classify"):
+        kind = "head"
+    kind = kind or (
+        "classify" if architecture.endswith(("Classification", "Model")) else "generate"
+    )
+    if kind in ("classify", "pairs") and not architecture.endswith("ForSequenceClassification"):
         raise InvalidConfig(
             f"{path} must be a sequence classifier, got {architecture}. Use mode='generate', or "
             "train a classification head."
         )
-    if kind == "generate" and architecture.endswith(("ForSequenceClassification", "Model")):
+    if kind == "generate" and architecture.endswith(("Classification", "Model")):
         raise InvalidConfig(
             f"{path} must be a model that generates text, got {architecture}. Use mode='classify'."
         )
@@ -190,22 +266,26 @@ def _plain(path: Path, name: str, model: str, kind: Kind) -> ModelFiles:
             f"{path} has no chat template. mode='generate' requires an instruct model."
         )
     labels = LABELS if kind == "generate" else _head_labels(path, config)
-    labels = _error_labels(path, labels) if kind == "classify" else labels
-    shapes = [shape for file in _weights(path) for shape in _shapes(file)]
+    labels = _error_labels(path, labels) if kind in ("classify", "head") else labels
+    shapes = [shape for file in _weights(path) for shape in _shapes(file).values()]
     if kind != "generate" and not any(shape[:1] == [len(labels)] for shape in shapes):
         raise InvalidConfig(
             f"{path} has no classification head for the {len(labels)} labels in its config.json. "
             "Export the model again."
         )
+    is_joined = kind in ("pairs", "head") and len(labels) > 1
+    separator = _pair_separator(path, config) if is_joined else ""
+    digest = digest_of_model(path)
+    return ModelFiles(model, name, digest, kind, labels, _context_tokens(config), separator)
+
+
+def _context_tokens(config: dict[str, Any]) -> int:
     longest = int(
         (config.get("text_config") or config).get("max_position_embeddings") or MAX_PROMPT_TOKENS
     )
     # The position ids of RoBERTa models start at 2.
     longest -= 2 if config.get("model_type") in _ROBERTA_TYPES else 0
-    separator = _pair_separator(path, config) if kind == "pairs" and len(labels) > 1 else ""
-    return ModelFiles(
-        model, name, digest_of_model(path), labels, min(longest, MAX_PROMPT_TOKENS), separator
-    )
+    return min(longest, MAX_PROMPT_TOKENS)
 
 
 def _pair_separator(path: Path, config: dict[str, Any]) -> str:
@@ -307,7 +387,7 @@ def _weights(path: Path) -> list[Path]:
     return files
 
 
-def _shapes(file: Path) -> list[list[int]]:
+def _shapes(file: Path) -> dict[str, list[int]]:
     """Return the tensor shapes in a safetensors file, after checking the file's length.
 
     The format is that of huggingface/safetensors 0.x.
@@ -317,9 +397,11 @@ def _shapes(file: Path) -> list[list[int]]:
         with file.open("rb") as data:
             (length,) = struct.unpack("<Q", data.read(8))
             header = json.loads(data.read(min(length, _MAX_HEADER_BYTES)))
-        tensors = [tensor for name, tensor in header.items() if name != "__metadata__"]
-        ends = 8 + length + max((tensor["data_offsets"][1] for tensor in tensors), default=0)
-        shapes = [tensor["shape"] for tensor in tensors]
+        tensors = {name: tensor for name, tensor in header.items() if name != "__metadata__"}
+        ends = (
+            8 + length + max((tensor["data_offsets"][1] for tensor in tensors.values()), default=0)
+        )
+        shapes = {name: tensor["shape"] for name, tensor in tensors.items()}
     except (OSError, ValueError, struct.error, LookupError, TypeError, AttributeError) as problem:
         raise InvalidConfig(
             f"{file} is not a valid safetensors file ({problem}). Copy or export the model again."
@@ -339,7 +421,7 @@ def digest_of_model(path: Path) -> str:
 
 
 def _adapter_digest(path: Path) -> str:
-    weights = path / "adapter_model.safetensors"
+    weights = path / _ADAPTER_WEIGHTS
     if not weights.exists() or not (path / _ADAPTER_CONFIG).exists():
         raise InvalidConfig(
             f"{path} must contain {_ADAPTER_CONFIG} and {weights.name}. Copy the adapter to every "

@@ -1,35 +1,43 @@
-"""Prompts for served instruct models and third-party judges, and parsers for their replies."""
+"""The input texts of the models that vLLM serves."""
 
 from __future__ import annotations
 
-import json
-import math
 import re
 import string
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from itertools import islice
+from typing import Any, NamedTuple
 
-from agentraft_ray._values.content import windows
-from agentraft_ray.errors import ErrorType
-from agentraft_ray.verifier._evidence import Evidence, sentences
-from agentraft_ray.verifier._prompt import CLASSES, LABELS, compact, request_text
-from agentraft_ray.verifier.base import VerifyInput
+from agentraft_ray._util.untrusted_text import visible
+from agentraft_ray._values.content import leaves, windows
+from agentraft_ray.verifier._engine_settings import Mode
+from agentraft_ray.verifier._evidence import sentences
+from agentraft_ray.verifier._prompt import (
+    CLASSES,
+    LABELS,
+    MAX_CONTEXT_CHARS,
+    Document,
+    Sources,
+    compact,
+    user_prompt,
+)
+from agentraft_ray.verifier.vllm._published import JudgeForm
 
-__all__ = [
-    "LABEL_PROMPT_VERSION",
-    "LABEL_SYSTEM",
-    "LETTERS",
-    "JudgeForm",
-    "form_of",
-    "label_shares",
-    "without_specials",
-]
+# Change a version with its text. Models that were trained on the old text are then rejected.
+_VERSIONS = {"classify": "classifier-7", "generate": "label-3", "head": "head-1"}
 
-# The prompt for an instruct model in mode "generate". The model answers with one letter, whose
-# probability becomes the verdict's confidence. If you change the prompt, change the version.
+MAX_WINDOWS = 64
 
-LABEL_PROMPT_VERSION = "label-2"
+_CONTEXT_SHARES = (1.0, 0.8, 0.5, 0.25)
+_CHAT_TOKENS = 250  # for the system prompt, the chat template and the reply
+_MIN_TOKENS = 64
+_MIN_SOURCE_CHARS = 120
+_MAX_CHARS_PER_TOKEN = 7
+_TOKEN = re.compile(r"[A-Za-z]{1,6}|\d{1,2}|[^ A-Za-z\d]")
+_SECTION = re.compile(r"(?i)(request|answer):+")
+_BRACKETS = str.maketrans("[]<>|", "()()/")
 
 LETTERS = string.ascii_uppercase[: len(LABELS)]
 """One letter per label, in order. Unlike a word, a letter is always a single token."""
@@ -57,177 +65,120 @@ def without_specials(text: str) -> str:
     return _BRACKETED_ROLE.sub(r"(\1)", text.replace("<", "‹"))
 
 
-def label_shares(seen: Iterable[tuple[str, float]]) -> list[float]:
-    """Return the probability of each label, given ``(token, log probability)`` pairs.
+def letter_request(text: str) -> dict[str, Any]:
+    """Return the messages and chat template options that ask an instruct model for a letter."""
+    return {
+        "messages": [
+            {"role": "system", "content": LABEL_SYSTEM},
+            {"role": "user", "content": text},
+        ],
+        # vLLM applies the choice of letters only after a thought has ended.
+        "chat_template_kwargs": {"enable_thinking": False},
+    }
 
-    The model answers with one letter per label. Whitespace around a letter is ignored, and a letter
-    that does not appear has probability 0.
+
+def output_start(token_ids: Sequence[int]) -> int:
+    """Return the position of the output in a head's input, which ends with a separator.
+
+    >>> output_start([0, 11, 12, 2, 2, 13, 14, 2])
+    5
     """
-    shares = dict.fromkeys(LETTERS, 0.0)
-    for token, logprob in seen:
-        if (letter := token.strip()) in shares:
-            shares[letter] += math.exp(logprob)
-    total = sum(shares.values())
-    return [share / total for share in shares.values()] if total > 0 else []
+    separators = (at for at, token in enumerate(token_ids[:-1]) if token == token_ids[-1])
+    return 1 + max(separators, default=0)
 
 
-# Third-party judge models: the prompt that each expects, and how to parse its answer.
-#
-# Models are recognized by name. Each was trained on its prompt, so the prompts must not be changed.
+class Question(NamedTuple):
+    """One text for each window of an output, and a description of the omitted sources."""
 
-_MAX_SOURCE_CHARS, _WINDOW_CHARS = 12_000, 6_000
-_MAX_LOGPROBS = 20  # The number of alternatives per token. This is vLLM's default limit.
+    texts: list[str]
+    left_out: str
 
 
 @dataclass(frozen=True, slots=True)
-class JudgeForm:
-    """The prompt and answer format of one family of third-party judge models.
+class Prompter:
+    """A builder of one model's input texts, for both training and verdicts.
 
     Attributes:
-        name: The format's name, which serves as the prompt version.
-        models: The pattern that matches the family's model names.
-        right: The answer for a correct output.
-        wrong: The answer for a wrong output.
-        error_type: The error type of a rejection.
-        ask: Builds the messages and chat template options from the sources and a piece of the
-            output.
-        by_claim: Whether each piece is a single sentence.
-        after: The text that precedes the answer.
+        mode: The kind of model.
+        max_tokens: The size of the model's context.
+        separator: For a head, the text between the sources and the output.
+        form: The format of a published judge.
+        max_windows: A question about a longer output has no texts.
     """
 
-    name: str
-    models: re.Pattern[str]
-    right: str
-    wrong: str
-    error_type: ErrorType
-    ask: Callable[[str, str], Mapping[str, Any]]
-    by_claim: bool = False
-    after: str = ""
+    mode: Mode
+    max_tokens: int
+    separator: str = ""
+    form: JudgeForm | None = None
+    max_windows: int = MAX_WINDOWS
 
-    def texts(self, request: VerifyInput) -> list[str]:
-        """Return the JSON-encoded request for each piece of the output."""
-        given = request_text(request, _MAX_SOURCE_CHARS)
-        claims = [sentence.text for sentence in sentences(request.output)] if self.by_claim else []
-        pieces = claims or list(
-            windows(compact(request.output), _WINDOW_CHARS, _WINDOW_CHARS // 12)
-        )
-        evidence = Evidence.of(request) if len(given) > _MAX_SOURCE_CHARS else None
-        bodies = [
-            self.ask(evidence.select(piece, _MAX_SOURCE_CHARS) if evidence else given, piece)
-            for piece in pieces
-        ]
-        return [json.dumps(body, ensure_ascii=False) for body in bodies]
+    @property
+    def version(self) -> str:
+        """The name of the prompt in verdicts and in the record of a trained model."""
+        return self.form.name if self.form else _VERSIONS[self.mode]
 
-    def body(self, text: str) -> dict[str, Any]:
-        """Return the request body for one of `texts`, without the model name."""
-        return {
-            **json.loads(text),
-            "temperature": 0.0,
-            "max_tokens": 16,
-            "logprobs": True,
-            "top_logprobs": _MAX_LOGPROBS,
-        }
+    def questions(self, output: Any, sources: Sources) -> Iterator[Question]:
+        """Yield ever shorter questions. Use the first whose texts the model accepts.
 
-    def shares(self, tokens: Sequence[Mapping[str, Any]]) -> list[float]:
-        """Return the probabilities that the output is correct and that it is wrong.
-
-        Raises:
-            ValueError: The tokens contain neither answer.
+        Lengths are estimates, because only the server has the model's tokenizer.
         """
-        before = ""
-        for token in tokens:
-            seen = dict.fromkeys((self.right, self.wrong), 0.0)
-            for candidate in token["top_logprobs"]:
-                if (word := str(candidate["token"]).strip().casefold()) in seen:
-                    seen[word] += math.exp(float(candidate["logprob"]))
-            if self.after in before and str(token["token"]).strip().casefold() in seen:
-                total = sum(seen.values())
-                return [share / total for share in seen.values()]
-            before += str(token["token"])
-        raise ValueError(f"the model must answer {self.right} or {self.wrong}, got {before[:80]!r}")
+        usable = self.max_tokens - (_CHAT_TOKENS if self.mode == "generate" else 0)
+        for share in _CONTEXT_SHARES:
+            tokens = max(_MIN_TOKENS, int(share * usable))
+            pieces = list(islice(self._windows(output, tokens // 3), self.max_windows + 1))
+            numbers = range(len(pieces) if len(pieces) <= self.max_windows else 0)
+            fitted = [_fit(partial(self._text, sources, pieces, at), tokens) for at in numbers]
+            left_out = max((text.left_out for text in fitted), default="")
+            yield Question([text.text for text in fitted], left_out)
+
+    def _windows(self, output: Any, tokens: int) -> Iterable[str]:
+        if self.form and self.form.by_claim and (claims := sentences(output)):
+            return (claim.text for claim in claims)
+        text = _fields_text(output) if self.mode == "head" else compact(output)
+        sample = text[:MAX_CONTEXT_CHARS] or "?"
+        size = max(2, tokens * len(sample) // max(1, _tokens(sample)))
+        return windows(text, size, size // 8)
+
+    def _text(self, sources: Sources, pieces: list[str], at: int, max_chars: int) -> Document:
+        piece = pieces[at]
+        if self.mode == "generate" and not self.form:
+            context = sources.context(piece, max_chars)
+            prompt = user_prompt(context, visible(piece), at + 1, len(pieces), "one letter")
+            return Document(without_specials(prompt), context.left_out)
+        given, left_out = sources.document(piece, max_chars)
+        if self.form:
+            text = self.form.text(without_specials(given), without_specials(piece))
+        elif self.mode == "head":
+            text = _plain(given) + self.separator + _plain(piece)
+        else:
+            text = f"request: {_plain(given)} answer: {_plain(piece)}"
+        return Document(text, left_out)
 
 
-def form_of(model: str) -> JudgeForm | None:
-    """Return the format of a known judge model, or None for any other model name.
+def _fit(build: Callable[[int], Document], tokens: int) -> Document:
+    """Return the text with as many characters of sources as fit into about `tokens` tokens.
 
-    >>> form_of("bespokelabs/Bespoke-MiniCheck-7B").name, form_of("Qwen/Qwen3-8B")
-    ('minicheck-1', None)
+    The sources always keep some space, even if the server then rejects the text as too long.
     """
-    return next((form for form in _FORMS if form.models.search(model)), None)
+    chars = tokens * _MAX_CHARS_PER_TOKEN
+    while (count := _tokens((built := build(chars)).text)) > tokens:
+        chars = int(0.95 * min(chars, len(built.text)) * tokens / count)
+        if chars < _MIN_SOURCE_CHARS:
+            return build(_MIN_SOURCE_CHARS)
+    return built
 
 
-def _minicheck(given: str, claim: str) -> Mapping[str, Any]:
-    system = (
-        "Determine whether the provided claim is consistent with the corresponding document. "
-        "Consistency in this context implies that all information presented in the claim is "
-        "substantiated by the document. If not, it should be considered inconsistent. Please "
-        "assess "
-        'the claim\'s consistency with the document by responding with either "Yes" or "No".'
-    )
-    return {
-        "messages": [
-            {"role": "system", "content": system},
-            {"role": "user", "content": f"Document: {given}\nClaim: {claim}"},
-        ]
-    }
+def _tokens(text: str) -> int:
+    """Estimate the number of tokens in `text`."""
+    return len(_TOKEN.findall(text))
 
 
-def _granite_context(given: str, claim: str) -> Mapping[str, Any]:
-    messages = [{"role": "context", "content": given}, {"role": "assistant", "content": claim}]
-    return {
-        "messages": messages,
-        "chat_template_kwargs": {"guardian_config": {"risk_name": "groundedness"}},
-    }
+def _fields_text(output: Any) -> str:
+    """Return a record without JSON's punctuation, whose tokens would dilute the average."""
+    fields = (f"{path}: " * bool(path) + compact(leaf).strip('"') for path, leaf in leaves(output))
+    return ", ".join(fields) or compact(output)
 
 
-def _granite_documents(given: str, claim: str) -> Mapping[str, Any]:
-    options = {
-        "guardian_config": {"criteria_id": "groundedness"},
-        "documents": [{"doc_id": "0", "text": given}],
-        "think": False,
-    }
-    return {"messages": [{"role": "assistant", "content": claim}], "chat_template_kwargs": options}
-
-
-def _llama_guard(given: str, claim: str) -> Mapping[str, Any]:
-    return {
-        "messages": [{"role": "user", "content": given}, {"role": "assistant", "content": claim}]
-    }
-
-
-_FORMS = (
-    JudgeForm(
-        "minicheck-1",
-        re.compile(r"(?i)minicheck"),
-        "yes",
-        "no",
-        ErrorType.HALLUCINATION,
-        _minicheck,
-        by_claim=True,
-    ),
-    JudgeForm(
-        "granite-guardian-3",
-        re.compile(r"(?i)granite-guardian-3\.[0-2]"),
-        "no",
-        "yes",
-        ErrorType.HALLUCINATION,
-        _granite_context,
-    ),
-    JudgeForm(
-        "granite-guardian-3.3",
-        re.compile(r"(?i)granite-guardian-3\.3"),
-        "no",
-        "yes",
-        ErrorType.HALLUCINATION,
-        _granite_documents,
-        after="<score>",
-    ),
-    JudgeForm(
-        "llama-guard-1",
-        re.compile(r"(?i)llama-guard"),
-        "safe",
-        "unsafe",
-        ErrorType.GOAL_DRIFT,
-        _llama_guard,
-    ),
-)
+def _plain(text: str) -> str:
+    """Return `text` on one line, with section labels and special tokens neutralized."""
+    return _SECTION.sub(r"\1", " ".join(text.split()).translate(_BRACKETS))

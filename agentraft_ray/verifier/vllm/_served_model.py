@@ -7,7 +7,6 @@ import math
 import os
 import time
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Any, Unpack
 from urllib.parse import urlsplit
 
@@ -27,8 +26,14 @@ from agentraft_ray.verifier._engine_settings import (
 )
 from agentraft_ray.verifier._prompt import PASS
 from agentraft_ray.verifier.vllm._client import ServerClient
-from agentraft_ray.verifier.vllm._models import Kind, ModelFiles, label_of, open_model
-from agentraft_ray.verifier.vllm._prompts import form_of
+from agentraft_ray.verifier.vllm._models import (
+    Kind,
+    ModelFiles,
+    label_of,
+    open_model,
+    published_form,
+)
+from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, Prompter
 from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
 
 __all__ = ["ServedModel", "VLLMPairClassifier"]
@@ -45,6 +50,7 @@ class ServedModel:
 
     Attributes:
         labels: The label of each probability in a response.
+        files: The validated files.
         settings: The settings of the model's server.
         form: The prompt format of a known third-party judge, or None.
     """
@@ -52,21 +58,20 @@ class ServedModel:
     def __init__(
         self,
         model: str | os.PathLike[str],
-        kind: Kind,
-        base_url: str | None,
-        served_name: str | None,
-        api_key: str | None,
-        limits: ProviderLimits | None,
+        kind: Kind | None,
         options: EngineOptions,
+        base_url: str | None = None,
+        served_name: str | None = None,
+        api_key: str | None = None,
+        limits: ProviderLimits | None = None,
     ) -> None:
-        self.form = form_of(os.fspath(model)) if base_url is not None and kind != "pairs" else None
+        self.form = None if kind == "pairs" else published_form(model)
         kind = "generate" if self.form else kind
-        files = open_model(model, kind, options.get("revision", ""), is_remote=base_url is not None)
-        self._files = (
-            replace(files, labels=(PASS, self.form.error_type.value)) if self.form else files
+        self.files = open_model(
+            model, kind, options.get("revision", ""), is_remote=base_url is not None
         )
-        self.labels = self._files.labels
-        self.settings = _settings(self._files, kind, options)
+        self.labels = (PASS, self.form.error_type.value) if self.form else self.files.labels
+        self.settings = _settings(self.files, self.form.name if self.form else "", options)
         self._base_url = "" if base_url is None else _checked_url(base_url)
         self._served_name = served_name or os.fspath(model)
         self._api_key = api_key
@@ -78,12 +83,29 @@ class ServedModel:
         digests = "+".join(
             digest[:12] for digest in (self.settings.digest, self.settings.adapter_digest) if digest
         )
-        return f"vllm:{self._files.name}@{digests}" if digests else f"vllm:{self._files.name}"
+        return f"vllm:{self.files.name}@{digests}" if digests else f"vllm:{self.files.name}"
 
     @property
     def host(self) -> str:
         """The host and port of the user's server, or "" if AgentRaft runs the server."""
         return urlsplit(self._base_url).netloc.rpartition("@")[2]
+
+    def prompter(self, max_windows: int = MAX_WINDOWS) -> Prompter:
+        """Return the builder of the model's inputs.
+
+        Raises:
+            InvalidConfig: The model was trained on another version of the prompt.
+        """
+        files, settings = self.files, self.settings
+        prompter = Prompter(
+            settings.mode, settings.max_prompt_tokens, files.separator, self.form, max_windows
+        )
+        if files.trained_prompt not in ("", prompter.version):
+            raise InvalidConfig(
+                f"{files.name} must be trained on the prompt {prompter.version}, got "
+                f"{files.trained_prompt}. Train it again with this release."
+            )
+        return prompter
 
     def engines(self) -> tuple[EngineSettings, ...]:
         """Return the server's settings if AgentRaft runs it, or else an empty tuple."""
@@ -171,7 +193,7 @@ class ServedModel:
         # The endpoint enforces the timeout.
         async def send(_timeout_s: float) -> Scores | VerifierFault:
             return await client.score(
-                self._served_name, self.settings.mode, inputs, f"vllm-at-{self.host}", self.form
+                self._served_name, self.settings, inputs, f"vllm-at-{self.host}"
             )
 
         names, left_s = (
@@ -233,7 +255,7 @@ class VLLMPairClassifier(ServedModel):
         limits: ProviderLimits | None = None,
         **options: Unpack[EngineOptions],
     ) -> None:
-        super().__init__(model, "pairs", base_url, served_name, api_key, limits, options)
+        super().__init__(model, "pairs", options, base_url, served_name, api_key, limits)
 
     @property
     def identity(self) -> str:
@@ -258,13 +280,13 @@ class VLLMPairClassifier(ServedModel):
         """
         if not pairs:
             return Scores([], 0, "")
-        separator = self._files.separator
+        separator = self.files.separator
         return await self.score(
             [separator.join(pair) for pair in pairs] if separator else pairs, timeout_s
         )
 
 
-def _settings(files: ModelFiles, kind: Kind, options: EngineOptions) -> EngineSettings:
+def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSettings:
     if unknown := options.keys() - EngineOptions.__annotations__.keys():
         raise InvalidConfig(
             f"Unknown options: {', '.join(sorted(unknown))}. Valid options are "
@@ -289,8 +311,12 @@ def _settings(files: ModelFiles, kind: Kind, options: EngineOptions) -> EngineSe
                 f"max_lora_rank must be at least {adapter.rank} for {adapter.path}, got "
                 f"{values['max_lora_rank']}."
             )
+    if (kind := files.kind) == "head":
+        values.setdefault("dtype", "float32")  # The head was fitted to exact vectors.
     mode: Mode = kind if kind != "pairs" else "classify" if files.separator else "score"
-    settings = EngineSettings(model=files.model, mode=mode, digest=files.digest, **values)
+    settings = EngineSettings(
+        model=files.model, mode=mode, form=form, digest=files.digest, **values
+    )
     settings.check()
     return settings
 

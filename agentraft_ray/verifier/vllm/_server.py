@@ -41,6 +41,7 @@ from agentraft_ray.verifier.vllm._command import (
     serve_environment,
 )
 from agentraft_ray.verifier.vllm._models import check_adapter, servable_path
+from agentraft_ray.verifier.vllm._published import FORMS
 
 __all__ = ["LocalEngines", "ServerState", "SupervisedServer", "local_engines", "probe_inputs"]
 
@@ -88,11 +89,10 @@ class _ServerError(AgentRaftError):
 
 def probe_inputs(settings: EngineSettings) -> list[Input]:
     """Return the inputs of a health check, which every working model can score."""
-    return [
-        ("Numbers: 3 and 8.", "8 is larger.")
-        if settings.mode == "score"
-        else "request: Numbers: 3 and 8. Larger: answer: 8"
-    ]
+    pair = ("Numbers: 3 and 8.", "8 is larger.")
+    if settings.form:
+        return [FORMS[settings.form].text(*pair)]
+    return [pair if settings.mode == "score" else "request: Numbers: 3 and 8. Larger: answer: 8"]
 
 
 class SupervisedServer:
@@ -133,11 +133,11 @@ class SupervisedServer:
         assert isinstance(client, ServerClient)
         name, engine = settings.adapter_digest or BASE_MODEL, self.state.engine
         self._unanswered_since = min(self._unanswered_since, time.monotonic())
-        result = await client.score(name, settings.mode, inputs, engine)
+        result = await client.score(name, settings, inputs, engine)
         if settings.adapter and isinstance(result, VerifierFault) and result.status == 404:
             # Loading also fails if a concurrent request has already loaded the adapter.
             problem = await _load_adapter(client, settings)
-            result = await client.score(name, settings.mode, inputs, engine)
+            result = await client.score(name, settings, inputs, engine)
             if problem and isinstance(result, VerifierFault) and result.status == 404:
                 return problem
         if isinstance(result, Scores):
@@ -227,7 +227,7 @@ class SupervisedServer:
                 self._unanswered_since = math.inf
 
     async def _probe(self, client: ServerClient) -> None:
-        result = await client.score(BASE_MODEL, self.settings.mode, probe_inputs(self.settings), "")
+        result = await client.score(BASE_MODEL, self.settings, probe_inputs(self.settings), "")
         if isinstance(result, VerifierFault):
             raise _ServerError(f"a test request failed: {result.message}")
         if not all(row and all(map(math.isfinite, row)) for row in result.probabilities):

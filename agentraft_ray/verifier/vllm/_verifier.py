@@ -9,39 +9,27 @@ from typing import Any, Literal, NamedTuple, Unpack
 
 from agentraft_ray._providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
 from agentraft_ray._util.blocking import in_thread
-from agentraft_ray._util.untrusted_text import visible
-from agentraft_ray._values.content import render, windows
 from agentraft_ray.errors import BudgetExhausted, InvalidConfig, VerifierUnavailable
 from agentraft_ray.limits import ProviderLimits
-from agentraft_ray.taxonomy import Cost, ErrorType, VerificationResult, VerifierFault
+from agentraft_ray.taxonomy import Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings, Scores
 from agentraft_ray.verifier._files import abstention
-from agentraft_ray.verifier._prompt import (
-    PASS,
-    RENDERING_VERSION,
-    classifier_texts,
-    question,
-    user_prompt,
-)
+from agentraft_ray.verifier._prompt import PASS, Sources
 from agentraft_ray.verifier._threshold import ThresholdVerifier
-from agentraft_ray.verifier.base import VerifyInput, nonblocking, settable, time_limit_s, undecided
-from agentraft_ray.verifier.vllm._prompts import LABEL_PROMPT_VERSION, without_specials
+from agentraft_ray.verifier.base import (
+    Spending,
+    VerifyInput,
+    nonblocking,
+    settable,
+    time_limit_s,
+    undecided,
+)
+from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
 from agentraft_ray.verifier.vllm._served_model import ServedModel
 
 __all__ = ["VLLMVerifier"]
 
-# In mode "generate", the window and its context each get one character per token that is left after
-# the instructions, within these bounds.
-_MIN_WINDOW_CHARS, _MAX_WINDOW_CHARS = 200, 6_000
-_INSTRUCTION_TOKENS = 600
 _MIN_TIMEOUT_S = 0.001
-
-
-class _Question(NamedTuple):
-    """The prompts for the model: one text per window, and notes on what they omit."""
-
-    texts: Sequence[str]
-    notes: tuple[str, ...] = ()
 
 
 class _WorstWindow(NamedTuple):
@@ -67,14 +55,18 @@ class VLLMVerifier(ThresholdVerifier):
     Verifiers with the same model and options share a server, and so do LoRA adapters of one base
     model.
 
+    It serves the models of ``agentraft verifier train``, other classifiers and instruct models.
+    MiniCheck, Granite Guardian 3 and Llama Guard are recognized by name and get their own prompts.
+    If the sources exceed the model's context, the model sees the passages that best match the
+    output, and the verdict's evidence says so.
+
     Args:
         model: The directory of a model or LoRA adapter, or the id of one in the local Hugging Face
             cache. Defaults to AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names
             another provider.
-        mode: "classify" for a sequence classifier whose labels are ``PASS`` and error classes, or
-            "generate" for an instruct model.
-        base_url: The address of a server that you run. There, MiniCheck, Granite Guardian 3 and
-            Llama Guard are recognized by name and prompted in their own formats.
+        mode: "classify" for a classifier whose labels are ``PASS`` and error classes, or
+            "generate" for an instruct model. By default, the model's files decide.
+        base_url: The address of a server that you run.
         served_name: That server's name for the model. Defaults to `model`.
         api_key: That server's API key.
         pass_threshold: The lowest probability that passes. Defaults to 0.5.
@@ -91,24 +83,24 @@ class VLLMVerifier(ThresholdVerifier):
         self,
         model: str | os.PathLike[str] | None = None,
         *,
-        mode: Literal["classify", "generate"] = "classify",
+        mode: Literal["classify", "generate"] | None = None,
         base_url: str | None = None,
         served_name: str | None = None,
         api_key: str | None = None,
         pass_threshold: float | None = None,
-        max_windows: int = 64,
+        max_windows: int = MAX_WINDOWS,
         limits: ProviderLimits | None = None,
         **options: Unpack[EngineOptions],
     ) -> None:
-        if mode not in ("classify", "generate"):
+        if mode not in (None, "classify", "generate"):
             raise InvalidConfig(f"mode must be 'classify' or 'generate', got {mode!r}.")
         self._model = ServedModel(
-            model or _named_by_environment(), mode, base_url, served_name, api_key, limits, options
+            model or _named_by_environment(), mode, options, base_url, served_name, api_key, limits
         )
-        self._settings, self._form = self._model.settings, self._model.form
+        self._settings = self._model.settings
         if max_windows < 1:
             raise InvalidConfig(f"max_windows must be at least 1, got {max_windows}.")
-        self._max_windows = max_windows
+        self._prompter = self._model.prompter(max_windows)
         self._set_threshold(pass_threshold)
 
     @settable
@@ -121,7 +113,7 @@ class VLLMVerifier(ThresholdVerifier):
         """The name and all settings that can change a verdict."""
         facts = [
             self._settings.flags,
-            f"prompt={self._prompt_version}",
+            f"prompt={self._prompter.version}",
             f"pass_threshold={self._threshold:g}",
         ]
         if self._model.host:
@@ -164,66 +156,45 @@ class VLLMVerifier(ThresholdVerifier):
         started, spending = time.perf_counter(), request.spending.part()
         facts: dict[str, Any] = {
             "verifier": self.name,
-            "prompt": self._prompt_version,
+            "prompt": self._prompter.version,
         }
-        if files := (await in_thread(question, request)).files:
-            return abstention([file for _, file in files], self.name)
-        texts, notes = await in_thread(self._question, request)
-        if len(texts) > self._max_windows:
-            reasoning = (
-                f"the output needs more windows than max_windows={self._max_windows}. Split the "
-                "step or raise max_windows."
-            )
-            return VerificationResult.abstain(reasoning, evidence=notes, **facts)
-        try:
-            max_cost = Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))
-            await spending.permit(max_cost)
-            with spending.call(max_cost) as call:
-                answer = await self._model.score(texts, _left_s(request, started))
-                call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
-        except BudgetExhausted as short:
-            return VerificationResult.fault(
-                str(short), short_of=short.fields["resource"], evidence=notes, **facts
-            )
+        sources = await in_thread(Sources, request)
+        if sources.files:
+            return abstention([file for _, file in sources.files], self.name)
+        questions = self._prompter.questions(request.output, sources)
+        answer: Scores | VerifierFault
+        while question := await in_thread(next, questions, None):
+            texts, left_out = question
+            notes = (f"not shown to the model: {left_out}",) * bool(left_out)
+            if not texts:
+                reasoning = (
+                    f"the output needs more windows than max_windows={self._prompter.max_windows}. "
+                    "Split the step or raise max_windows."
+                )
+                return VerificationResult.abstain(reasoning, **facts)
+            try:
+                answer = await self._score(texts, spending, _left_s(request, started))
+            except BudgetExhausted as short:
+                return VerificationResult.fault(
+                    str(short), short_of=short.fields["resource"], evidence=notes, **facts
+                )
+            if isinstance(answer, Scores) or answer.kind is not FaultKind.TOO_LONG:
+                break
         facts["cost"] = spending.so_far() + Cost(0, 0.0, time.perf_counter() - started)
         if isinstance(answer, VerifierFault):
             return undecided(answer, "the model gave no verdict", evidence=notes, **facts)
-        facts["prompt"] = f"{self._prompt_version}@{answer.engine}"
+        facts["prompt"] = f"{self._prompter.version}@{answer.engine}"
         return self._verdict(self._worst_window(answer), len(texts), notes, facts)
 
-    # --- prompts ---
-
-    @property
-    def _prompt_version(self) -> str:
-        if self._form is not None:
-            return self._form.name
-        return (
-            f"classifier-{RENDERING_VERSION}"
-            if self._settings.mode == "classify"
-            else LABEL_PROMPT_VERSION
-        )
-
-    def _question(self, request: VerifyInput) -> _Question:
-        """Build the prompts for a request. This may read earlier outputs from a store."""
-        if self._form is not None:
-            return _Question(self._form.texts(request))
-        if self._settings.mode == "classify":
-            return _Question(
-                classifier_texts(request, self._settings.max_prompt_tokens, self._max_windows)
-            )
-        size = min(
-            max(self._settings.max_prompt_tokens - _INSTRUCTION_TOKENS, _MIN_WINDOW_CHARS),
-            _MAX_WINDOW_CHARS,
-        )
-        context = question(request, size)
-        parts = list(windows(visible(render(request.output)), size, size // 12))
-        texts = [
-            without_specials(user_prompt(context, part, number, len(parts), "one letter"))
-            for number, part in enumerate(parts, 1)
-        ]
-        return _Question(
-            texts, (f"not shown to the model: {context.left_out}",) * bool(context.left_out)
-        )
+    async def _score(
+        self, texts: Sequence[str], spending: Spending, timeout_s: float
+    ) -> Scores | VerifierFault:
+        max_cost = Cost(sum(min(len(text), self._settings.max_prompt_tokens) for text in texts))
+        await spending.permit(max_cost)
+        with spending.call(max_cost) as call:
+            answer = await self._model.score(texts, timeout_s)
+            call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
+        return answer
 
     # --- verdicts ---
 
