@@ -6,13 +6,14 @@ It is in the project or in `AGENTRAFT_HOME`, but never in a directory that Ray d
 from __future__ import annotations
 
 import os
+from itertools import pairwise
 from pathlib import Path
 
 from agentraft_ray._util.settings_files import project_directory, read_settings
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["data_directory", "default_directory"]
+__all__ = ["data_directory", "default_directory", "is_in_ray_cache"]
 
 
 _NAME = ".agentraft"
@@ -51,14 +52,16 @@ def data_directory(wanted: Path | str | None = None) -> Path:
     return _outside_ray_cache(Path(wanted if wanted is not None else default_directory())).resolve()
 
 
+def is_in_ray_cache(path: Path) -> bool:
+    """Return whether a path is in Ray's temporary copy of a job's working directory."""
+    return _RAY_CACHE in pairwise(path.resolve().parts)
+
+
 def _outside_ray_cache(path: Path) -> Path:
-    full = path.resolve()
-    parts = full.parts
-    at = next(
-        (number for number in range(len(parts)) if parts[number : number + 2] == _RAY_CACHE), None
-    )
-    if at is None:
+    if not is_in_ray_cache(path):
         return path
+    parts = path.resolve().parts
+    at = list(pairwise(parts)).index(_RAY_CACHE)
     inside = parts[at + 3 :]  # The path relative to the copy.
     found = Path.home().joinpath(_NAME, *(inside[1:] if inside[:1] == (_NAME,) else inside))
     warn_once(

@@ -41,7 +41,6 @@ PROMPT_VERSION = "4"
 
 _MAX_HISTORY_CHARS = 1_000_000  # Older outputs are not loaded.
 _MAX_GOAL_CHARS = 1_000  # The rest of a longer goal is a source, and not part of the question.
-_MAX_REPEATED_CHARS = 40  # A longer input is shown only once if a prompt contains it.
 
 MAX_CONTEXT_CHARS = 24_000
 """The default limit on the context in a prompt, in characters.
@@ -166,7 +165,8 @@ class Sources:
         Up to half of the limit is reserved for the step's calls, which also get any space left.
         """
         request, query = self._request, self._query(window)
-        groups = [[request.task.goal], [self._inputs], *_latest_apart(self._earlier)]
+        outputs = [text for _, text in self._earlier]
+        groups = [[request.task.goal], [self._inputs], *_latest_apart(outputs)]
         others = sum(len(text) for group in groups for text in group)
         trace = trace_text(request.calls, max(max_chars // 2, max_chars - others), query)
         selection = select_evidence(groups, query, max_chars - len(trace.text))
@@ -181,45 +181,56 @@ class Sources:
             task_goal,
             inputs,
             earlier,
-            " and ".join(filter(None, [self._left_out(selection), trace.left_out])),
+            self._left_out(selection, trace.left_out),
             trace.text,
         )
 
-    def document(self, window: str = "", max_chars: int = MAX_CONTEXT_CHARS) -> Document:
+    def document(
+        self, window: str = "", max_chars: int = MAX_CONTEXT_CHARS, *, with_system: bool = True
+    ) -> Document:
         """Return the context as one text, for judges whose prompt has no sections."""
-        selection = select_evidence(self._document_groups, self._query(window), max_chars)
-        text = "\n".join(filter(None, map(str.strip, selection.texts)))
-        return Document(text, self._left_out(selection))
+        request, inputs = self._request, self._plain_inputs
+        traced = [pair for pair in self._traced if with_system or pair[0] != "system"]
+        is_in_prompt = any(role == "user" and inputs in text for role, text in traced)
+        groups = [
+            list(dict.fromkeys([request.task.goal, request.step.goal or ""])),
+            *_latest_apart([f"{step}: {text}" for step, text in self._earlier]),
+            [] if is_in_prompt else [inputs],
+            [f"{label}: {text}" for label, text in traced],
+        ]
+        selection = select_evidence(groups, self._query(window), max_chars)
+        return Document(
+            "\n".join(filter(None, map(str.strip, selection.texts))),
+            self._left_out(selection, "the system prompt" * (traced != self._traced)),
+        )
 
     @cached_property
     def _inputs(self) -> str:
         return render(_inputs_of(self._request))
 
     @cached_property
-    def _document_groups(self) -> list[list[str]]:
-        request = self._request
-        goals = dict.fromkeys([request.task.goal, request.step.goal or ""])
-        earlier = [(step, f"{step}: {text}") for step, text in self._earlier]
-        traced = [f"{label}: {compact(value)}" for label, value in sources_in(request.calls)]
-        inputs = _inputs_text(_inputs_of(request))
-        is_in_prompt = len(inputs) > _MAX_REPEATED_CHARS and any(inputs in text for text in traced)
-        return [list(goals), *_latest_apart(earlier), [] if is_in_prompt else [inputs], traced]
+    def _plain_inputs(self) -> str:
+        return _inputs_text(_inputs_of(self._request))
+
+    @cached_property
+    def _traced(self) -> list[tuple[str, str]]:
+        return [(label, compact(value)) for label, value in sources_in(self._request.calls)]
 
     def _query(self, window: str) -> str:
         goals = f"{self._request.step.goal or ''} {self._request.task.goal[:_MAX_GOAL_CHARS]}"
         return f"{goals} {window}"
 
-    def _left_out(self, selection: Selection) -> str:
+    def _left_out(self, selection: Selection, of_calls: str) -> str:
         counts = {
             "characters that match the output least": selection.omitted_chars,
             "earlier outputs": len(self._request.history) - len(self._earlier),
         }
-        return " and ".join(f"{count} {noun}" for noun, count in counts.items() if count)
+        parts = [f"{count} {noun}" for noun, count in counts.items() if count]
+        return " and ".join(filter(None, [*parts, of_calls]))
 
 
-def _latest_apart(earlier: list[tuple[str, str]]) -> list[list[str]]:
+def _latest_apart(texts: list[str]) -> list[list[str]]:
     """Return two groups of texts, because a step usually works on the latest output."""
-    texts = [text for _, text in earlier]
     return [texts[:-1], texts[-1:]]
 
 

@@ -13,9 +13,9 @@ import click
 
 from agentraft_ray import Verifier
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.train import TRAINING_RECORD
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
+from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark, is_quick
 from benchmarks.harness.results import Results

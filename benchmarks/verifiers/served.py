@@ -18,9 +18,10 @@ from agentraft_ray._providers.connections import ProviderConnections, VerdictSco
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._engine_settings import Engines
-from agentraft_ray.verifier._prompt import classifier_texts
+from agentraft_ray.verifier._prompt import Sources
 from agentraft_ray.verifier.vllm._command import dtype_of
 from agentraft_ray.verifier.vllm._models import servable_path
+from agentraft_ray.verifier.vllm._prompts import Prompter
 from agentraft_ray.verifier.vllm._server import local_engines
 from benchmarks.environments import ROOT
 from benchmarks.verifiers.load import Load, load_of
@@ -85,7 +86,9 @@ def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
         "kv_cache_memory_bytes": settings.kv_bytes,
         "disable_log_stats": True,
     }
-    texts = [text for case in cases for text in classifier_texts(case, settings.max_prompt_tokens)]
+    prompter = Prompter("classify", settings.max_prompt_tokens)
+    questions = [next(prompter.questions(case.output, Sources(case))) for case in cases]
+    texts = [text for question in questions for text in question.texts]
     payload = {
         "model": str(servable_path(settings)),
         "texts": texts,

@@ -123,7 +123,7 @@ def test_constraints_pin_every_dependency() -> None:
     pinned = {line.split("==")[0].lower().replace("_", "-") for line in lines}
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     # These are tested in separate environments.
-    apart = {"judge", "ray-train", "train", "vllm"}
+    apart = {"judge", "lora", "train", "vllm"}
     extras = {
         name: wanted
         for name, wanted in project["optional-dependencies"].items()

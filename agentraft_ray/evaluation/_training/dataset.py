@@ -1,14 +1,10 @@
-"""Reads labelled outputs, and converts them to (evidence, sentence) training pairs."""
+"""Reads labelled outputs, and divides them into groups for training and testing."""
 
 from __future__ import annotations
 
 import hashlib
-import itertools
-import json
-import math
-import random
-import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -16,83 +12,35 @@ from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._training.chats import numbered_lines
-from agentraft_ray.verifier._evidence import Evidence, sentences
-from agentraft_ray.verifier._terms import terms
+from agentraft_ray.verifier._prompt import PASS, Sources, compact
 from agentraft_ray.verifier.calibration import LabelledCase
 from agentraft_ray.verifier.grounding import given_to
 
-__all__ = [
-    "Example",
-    "LabelledOutput",
-    "Pair",
-    "Schedule",
-    "corrupted",
-    "examples_of",
-    "read_outputs",
-    "schedule",
-    "split",
-]
+# The number of groups with a correct output, and of groups with a wrong output.
+MIN_TRAINING_GROUPS, MIN_TEST_GROUPS = 10, 5
 
-# The number of supported examples for each unsupported example in an epoch.
-_SUPPORTED_PER_UNSUPPORTED = 2
-_SYNTHETIC_PER_UNSUPPORTED = 0.2
-# The number of sentences to consider in a wrong output that has no labelled spans.
-_MAX_CANDIDATES = 12
 _METADATA = ("id", "set", "model")
 _LABELS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 
-_NUMBER = re.compile(r"(?<![\w.,:#])\d+(?:[.,]\d+)*(?![\w:])")
-_NEGATION = re.compile(r"(?<=\w) not\b(?! only)")
-_AUXILIARY = re.compile(r"\b(?:is|are|was|were|will|must|should)\b(?! not\b)(?= )")
-
 
 class LabelledOutput(NamedTuple):
-    """A labelled case, with the character spans of its unsupported parts if known."""
+    """A labelled case for training.
+
+    Attributes:
+        spans: The character spans of the unsupported parts, if known.
+        place: The file and line, or the run, for messages.
+        group: A key shared by outputs that must not test each other. `grouped` sets it.
+    """
 
     case: LabelledCase
     spans: tuple[tuple[int, int], ...] = ()
+    place: str = ""
+    group: str = ""
 
     @property
-    def document(self) -> str:
-        """The source document's key: the case's group, or else a digest of its sources."""
-        # The group of a logged case distinguishes questions about one document.
-        if self.case.group and not self.case.pipeline:
-            return self.case.group
-        goal, step_goal, *sources = given_to(self.case.request)
-        text = json.dumps(
-            sources if any(sources) else [goal, step_goal], sort_keys=True, default=str
-        )
-        return hashlib.sha256(text.encode()).hexdigest()[:16]
-
-
-class Pair(NamedTuple):
-    """One classifier input: a sentence and the evidence selected for it."""
-
-    evidence: str
-    sentence: str
-
-
-class Example(NamedTuple):
-    """A training example: a group of (evidence, sentence) pairs with one label.
-
-    A supported example has a single pair. In an unsupported example, at least one sentence is not
-    supported by its evidence.
-    """
-
-    pairs: tuple[Pair, ...]
-    is_unsupported: bool
-
-
-class Schedule(NamedTuple):
-    """The training examples for all epochs.
-
-    Attributes:
-        examples: The examples. Unsupported ones are more frequent here than in the data.
-        log_odds_shift: The amount by which that sampling raises the log odds of "unsupported".
-    """
-
-    examples: list[Example]
-    log_odds_shift: float
+    def label(self) -> str:
+        """The label that a model learns: ``PASS`` or an error type."""
+        return PASS if self.case.is_right else self.case.expected.value
 
 
 def read_outputs(path: Path) -> list[LabelledOutput]:
@@ -104,10 +52,11 @@ def read_outputs(path: Path) -> list[LabelledOutput]:
     """
     outputs = []
     for number, line in numbered_lines(path):
+        place = f"{path}, line {number}"
         try:
-            outputs.append(_output(strict_json(line.decode("utf-8-sig"))))
+            outputs.append(_output(strict_json(line.decode("utf-8-sig")))._replace(place=place))
         except (ValueError, TypeError) as error:
-            raise InvalidConfig(f"{path}, line {number}: {error}") from None
+            raise InvalidConfig(f"{place}: {error}") from None
     return outputs
 
 
@@ -166,108 +115,71 @@ def _spans(spans: Any, case: LabelledCase) -> tuple[tuple[int, int], ...]:
     return tuple((span[0], span[1]) for span in spans)
 
 
-def split(
-    outputs: Sequence[LabelledOutput], holdout: float
-) -> tuple[list[LabelledOutput], list[LabelledOutput]]:
-    """Split outputs by source document into a training set and a held-out set.
+def usable(
+    outputs: Sequence[LabelledOutput], *, step: str | None = None, trust_verifiers: bool = False
+) -> list[LabelledOutput]:
+    """Return the outputs that a model can learn from, and print why others are skipped."""
+    found, skipped = [], Counter[str]()
+    for output in outputs:
+        request = output.case.request
+        if step not in (None, request.step.name):
+            skipped[f"of the step {request.step.name!r}"] += 1
+        elif not trust_verifiers and not output.case.is_reviewed:
+            skipped["that only a verifier has labelled. --trust-verifiers includes them"] += 1
+        elif request.is_unexpectedly_empty:
+            skipped["that are empty, and are rejected without a model"] += 1
+        elif Sources(request).files:
+            skipped["with a PDF, an image or another file that these models cannot read"] += 1
+        else:
+            found.append(output)
+    for reason, count in skipped.items():
+        print(f"Skipped {count} outputs {reason}.")
+    return found
 
-    `holdout` is the fraction of documents to hold out. The order of the input does not affect the
-    split.
+
+def grouped(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:
+    """Set each output's group to the declared one, or else to a digest of its sources.
+
+    Repetitions of a request stay together, whichever groups they declare.
     """
-    documents = [output.document for output in outputs]
-    ordered = sorted(
-        set(documents), key=lambda document: hashlib.sha256(f"holdout {document}".encode()).digest()
+    first_groups: dict[str, str] = {}
+    found = []
+    for output in outputs:
+        case = output.case
+        sources = given_to(case.request)
+        # The group of a logged case distinguishes questions about one document.
+        declared = "" if case.pipeline else case.group
+        document = case.request.task.inputs or (sources[2:] if any(sources[2:]) else sources)
+        group = first_groups.setdefault(_digest(sources), declared or _digest(document))
+        found.append(output._replace(group=group))
+    return found
+
+
+def folds(outputs: Sequence[LabelledOutput], count: int) -> list[int]:
+    """Return each output's fold. A group stays together, and the folds have similar labels."""
+    labels = defaultdict(set)
+    for output in outputs:
+        labels[output.group].add(output.case.is_right)
+    ordered = sorted(labels, key=lambda group: (sorted(labels[group]), _digest(group)))
+    numbers = {group: at % count for at, group in enumerate(ordered)}
+    return [numbers[output.group] for output in outputs]
+
+
+def check_labels(part: str, outputs: Sequence[LabelledOutput], min_groups: int) -> None:
+    """Print the number of labels, or raise InvalidConfig if either kind has too few groups."""
+    right = [output.group for output in outputs if output.case.is_right]
+    wrong = [output.group for output in outputs if not output.case.is_right]
+    counts = (
+        f"{len(right)} correct and {len(wrong)} wrong outputs in {len({*right, *wrong})} groups"
     )
-    held_out = set(ordered[: math.ceil(len(ordered) * holdout)])
-    parts: tuple[list[LabelledOutput], list[LabelledOutput]] = ([], [])
-    for output, document in zip(outputs, documents, strict=True):
-        parts[document in held_out].append(output)
-    return parts
+    if min(len(set(right)), len(set(wrong))) < min_groups:
+        raise InvalidConfig(
+            f"{part} must have at least {min_groups} correct and {min_groups} wrong outputs of "
+            f"different groups, got {counts}. Label more rows. Outputs with the same inputs form "
+            'one group, unless a file sets "group".'
+        )
+    print(f"{part}: {counts}.")
 
 
-def examples_of(output: LabelledOutput) -> list[Example]:
-    """Convert a labelled output to training examples, one for each sentence.
-
-    An output that is labelled as wrong, but has no marked sentence, becomes a single example.
-    """
-    request = output.case.request
-    evidence, found = Evidence.of(request), sentences(request.output)
-    pairs = [Pair(evidence.select(sentence.text), sentence.text) for sentence in found]
-    marked = [
-        any(start < sentence.end and sentence.start < end for start, end in output.spans)
-        for sentence in found
-    ]
-    if output.case.is_right or any(marked):
-        return [Example((pair,), is_marked) for pair, is_marked in zip(pairs, marked, strict=True)]
-    candidates = sorted(pairs, key=_count_new_words, reverse=True)[:_MAX_CANDIDATES]
-    return [Example(tuple(candidates), True)] if candidates else []
-
-
-def _count_new_words(pair: Pair) -> int:
-    return len(set(terms(pair.sentence)) - set(terms(pair.evidence)))
-
-
-def schedule(examples: Iterable[Example], epochs: int, rng: random.Random) -> Schedule:
-    """Return the training examples for all epochs.
-
-    Each epoch has all unsupported examples, a new sample of the supported ones, and corrupted
-    copies of some of that sample. Most sentences are supported and easy, so sampling saves most of
-    the time. The copies add changed numbers and negations, which are rare in real outputs.
-    """
-    supported: list[Example] = []
-    unsupported: list[Example] = []
-    for example in dict.fromkeys(examples):
-        (unsupported if example.is_unsupported else supported).append(example)
-    rng.shuffle(supported)
-    count = min(
-        len(supported),
-        _SUPPORTED_PER_UNSUPPORTED * sum(len(example.pairs) for example in unsupported),
-    )
-    sampled = list(itertools.islice(itertools.cycle(supported), count * epochs))
-    copies = (
-        Example((copy,), True) for example in sampled if (copy := corrupted(example.pairs[0], rng))
-    )
-    synthetic = itertools.islice(
-        copies, round(_SYNTHETIC_PER_UNSUPPORTED * len(unsupported) * epochs)
-    )
-    return Schedule([*unsupported * epochs, *sampled, *synthetic], math.log(len(supported) / count))
-
-
-def corrupted(pair: Pair, rng: random.Random) -> Pair | None:
-    """Return the pair with one number replaced or one English verb negated.
-
-    Return None if the evidence would not reveal the change.
-    """
-    if pair.sentence.endswith(":") or _count_new_words(pair) > len(terms(pair.sentence)) / 3:
-        return None
-    edits = list(_edits(pair, rng))
-    if not edits:
-        return None
-    match, replacement = rng.choice(edits)
-    return Pair(
-        pair.evidence, pair.sentence[: match.start()] + replacement + pair.sentence[match.end() :]
-    )
-
-
-def _edits(pair: Pair, rng: random.Random) -> Iterator[tuple[re.Match[str], str]]:
-    known = _NUMBER.findall(pair.evidence)
-    for match in _NUMBER.finditer(pair.sentence):
-        if match[0] in known:
-            changed = rng.choice("123456789".replace(match[0][0], "")) + match[0][1:]
-            yield (
-                match,
-                rng.choice(
-                    [
-                        changed,
-                        *(
-                            other
-                            for other in known
-                            if other != match[0] and len(other) == len(match[0])
-                        ),
-                    ]
-                ),
-            )
-    if negation := _NEGATION.search(pair.sentence):
-        yield negation, ""
-    elif auxiliary := _AUXILIARY.search(pair.sentence):
-        yield auxiliary, f"{auxiliary[0]} not"
+def _digest(value: object) -> str:
+    return hashlib.sha256(compact(value).encode()).hexdigest()[:16]

@@ -1,158 +1,146 @@
-"""``agentraft verifier train``: fine-tunes the model stage of `FaithfulnessVerifier`.
-
-The trained model is measured on held-out documents.
-"""
+"""``agentraft verifier train``: trains a verifier, tests it, and saves it if it has a clear gain."""
 
 from __future__ import annotations
 
-import asyncio
+import importlib
 import json
 import math
 import os
-import random
+import tempfile
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray._util.intervals import Proportion
-from agentraft_ray.errors import ErrorType, InvalidConfig, VerifierUnavailable
+from agentraft_ray.checkpoint.directories import is_in_ray_cache
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
+    MIN_TEST_GROUPS,
+    MIN_TRAINING_GROUPS,
     LabelledOutput,
-    examples_of,
-    read_outputs,
-    schedule,
-    split,
+    check_labels,
+    folds,
+    grouped,
 )
-from agentraft_ray.evaluation._training.finetune import Settings, finetune
-from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase, write_cases
-from agentraft_ray.verifier.calibration._measurement import auroc, score_of, verify_cases
+from agentraft_ray.evaluation._training.gate import Gate, score
+from agentraft_ray.evaluation._training.job import Job, Trained
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
+from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
-_MIN_TRAINING_OUTPUTS = 10  # The minimum number of outputs with each label.
-TRAINING_RECORD = "training.json"
-_RELEVANT_LABELS = {ErrorType.NONE, ErrorType.HALLUCINATION, ErrorType.CONTRADICTION}
+_ENCODER = "cross-encoder/nli-MiniLM2-L6-H768"
+BASE_MODELS = {"head": _ENCODER, "lora": "Qwen/Qwen2.5-7B-Instruct", "sentences": _ENCODER}
+"""The default base of each method. A method is a module that has a function ``train(job)``."""
+
+_HOLDOUT_FOLDS = 4
+
+
+@dataclass(frozen=True, kw_only=True)
+class Settings:
+    """The options of the command. Raises InvalidConfig if one is invalid."""
+
+    out: Path
+    method: str = "head"
+    model: str | None = None
+    max_prompt_tokens: int | None = None
+    trainer_options: str = ""
+    force: bool = False
+
+    def __post_init__(self) -> None:
+        out = self.out
+        if out.exists() and (not out.is_dir() or any(out.iterdir())):
+            raise InvalidConfig(
+                f"--out must be a new or empty folder, got {out}. Remove it or choose another name."
+            )
+        if is_in_ray_cache(out):
+            raise InvalidConfig(
+                f"--out must be outside the job's working directory, which Ray deletes, got {out}. "
+                "Pass an absolute path on shared storage."
+            )
+        if self.method == "head" and self.trainer_options:
+            raise InvalidConfig("--trainer-options requires --method lora or sentences.")
+        if self.method == "sentences" and self.max_prompt_tokens:
+            raise InvalidConfig("--max-prompt-tokens requires --method head or lora.")
+
+    @property
+    def base(self) -> str:
+        """The base model. A folder is made absolute, because an adapter refers to it."""
+        name = self.model or BASE_MODELS[self.method]
+        return str(path.resolve()) if (path := Path(name).expanduser()).is_dir() else name
 
 
 def train(
-    files: Sequence[Path],
-    settings: Settings,
-    *,
-    out: Path,
-    holdout: float,
-    save_holdout: Path | None,
-    trust_verifiers: bool,
-) -> None:
-    """Fine-tune a model, save it to `out`, and print its quality on held-out documents."""
-    _check_options(files, settings, out, holdout, save_holdout)
-    outputs = _usable([output for path in files for output in read_outputs(path)], trust_verifiers)
-    training, held_out = split(outputs, holdout)
-    _check_labels("Training", training, _MIN_TRAINING_OUTPUTS)
-    _check_labels("Held-out", held_out, 1)
-    require_extra("Training a verifier", "train")
-    cases = [replace(output.case, group=output.document) for output in held_out]
-    if save_holdout:
-        write_cases(save_holdout, cases)
-    examples = [example for output in training for example in examples_of(output)]
-    plan = schedule(examples, settings.epochs, random.Random(settings.seed))
-    print(
-        f"Fine-tuning {settings.model} on {sum(len(example.pairs) for example in plan.examples)} "
-        "sentences in total.",
-        flush=True,
-    )
-    finetune(plan, out, settings)
-    record = {
-        "settings": settings._asdict(),
-        "trained_on": sorted({output.document for output in training}),
-    }
-    (out / TRAINING_RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
-    print(f"Saved. Use it with FaithfulnessVerifier(model={str(out)!r}).", flush=True)
-    print(f"Verifying {len(cases)} held-out outputs. Parentheses hold 95% intervals.", flush=True)
-    without = _measure("without a model", FaithfulnessVerifier(), cases)
-    if _measure("with the model", FaithfulnessVerifier(out), cases) <= without:
-        print(
-            "The model does not improve the AUROC. Label more outputs, add spans, or use "
-            "FaithfulnessVerifier() without it."
-        )
-
-
-def _measure(title: str, verifier: FaithfulnessVerifier, cases: Sequence[LabelledCase]) -> float:
-    """Print the quality of a verifier at its default threshold, and return its AUROC."""
-    verdicts = asyncio.run(verify_cases(verifier, cases, max_concurrency=1))
-    if faults := [verdict for verdict in verdicts if verdict.kind is VerdictKind.FAULT]:
-        raise VerifierUnavailable(
-            f"The verifier failed on {len(faults)} held-out outputs. First failure: "
-            f"{faults[0].reasoning}"
-        )
-    right, wrong = (
-        [pair for pair in zip(cases, verdicts, strict=True) if pair[0].is_right is is_right]
-        for is_right in (True, False)
-    )
-    area = auroc(
-        [score_of(verdict) for _, verdict in right], [score_of(verdict) for _, verdict in wrong]
-    )
-    print(f"{title}: AUROC {area:.2f}")
-    for label, judged in (("recall", wrong), ("false alarms", right)):
-        stopped = sum(not verdict.passed for _, verdict in judged)
-        groups = len({case.group for case, _ in judged})
-        print(
-            f"  {label:14}{Proportion(stopped, len(judged), groups)}",
-            flush=True,
-        )
-    return area
-
-
-def _check_options(
-    files: Sequence[Path], settings: Settings, out: Path, holdout: float, save_holdout: Path | None
-) -> None:
-    for name in ("epochs", "layers", "learning_rate", "batch_size"):
-        if not 0 < getattr(settings, name) < math.inf:
-            raise InvalidConfig(
-                f"--{name.replace('_', '-')} must be positive, got {getattr(settings, name)}."
+    outputs: Sequence[LabelledOutput], test: Sequence[LabelledOutput] | None, settings: Settings
+) -> bool:
+    """Train and test a model, print the result, and return whether the model was saved."""
+    training, test = _split(outputs, test, settings.method)
+    require_extra("Training a verifier", "lora" if settings.method == "lora" else "train")
+    # With several GPUs, transformers would copy the model to all of them in every step.
+    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    print(f"Training on {settings.base} with the method {settings.method} ...", flush=True)
+    method = importlib.import_module(f"{__package__}.{settings.method}")
+    out = settings.out.resolve()
+    out.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".training-", dir=out.parent) as temporary:
+        folder = Path(temporary, "model")
+        options = settings.max_prompt_tokens, settings.trainer_options
+        trained: Trained = method.train(Job(training, test, settings.base, folder, *options))
+        if any(map(math.isnan, trained.scored.scores)):
+            raise InvalidConfig("Training diverged. Lower --learning_rate in --trainer-options.")
+        tested = test or training
+        gate = Gate(tested, trained.scored, score(FaithfulnessVerifier(), tested))
+        source = "on the test data" if test else "of cross-validation by group"
+        print(f"\nResults {source}:\n{gate}\n")
+        if not gate.is_passed and not settings.force:
+            print(
+                "The model has no clear gain, so it was not saved. Label more outputs, try another "
+                "--method, or pass --force to save it anyway."
             )
-    if not 0 < holdout < 1:
-        raise InvalidConfig(f"--holdout must be between 0 and 1, got {holdout}.")
-    if out.exists() and (not out.is_dir() or any(out.iterdir())):
+            return False
+        _write_record(folder, settings, training, trained, gate)
+        folder.replace(out)
+    verifier = "VLLMVerifier" if trained.prompter else "FaithfulnessVerifier"
+    caveat = "" if gate.is_passed else " without a clear gain"
+    print(f"Saved{caveat}. Use it with {verifier}({str(settings.out)!r}).")
+    return True
+
+
+def _split(
+    outputs: Sequence[LabelledOutput], test: Sequence[LabelledOutput] | None, method: str
+) -> tuple[list[LabelledOutput], list[LabelledOutput]]:
+    """Return the training and test outputs. A head is cheap enough for cross-validation."""
+    everything = grouped([*outputs, *(test or ())])
+    training, held_out = everything[: len(outputs)], everything[len(outputs) :]
+    seen = {output.group for output in training}
+    if leaked := [output for output in held_out if output.group in seen]:
         raise InvalidConfig(
-            f"--out must be a new or empty folder, got {out}. Remove it or choose another name."
+            f"--test must have other groups than the training data, got {len(leaked)} outputs with "
+            f"a known group or input. Remove them, starting with {leaked[0].place}."
         )
-    if not os.access(
-        next(folder for folder in (out, *out.resolve().parents) if folder.exists()),
-        os.W_OK,
-    ):
-        raise InvalidConfig(f"--out must be in a writable folder, got {out}.")
-    if save_holdout and save_holdout.resolve() in [path.resolve() for path in files]:
-        raise InvalidConfig(f"--save-holdout must not be an input file, got {save_holdout}.")
+    if test is None and method != "head":
+        numbered = list(zip(training, folds(training, _HOLDOUT_FOLDS), strict=True))
+        training = [output for output, fold in numbered if fold]
+        held_out = [output for output, fold in numbered if not fold]
+    check_labels("Training data", training, MIN_TRAINING_GROUPS)
+    if test is not None or method != "head":
+        check_labels("Test data", held_out, MIN_TEST_GROUPS)
+    return training, held_out
 
 
-def _usable(outputs: Sequence[LabelledOutput], trust_verifiers: bool) -> list[LabelledOutput]:
-    trusted = [output for output in outputs if trust_verifiers or output.case.is_reviewed]
-    if skipped := len(outputs) - len(trusted):
-        print(
-            f"Skipped {skipped} outputs that only a verifier has labelled. --trust-verifiers "
-            "includes them."
-        )
-    # Denials and the labels of an audit have no error type, so they are kept too.
-    relevant = [
-        output
-        for output in trusted
-        if output.case.expected in _RELEVANT_LABELS or output.case.origin in ("log:denied", AUDIT)
-    ]
-    if skipped := len(trusted) - len(relevant):
-        print(f"Skipped {skipped} outputs whose error is neither HALLUCINATION nor CONTRADICTION.")
-    return relevant
-
-
-def _check_labels(part: str, outputs: Sequence[LabelledOutput], minimum: int) -> None:
-    right = sum(output.case.is_right for output in outputs)
-    counts = (
-        f"{right} correct and {len(outputs) - right} wrong outputs from "
-        f"{len({output.document for output in outputs})} documents"
-    )
-    if min(right, len(outputs) - right) < minimum:
-        raise InvalidConfig(
-            f"{part} data must have at least {minimum} correct and {minimum} wrong outputs, got "
-            f"{counts}. Label outputs from more documents."
-        )
-    print(f"{part} data: {counts}.")
+def _write_record(
+    folder: Path,
+    settings: Settings,
+    training: Sequence[LabelledOutput],
+    trained: Trained,
+    gate: Gate,
+) -> None:
+    record: dict[str, object] = {
+        "method": settings.method,
+        "base": settings.base,
+        "trainer_options": settings.trainer_options,
+        "results": str(gate).splitlines(),
+        "trained_on": sorted({output.group for output in training}),
+    }
+    if prompter := trained.prompter:
+        record |= {"prompt": prompter.version, "max_prompt_tokens": prompter.max_tokens}
+    (folder / TRAINING_RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")

@@ -145,7 +145,8 @@ class Prompter:
             context = sources.context(piece, max_chars)
             prompt = user_prompt(context, visible(piece), at + 1, len(pieces), "one letter")
             return Document(without_specials(prompt), context.left_out)
-        given, left_out = sources.document(piece, max_chars)
+        # Instructions that are the same in every row teach a head nothing, and fill its context.
+        given, left_out = sources.document(piece, max_chars, with_system=self.mode != "head")
         if self.form:
             text = self.form.text(without_specials(given), without_specials(piece))
         elif self.mode == "head":

@@ -259,8 +259,8 @@ async def test_omitted_context_is_reported():
     history = [(f"s{number}", str(number) * 10_000) for number in range(6)]
     verdict = await LLMVerifier(complete_fn=model).verify(request("fine", history))
     user = model.prompts[0][1]
-    assert "characters left out" in user
-    assert "3 earlier outputs" in user
+    assert "[...]" in user
+    assert "characters that match the output least" in user
     assert verdict.passed
     assert any("not shown to the model" in line for line in verdict.evidence)
 

@@ -16,18 +16,13 @@ from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.vllm._models import open_model, servable_path
 
+LORA = "base_model.model.classifier.lora_A.weight"
 
-def weights(hidden: int = 2, labels: int = len(LABELS)) -> bytes:
+
+def weights(hidden: int = 2, labels: int = len(LABELS), name: str = "classifier.weight") -> bytes:
     size = 4 * labels * hidden
-    header = json.dumps(
-        {
-            "classifier.weight": {
-                "dtype": "F32",
-                "shape": [labels, hidden],
-                "data_offsets": [0, size],
-            }
-        }
-    ).encode()
+    tensor = {"dtype": "F32", "shape": [labels, hidden], "data_offsets": [0, size]}
+    header = json.dumps({name: tensor}).encode()
     return struct.pack("<Q", len(header)) + header + bytes(size)
 
 
@@ -45,7 +40,7 @@ def model(directory: Path, **config: Any) -> Path:
     return directory
 
 
-def adapter(directory: Path, base: Path, **config: Any) -> Path:
+def adapter(directory: Path, base: Path, tensor: str = LORA, **config: Any) -> Path:
     directory.mkdir(parents=True, exist_ok=True)
     settings = {
         "peft_type": "LORA",
@@ -54,7 +49,7 @@ def adapter(directory: Path, base: Path, **config: Any) -> Path:
         "name": directory.name,
     } | config
     (directory / "adapter_config.json").write_text(json.dumps(settings))
-    (directory / "adapter_model.safetensors").write_bytes(weights())
+    (directory / "adapter_model.safetensors").write_bytes(weights(name=tensor))
     return directory
 
 
@@ -353,3 +348,48 @@ def test_pair_classifier_with_several_labels_must_not_use_token_types(tmp_path: 
         ).settings.mode
         == "score"
     )
+
+
+@pytest.mark.parametrize(
+    ("options", "flaw"),
+    [
+        ({"tensor": "base_model.model.query.lora_A.weight"}, "has no module query"),
+        ({"tensor": f"base_model.model.{LORA}"}, "has no module base_model"),
+        ({"tensor": LORA.replace("_A.", "_A.default.")}, "not a LoRA matrix"),
+        ({"tensor": "base_model.model.classifier.dense.weight"}, "not a LoRA matrix"),
+        ({"tensor": "base_model.model.score.weight"}, "has no classification head"),
+        ({"use_dora": True}, "uses use_dora"),
+    ],
+)
+def test_adapter_that_vllm_would_not_apply_is_rejected(
+    tmp_path: Path, options: dict[str, Any], flaw: str
+) -> None:
+    with pytest.raises(InvalidConfig, match=flaw):
+        VLLMVerifier(adapter(tmp_path / "adapter", model(tmp_path / "base"), **options))
+
+
+@pytest.mark.parametrize(
+    ("folder", "form"),
+    [
+        ("Bespoke-MiniCheck-7B", "minicheck-1"),
+        ("models--meta-llama--Llama-Guard-3-8B/snapshots/1f", "llama-guard-1"),
+        ("minicheck-comparison/llama", ""),
+    ],
+)
+def test_published_judge_is_recognized_in_a_folder(tmp_path: Path, folder: str, form: str) -> None:
+    base = model(tmp_path / folder, architectures=["LlamaForCausalLM"])
+    (base / "chat_template.jinja").write_text("{{ messages }}")
+    for path in (base, adapter(tmp_path / "adapter", base)):
+        [settings] = VLLMVerifier(path).engines()
+        assert (settings.mode, settings.form) == ("generate", form)
+
+
+def test_trained_model_is_served_only_with_its_prompt(tmp_path: Path) -> None:
+    path = model(tmp_path / "head", architectures=["BertForTokenClassification"])
+    (path / "tokenizer_config.json").write_text('{"sep_token": "[SEP]"}')
+    (path / "training.json").write_text('{"prompt": "head-1", "max_prompt_tokens": 200}')
+    [settings] = VLLMVerifier(path).engines()
+    assert (settings.mode, settings.dtype, settings.max_prompt_tokens) == ("head", "float32", 200)
+    (path / "training.json").write_text('{"prompt": "head-0"}')
+    with pytest.raises(InvalidConfig, match="Train it again"):
+        VLLMVerifier(path)

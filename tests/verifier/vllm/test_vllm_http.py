@@ -202,3 +202,39 @@ async def test_unrecognized_judge_answer_is_a_fault() -> None:
         verdict = await VLLMVerifier("lytang/MiniCheck", base_url=address).verify(request())
     assert verdict.kind is VerdictKind.FAULT
     assert "must answer yes or no" in verdict.reasoning
+
+
+@pytest.mark.parametrize(
+    ("words", "share", "kind"),
+    [
+        (["No", ".", "<|end_of_text|>"], 1.0, VerdictKind.PASS),
+        (["No", "\n", "<confidence>", " High"], 1.0, VerdictKind.PASS),
+        (["I", " have", " no"], 1.0, VerdictKind.FAULT),
+        (["No", " idea"], 1.0, VerdictKind.FAULT),
+        (["No"], 0.3, VerdictKind.FAULT),
+    ],
+)
+async def test_only_a_label_passes(words: list[str], share: float, kind: VerdictKind) -> None:
+    async def answer(_: web.Request) -> web.Response:
+        tokens = [{"token": word, "logprob": math.log(share)} for word in words]
+        content = [token | {"top_logprobs": [token]} for token in tokens]
+        return web.json_response(
+            {"choices": [{"logprobs": {"content": content}}], "usage": {"total_tokens": 5}}
+        )
+
+    async with serving(answer) as address:
+        verifier = VLLMVerifier("ibm-granite/granite-guardian-3.2-5b", base_url=address)
+        assert (await verifier.verify(request())).kind is kind
+
+
+async def test_start_of_a_thought_is_not_a_verdict(agent: Callable[[str], VLLMVerifier]) -> None:
+    asked = {}
+
+    async def answer(got: web.Request) -> web.Response:
+        asked.update(await got.json())
+        return answered("", "<think>", {"<think>": 0.999, "A": 0.001})
+
+    async with serving(answer) as address:
+        assert (await agent(address).verify(request())).kind is VerdictKind.FAULT
+    assert asked["chat_template_kwargs"] == {"enable_thinking": False}
+    assert asked["repetition_penalty"] == 1

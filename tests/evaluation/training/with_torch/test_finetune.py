@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-
 from agentraft_ray.evaluation._training.finetune import _freeze, _load
+
 from agentraft_ray.verifier import VLLMPairClassifier
 from agentraft_ray.verifier._engine_settings import Scores
 from agentraft_ray.verifier.calibration import read_cases

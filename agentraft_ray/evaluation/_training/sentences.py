@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any
+
+import torch
+import transformers
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.dataset import Example, Schedule
+from agentraft_ray.evaluation._training.gate import score
+from agentraft_ray.evaluation._training.job import Job, Trained, loading
+from agentraft_ray.evaluation._training.sentence_pairs import Example, examples_of, schedule
+from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
-if TYPE_CHECKING:
-    import torch
-
-__all__ = ["Settings", "finetune"]
-
+_DEFAULTS = {
+    "num_train_epochs": 2,
+    "learning_rate": 1e-4,
+    "per_device_train_batch_size": 12,
+    "seed": 0,
+}
+_TRAINED_LAYERS = 3
 _LABELS = ("supported", "unsupported")
 _MAX_TOKENS = 512
 _BATCHES_SORTED_TOGETHER = 8
@@ -22,43 +30,17 @@ _BATCHES_SORTED_TOGETHER = 8
 _INITIAL_LOGIT_SCALE = 0.5
 
 
-class Settings(NamedTuple):
-    """The hyperparameters. Only the last `layers` encoder layers are trained."""
-
-    model: str = "cross-encoder/nli-MiniLM2-L6-H768"
-    epochs: int = 2
-    layers: int = 3
-    learning_rate: float = 1e-4
-    batch_size: int = 12
-    seed: int = 0
-
-
-def finetune(schedule: Schedule, out: Path, settings: Settings) -> None:
-    """Fine-tune on all local GPUs, or the CPU, and save the model and tokenizer to `out`.
-
-    Raises:
-        InvalidConfig: The base model cannot be loaded.
-    """
-    import torch  # noqa: PLC0415 - optional dependency
-
-    if (gpus := torch.cuda.device_count()) > 1:
-        from agentraft_ray.cluster._gpus import run_on_gpus  # noqa: PLC0415 - imports Ray
-
-        # Ray Train changes the working directory.
-        folder, base = out.resolve(), Path(settings.model).resolve()
-        located = settings._replace(model=str(base)) if base.is_dir() else settings
-        run_on_gpus(lambda: _train(schedule, folder, located), gpus)
-    else:
-        _train(schedule, out, settings)
-
-
-def _train(schedule: Schedule, out: Path, settings: Settings) -> None:
-    import torch  # noqa: PLC0415 - optional dependency
-    import transformers  # noqa: PLC0415
-
-    transformers.set_seed(settings.seed)
-    tokenizer, model = _load(settings.model)
-    _freeze(model, settings.layers)
+def train(job: Job) -> Trained:
+    """Save the model stage of a `FaithfulnessVerifier`, and score the test outputs with it."""
+    (arguments,) = job.parse_options([transformers.TrainingArguments], _DEFAULTS)
+    tokenizer, model = _load(job.model)
+    _freeze(model, _TRAINED_LAYERS)
+    examples = [example for output in job.training for example in examples_of(output)]
+    plan = schedule(examples, math.ceil(arguments.num_train_epochs), random.Random(arguments.seed))
+    size = arguments.per_device_train_batch_size
+    # The schedule contains all epochs, and each item is a batch.
+    arguments.num_train_epochs = arguments.per_device_train_batch_size = 1
+    arguments.remove_unused_columns = False
 
     def collate(batches: list[list[Example]]) -> dict[str, Any]:
         (batch,) = batches
@@ -83,42 +65,17 @@ def _train(schedule: Schedule, out: Path, settings: Settings) -> None:
 
     trainer = transformers.Trainer(
         model=model,
-        args=_arguments(out, settings),
-        train_dataset=_batches(
-            schedule.examples,
-            settings.batch_size,
-            random.Random(settings.seed),
-        ),
+        args=arguments,
+        train_dataset=_batches(plan.examples, size, random.Random(arguments.seed)),
         data_collator=collate,
         compute_loss_func=lambda outputs, labels, **_: _loss(
-            outputs.logits, labels, schedule.log_odds_shift
+            outputs.logits, labels, plan.log_odds_shift
         ),
     )
     trainer.train()
-    if trainer.is_world_process_zero():
-        trainer.accelerator.unwrap_model(trainer.model).save_pretrained(out)
-        tokenizer.save_pretrained(out)
-
-
-def _arguments(out: Path, settings: Settings) -> Any:
-    import torch  # noqa: PLC0415 - optional dependency
-    import transformers  # noqa: PLC0415
-
-    has_gpu = torch.cuda.is_available()
-    return transformers.TrainingArguments(
-        output_dir=str(out),
-        num_train_epochs=1,  # the schedule contains all epochs
-        per_device_train_batch_size=1,  # each item is a batch
-        learning_rate=settings.learning_rate,
-        warmup_steps=0.1,
-        logging_steps=0.1,
-        bf16=has_gpu and torch.cuda.is_bf16_supported(),
-        dataloader_pin_memory=has_gpu,
-        remove_unused_columns=False,
-        save_strategy="no",
-        report_to="none",
-        seed=settings.seed,
-    )
+    model.save_pretrained(job.folder)
+    tokenizer.save_pretrained(job.folder)
+    return Trained(score(FaithfulnessVerifier(job.folder), job.test))
 
 
 def _batches(examples: Sequence[Example], size: int, rng: random.Random) -> list[list[Example]]:
@@ -139,8 +96,6 @@ def _loss(logits: torch.Tensor, labels: torch.Tensor, shift: float) -> torch.Ten
     Adding `shift` here makes the saved model predict probabilities for the original data instead of
     the sample.
     """
-    import torch  # noqa: PLC0415 - optional dependency
-
     log_odds = (logits[:, 1] - logits[:, 0]).float()
     pooled = torch.stack([part.logsumexp(0) for part in log_odds.split(labels[:, 0].tolist())])
     return torch.nn.functional.binary_cross_entropy_with_logits(
@@ -153,15 +108,12 @@ def _load(name: str) -> tuple[Any, Any]:
 
     The head of an NLI model is converted, and any other head is replaced.
     """
-    import torch  # noqa: PLC0415 - optional dependency
-    import transformers  # noqa: PLC0415
-
     classifier = transformers.AutoModelForSequenceClassification
     labels = {
         "id2label": dict(enumerate(_LABELS)),
         "label2id": {label: at for at, label in enumerate(_LABELS)},
     }
-    try:
+    with loading(name, "an encoder"):
         # vLLM passes no token types to a model with two labels.
         tokenizer = transformers.AutoTokenizer.from_pretrained(
             name, model_input_names=["input_ids", "attention_mask"]
@@ -178,11 +130,6 @@ def _load(name: str) -> tuple[Any, Any]:
             model = classifier.from_pretrained(
                 name, dtype=torch.float32, ignore_mismatched_sizes=True, **labels
             )
-    except (OSError, ValueError) as error:
-        reason = str(error).partition("\n")[0]
-        raise InvalidConfig(
-            f"--model must be a folder or a Hugging Face id of an encoder, got {name!r}: {reason}"
-        ) from error
     if tokenizer.pad_token is None:
         raise InvalidConfig(
             f"--model must be an encoder whose tokenizer has a padding token, got {name!r}."
@@ -195,8 +142,6 @@ def _load(name: str) -> tuple[Any, Any]:
 
 def _convert_head(model: Any, entailment: int) -> None:
     """Keep the entailment logit as "supported", and average the other logits as "unsupported"."""
-    import torch  # noqa: PLC0415 - optional dependency
-
     head = [module for module in model.modules() if isinstance(module, torch.nn.Linear)][-1]
     others = [at for at in range(head.out_features) if at != entailment]
     for name, values in list(head.named_parameters()):
@@ -207,8 +152,6 @@ def _convert_head(model: Any, entailment: int) -> None:
 
 def _freeze(model: Any, trained_layers: int) -> None:
     """Freeze the embeddings and all layers but the last `trained_layers`."""
-    import torch  # noqa: PLC0415 - optional dependency
-
     layers = max(
         (module for module in model.modules() if isinstance(module, torch.nn.ModuleList)), key=len
     )

@@ -1,0 +1,106 @@
+"""Trains a LoRA adapter with TRL, to answer `VLLMVerifier`'s prompt with the label's letter."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import datasets
+import peft
+import torch
+import transformers
+import trl
+
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.gate import Scored, Stopwatch
+from agentraft_ray.evaluation._training.job import Job, Trained, encode, loading, with_progress
+from agentraft_ray.verifier._prompt import LABELS
+from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
+from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request
+
+# These suit a 7B model on one GPU. TRL enables gradient checkpointing.
+_DEFAULTS = {
+    "use_peft": True,
+    "lora_target_modules": "all-linear",
+    "learning_rate": 1e-4,
+    "num_train_epochs": 2,
+    "per_device_train_batch_size": 1,
+    "gradient_accumulation_steps": 8,
+    "completion_only_loss": True,
+    "max_length": None,
+}
+
+
+def train(job: Job) -> Trained:
+    """Save an adapter, and score the test outputs with it."""
+    has_bfloat16 = torch.cuda.is_available() and torch.cuda.is_bf16_supported()
+    defaults = _DEFAULTS | {"dtype": "bfloat16" if has_bfloat16 else "float32"}
+    arguments, config = job.parse_options([trl.SFTConfig, trl.ModelConfig], defaults)
+    tokenizer, model = _load(job.model, arguments, config)
+    model.save_pretrained(job.folder)  # An adapter that vLLM cannot serve fails before training.
+    prompter = job.prompter()
+    encoded = encode([*job.training, *job.test], prompter, partial(prompt_tokens, tokenizer))
+    training, test = encoded[: len(job.training)], encoded[len(job.training) :]
+
+    # A label does not say which window is wrong, and TRL would cut the letter off a long row.
+    limit = arguments.max_length or prompter.max_tokens
+    fitting = [len(windows) == 1 and len(windows[0]) < limit for windows in training]
+    job.check_fitting(fitting)
+    letters = tokenizer.convert_tokens_to_ids(list(LETTERS))
+    rows = [
+        {
+            "input_ids": [*windows[0], letters[LABELS.index(output.label)]],
+            "completion_mask": [0] * len(windows[0]) + [1],
+        }
+        for output, windows, fits in zip(job.training, training, fitting, strict=True)
+        if fits
+    ]
+    dataset = datasets.Dataset.from_list(rows)
+    trainer = trl.SFTTrainer(model, arguments, train_dataset=dataset, processing_class=tokenizer)
+    trainer.train(arguments.resume_from_checkpoint)
+    model.eval().save_pretrained(job.folder)
+
+    stopwatch = Stopwatch()
+    scores = [_score(model, windows, letters) for windows in with_progress("Testing", test)]
+    return Trained(Scored(scores, stopwatch.per_verdict(len(test))), prompter)
+
+
+def prompt_tokens(tokenizer: Any, text: str) -> list[int]:
+    """Return the token ids that vLLM derives from the verifier's request."""
+    request = letter_request(text)
+    encoded = tokenizer.apply_chat_template(
+        request["messages"], add_generation_prompt=True, **request["chat_template_kwargs"]
+    )
+    return list(encoded["input_ids"])
+
+
+def _load(name: str, arguments: Any, config: Any) -> tuple[Any, Any]:
+    if config.model_name_or_path or config.model_revision or arguments.chat_template_path:
+        raise InvalidConfig(
+            "--trainer-options must not change the base model or its chat template, because vLLM "
+            "would serve the original. Pass a folder as --model."
+        )
+    trust = {"trust_remote_code": arguments.trust_remote_code}
+    options = {
+        "dtype": config.dtype,
+        "attn_implementation": config.attn_implementation,
+        "quantization_config": trl.get_quantization_config(config),
+        "device_map": {"": arguments.device},
+    }
+    given = {key: value for key, value in options.items() if value is not None}
+    with loading(name, "an instruct model"):
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, **trust)
+        prompt_tokens(tokenizer, "")  # This needs a chat template with a system role.
+        model = transformers.AutoModelForCausalLM.from_pretrained(
+            name, **trust | given | (arguments.model_init_kwargs or {})
+        )
+        return tokenizer, peft.get_peft_model(model, trl.get_peft_config(config))
+
+
+@torch.inference_mode()  # type: ignore[untyped-decorator]
+def _score(model: Any, windows: Sequence[list[int]], letters: list[int]) -> float:
+    """Return the probability that the worst window of an output is wrong."""
+    inputs = (torch.tensor([window], device=model.device) for window in windows)
+    logits = (model(input_ids=ids, logits_to_keep=1).logits[0, -1, letters] for ids in inputs)
+    return max((1 - float(row.float().softmax(-1)[0]) for row in logits), default=MAX_SCORE)

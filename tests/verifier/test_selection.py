@@ -1,0 +1,109 @@
+"""Tests that every kind of judge sees the source that an output depends on."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import asdict, dataclass, replace
+from datetime import date
+from typing import Any
+
+import pytest
+from aiohttp import web
+from hypothesis import given
+from hypothesis import strategies as st
+
+from agentraft_ray import Step, Task, VerifyInput
+from agentraft_ray.verifier import LLMVerifier, VLLMVerifier
+from agentraft_ray.verifier._prompt import Sources
+from agentraft_ray.verifier._selection import select_evidence
+from agentraft_ray.verifier.vllm._prompts import Prompter
+from agentraft_ray.verifier.vllm._published import FORMS
+from tests.verifier.test_traces import tool
+from tests.verifier.vllm.test_vllm_http import answered, serving
+
+FACT = "The ferry to Bergen leaves at noon."
+FILLER = " ".join(f"Route {number} follows the coast for a while." for number in range(700))
+LONG = f"{FILLER} {FACT} {FILLER}"
+ASKED = VerifyInput(Task("Answer"), Step("answer", str), "The Bergen ferry leaves at dawn.")
+PLACES = {
+    "goal": replace(ASKED, task=Task(LONG)),
+    "input": replace(ASKED, task=Task("Answer", {"guide": LONG, "language": "en"})),
+    "retrieval": replace(ASKED, history=[("search", [{"text": LONG}])]),
+    "older step": replace(ASKED, history=[("search", LONG), ("notes", FILLER)]),
+    "tool": replace(ASKED, calls=[tool(LONG), tool(FILLER)]),
+}
+PROMPTERS = {
+    "classifier": Prompter("classify", 512),
+    "head": Prompter("head", 512, "[SEP]"),
+    "instruct": Prompter("generate", 2_048),
+    **{name: Prompter("generate", 2_048, form=form) for name, form in FORMS.items()},
+}
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("judge", PROMPTERS)
+def test_served_judge_sees_the_middle_of_a_long_source(judge: str, place: str) -> None:
+    [text], left_out = next(PROMPTERS[judge].questions(ASKED.output, Sources(PLACES[place])))
+    assert FACT in text
+    assert len(text.split()) < PROMPTERS[judge].max_tokens
+    assert "characters" in left_out
+
+
+@pytest.mark.parametrize("place", PLACES)
+async def test_hosted_judge_sees_the_middle_of_a_long_source(place: str) -> None:
+    def complete(_: str, user: str) -> str:
+        return json.dumps({"verdict": "CONTRADICTION" if FACT in user else "PASS", "confidence": 1})
+
+    verdict = await LLMVerifier(complete_fn=complete).verify(PLACES[place])
+    assert verdict.error_type == "CONTRADICTION"
+    assert verdict.evidence[0].startswith("not shown to the model")
+
+
+@pytest.mark.parametrize("place", PLACES)
+def test_sources_that_fit_are_shown_whole(place: str) -> None:
+    prompter = Prompter("generate", 32_768)
+    [text], left_out = next(prompter.questions(ASKED.output, Sources(PLACES[place])))
+    assert (LONG in text, left_out) == (True, "")
+
+
+def test_long_retrieval_does_not_displace_a_policy() -> None:
+    policy = "Never promise compensation. " * 100
+    request = replace(PLACES["retrieval"], task=Task("Answer", {"policy": policy}))
+    assert policy in Sources(request).context("The route follows the coast.").inputs
+
+
+async def test_evidence_shrinks_to_the_context_of_the_server() -> None:
+    async def answer(got: web.Request) -> web.Response:
+        if len(text := await got.text()) > 12_000:
+            error = {"message": "This model's maximum context length is 3072 tokens."}
+            return web.json_response({"error": error}, status=400)
+        return answered("", letter := "C" if FACT in text else "A", {letter: 1.0})
+
+    async with serving(answer) as address:
+        verifier = VLLMVerifier("acme/judge", mode="generate", base_url=address)
+        assert (await verifier.verify(PLACES["input"])).error_type == "CONTRADICTION"
+
+
+@dataclass
+class Trip:
+    day: Any
+    stops: list[str]
+
+
+@pytest.mark.parametrize("judge", ["classifier", "head", "instruct"])
+def test_class_and_its_json_give_the_same_text(judge: str) -> None:
+    live, stored = (
+        next(PROMPTERS[judge].questions(trip, Sources(replace(ASKED, history=[("plan", trip)]))))
+        for trip in (Trip(date(2026, 5, 1), ["Oslo"]), asdict(Trip("2026-05-01", ["Oslo"])))
+    )
+    assert live == stored
+
+
+@given(st.lists(st.text("ab .\n", max_size=600), max_size=4), st.integers(0, 900))
+def test_selection_quotes_and_counts_exactly(texts: list[str], max_chars: int) -> None:
+    selection = select_evidence([texts], "ab", max_chars)
+    kept = [text.split(" [...] ") for text in selection.texts]
+    assert all(part in text for parts, text in zip(kept, texts, strict=True) for part in parts)
+    size = sum(len(part) for parts in kept for part in parts)
+    assert size + selection.omitted_chars == sum(map(len, texts))
+    assert size <= max(max_chars, 50)
