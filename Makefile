@@ -31,8 +31,8 @@ help: ## List the targets
 	@sed -nE 's/^([a-z-]+):.*## /\1|/p' Makefile | awk -F'|' '{printf "  make %-20s %s\n", $$1, $$2}'
 
 $(VENV)/.ready-to-run: PACKAGES := --editable '.[cluster,grounding,serve]'
-$(VENV)/.ready-for-model: PACKAGES := --editable '.[openai]' --group addresses --group local-model
-$(VENV)/.ready-for-providers: PACKAGES := --editable '.[anthropic,bedrock,google,openai]' --group addresses
+$(VENV)/.ready-for-model: PACKAGES := --editable '.[cluster,grounding,openai,serve]' --group addresses --group local-model
+$(VENV)/.ready-for-providers: PACKAGES := --editable '.[anthropic,bedrock,cluster,google,grounding,openai,serve]' --group addresses
 $(VENV)/.ready-for-core: PACKAGES := --editable '.[anthropic,cluster,grounding,openai,serve]' --group core-test
 $(VENV)/.ready-to-test: PACKAGES := --editable '.[dev]'
 $(DEV): PACKAGES := --editable . --group contributor
@@ -43,8 +43,9 @@ $(DEV) $(addprefix $(VENV)/.ready-,to-run to-test for-core for-model for-provide
 	@.ci/install $(VENV)/bin/python --constraint constraints.txt $(PACKAGES)
 	@touch $@
 
-run: $(VENV)/.ready-to-run ## Verify a real model on local Ray (MODEL=, ROWS=), or audit documents (ARGS=FOLDER)
+run: ## Verify a real model on local Ray (MODEL=, ROWS=), or audit documents (ARGS=FOLDER)
 ifneq ($(ARGS),)
+	@$(MAKE) --silent $(VENV)/.ready-to-run
 	@$(RUN) examples.audit_documents $(ARGS)
 else ifneq ($(MODEL),)
 	@$(MAKE) --silent $(VENV)/.ready-for-providers
@@ -52,7 +53,7 @@ else ifneq ($(MODEL),)
 else
 	@if $(MAKE) --silent $(VENV)/.ready-for-model; then exec $(ADDRESSES); fi; \
 		echo "The model's packages could not be installed. Running the document audit instead."; \
-		exec $(RUN) examples.audit_documents
+		$(MAKE) --silent $(VENV)/.ready-to-run && exec $(RUN) examples.audit_documents
 endif
 
 test: $(VENV)/.ready-to-test ## Run the fast tests, and a sample on real Valkey and Ray

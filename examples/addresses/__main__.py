@@ -63,16 +63,15 @@ async def run(start: int, count: int) -> bool:
                 finding = re.sub(r"^all-of:\w+: ", "", reply.finding)
                 print(f"  finding: {one_line(finding) or 'The models did not agree.'}")
             print(f"  truth:   {row.answer}")
-        if status.failed > status.succeeded:
-            first, *_ = await batch.rows(status="failed", limit=1)
-            print(f"\nFailed: {one_line(first.reason)}")
+        for row in await batch.rows(status="failed", limit=3, with_inputs=True):
+            print(f"\nFailed: {one_line(row.inputs['text'])}\n  {one_line(row.reason)}")
         report = await batch.report()
     print(f"\n{report}\n")
     if status.state == "paused":
         print(f"The batch is paused: {status.reason}")
+    print("The code is in examples/addresses/job.py.")
     print(f"List the rows:    {CLI} batch rows {name}")
-    print(f"Review held rows: {CLI} review, or {CLI} review --web")
-    print("Then run this again to apply your decisions. The code is in examples/addresses/job.py.")
+    print(f"Review held rows: {CLI} review --web --batch {name}")
     return not report.outcomes["unfinished"] and report.outcomes["failed"] < report.rows
 
 
