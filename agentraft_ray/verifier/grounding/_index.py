@@ -494,9 +494,10 @@ def _numbers_of(mention: Mention) -> Iterator[tuple[Decimal, Mention]]:
         yield Decimal(mention.minute % 60), Mention("", 0, units=frozenset(("duration-minute",)))
     parts = [str(year) for year, *_ in mention.days if year is not None]
     if mention.code:  # Index parts too: "1187" of RE-2025-1187, or an account's last four digits.
+        has_suffix = len(mention.code.lstrip("0")) > 4 and "." not in mention.text[-4:]
         parts += [
             *re.findall(r"(?<![^\W_])\d{4,8}(?![^\W_])", mention.text),
-            *([mention.code[-4:]] if len(mention.code.lstrip("0")) > 4 else []),
+            *([mention.code[-4:]] if has_suffix else []),
         ]
     yield from ((Decimal(part), _PART) for part in parts if part.isdecimal() and part[0] != "0")
 

@@ -79,6 +79,8 @@ _VALUES = {
         r"|[1-4][QH](?!\w)"
     ),
     "code": (
+        # An amount after an unknown currency, so that RM1,039.50 is not RM1 and 39.50.
+        r"(?<!,)[A-Za-z]{2,3}\d{1,3}(?:,\d{3})+\.\d\d(?!\d|,\S)|"
         # "under-16s", "No.16" and `weight_16` are words and a number.
         r"(?![^\W\d_][a-z]{2,12}-\d|[a-z\d]*_|(?i:n[or])\.\d)"
         r"[^\W\d_\0](?=[^\W\d]{0,12}(?:[-/.][^\W\d]{0,12}){0,2}[-/.]?\d)\w*(?:[-/.]\w+)*"

@@ -65,6 +65,8 @@ async def test_neighbouring_digits_do_not_complete_a_date(text: str) -> None:
         ("Rs.450", "450.0"),
         ("CHF1'239.50", "1239.50"),
         ("39.50SR", "39.50"),
+        ("KSh2,450.00", "2450.00"),
+        ("SKU2,450.00,lamp", "450.00"),
         ("ROUNDING -RM0.02", "-0.02"),
         ("DISCOUNT RM-5.25", "-5.25"),
         ("DISCOUNT RM5.25-", "-5.25"),
@@ -82,6 +84,9 @@ async def test_only_the_printed_amount_is_grounded(text: str, amount: str) -> No
     ("text", "output"),
     [
         ("RM139.50", {"total": 39.5}),
+        ("TOTAL RM1,039.50", {"total": 39.5}),
+        ("KSh2,450.00", {"total": 450.0}),
+        ("The total is RM1.250 for the day", {"total": 1250}),
         ("RM39.505", {"total": 39.5}),
         ("Rs12 500", {"total": 12}),
         ("Le total est de 1 250,00 euros", {"total": 250}),
