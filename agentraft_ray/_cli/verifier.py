@@ -4,22 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.finetune import Settings
-from agentraft_ray.evaluation._training.train import train
+from agentraft_ray.evaluation._training.dataset import read_outputs, usable
+from agentraft_ray.evaluation._training.stored_labels import (
+    batches_of,
+    mark_trained,
+    stored_outputs,
+)
+from agentraft_ray.evaluation._training.train import BASE_MODELS, Settings, train
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
+    from agentraft_ray.client import Client
 
 _PATH = click.Path(path_type=Path)
-_DEFAULTS = Settings()
+T = TypeVar("T")
 
 
 @click.group("verifier", context_settings={"show_default": True})
@@ -86,36 +94,77 @@ async def _certify(
 
 
 @verifier_group.command("train")
-@click.argument("files", type=_PATH, nargs=-1, required=True)
+@click.argument("files", type=_PATH, nargs=-1)
 @click.option("--out", type=_PATH, required=True, help="The folder to create.")
 @click.option(
-    "--model", default=_DEFAULTS.model, help="The base encoder: a folder or a Hugging Face id."
+    "--batch",
+    "batches",
+    metavar="NAME",
+    multiple=True,
+    help="Use the audit, known answers and reviews of this batch. May be repeated.",
+)
+@click.option("--step", metavar="NAME", help="Use only the outputs of this step.")
+@click.option("--trust-verifiers", is_flag=True, help="Also use your checks' verdicts as labels.")
+@click.option("--test", type=_PATH, help="Test on this file, instead of on part of the data.")
+@click.option(
+    "--method",
+    type=click.Choice(list(BASE_MODELS)),
+    default="head",
+    help="A linear head on a frozen encoder, LoRA on an instruct model, or a sentence classifier.",
 )
 @click.option(
-    "--holdout", default=0.2, help="The fraction of the documents to hold out for measurement."
-)
-@click.option("--save-holdout", type=_PATH, help="Write the held-out outputs here.")
-@click.option("--epochs", default=_DEFAULTS.epochs, help="Passes over the wrong outputs.")
-@click.option("--layers", default=_DEFAULTS.layers, help="Train only this many top layers.")
-@click.option("--learning-rate", default=_DEFAULTS.learning_rate, help="The peak learning rate.")
-@click.option("--batch-size", default=_DEFAULTS.batch_size, help="Examples per step and GPU.")
-@click.option(
-    "--seed", default=_DEFAULTS.seed, help="The random seed for sampling and initialization."
+    "--model",
+    help=f"The base model's folder or Hugging Face id. The default is {BASE_MODELS['head']}, or "
+    f"{BASE_MODELS['lora']} for lora.",
 )
 @click.option(
-    "--trust-verifiers",
-    is_flag=True,
-    help="Also use labels that come from a verifier instead of a human.",
+    "--max-prompt-tokens",
+    type=click.IntRange(128),
+    help="Shorten the prompts in training and serving (default: the model's context, up to 8192).",
 )
+@click.option(
+    "--trainer-options",
+    default="",
+    show_default=False,
+    help="Options for TRL (lora) or for transformers' Trainer (sentences).",
+)
+@click.option("--force", is_flag=True, help="Save the model even if it has no clear gain.")
+@store_options
 @file_errors()
-def train_command(files: tuple[Path, ...], **options: Any) -> None:
-    """Fine-tune a model for FaithfulnessVerifier on labelled outputs.
+def train_command(
+    files: tuple[Path, ...],
+    batches: tuple[str, ...],
+    step: str | None,
+    trust_verifiers: bool,
+    test: Path | None,
+    deployment: ClusterSettings,
+    **options: Any,
+) -> int:
+    """Train a verifier on labelled outputs, test it, and save it if it has a clear gain.
 
-    FILES contain labelled outputs (JSONL, or .gz).
+    FILES contain labelled outputs (JSONL, or .gz). Without files or --batch, the labels are the
+    reviews of all finished runs in the store. The exit code is 1 if the model is not saved.
 
     \b
     Examples:
-      agentraft verifier train cases.jsonl --out models/verifier
+      agentraft verifier train --batch november --out models/verifier
+      agentraft verifier train labels.jsonl --out models/judge --method lora \\
+          --trainer-options "--lora_r 32 --num_train_epochs 3"
     """  # noqa: D301
-    settings = Settings(*(options.pop(name) for name in Settings._fields))
-    train(files, settings, **options)
+
+    async def in_store(work: Callable[[Client, Any], Awaitable[T]], argument: object) -> T:
+        async with client_of(deployment) as client:
+            return await work(client, argument)
+
+    settings = Settings(**options)
+    outputs = [output for path in files for output in read_outputs(path)]
+    if batches or not files:
+        outputs += asyncio.run(in_store(stored_outputs, batches))
+    select = partial(usable, step=step, trust_verifiers=trust_verifiers)
+    outputs, tested = select(outputs), select(read_outputs(test)) if test else None
+
+    def before_saving() -> None:
+        if batches_of(used := [*outputs, *(tested or ())]):
+            asyncio.run(in_store(mark_trained, used))
+
+    return OK if train(outputs, tested, settings, before_saving) else FAILED

@@ -31,8 +31,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import ErrorType
-from agentraft_ray.pipeline import Criticality, Step, Task
-from agentraft_ray.verifier._prompt import Sources
+from agentraft_ray.pipeline import Task
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import (
     LabelledCase,
@@ -133,8 +132,11 @@ class _Reader:
             self.copied = dict(self._labels)
         if isinstance(record, OutputProposed):
             await self._keep(record.step, record.attempt, record.output)
-            if record.certificate is not None:
-                self._verdicts[self._key(record.step, record.output.digest)] = record.certificate
+            if (verdict := record.certificate) is not None:
+                key = self._key(record.step, record.output.digest)
+                self._verdicts[key] = verdict
+                if verdict.kind == "reject":
+                    self._labels.setdefault(key, (ErrorType(verdict.error_type), "log:rejected"))
         elif isinstance(record, StepCommitted):
             await self._commit(record, position)
         elif isinstance(record, AttemptRejected):
@@ -252,7 +254,8 @@ class _Reader:
         names = [
             plan.spec.name,
             spec.name,
-            Sources(request_only).document().text,
+            stored.goal,
+            stored.inputs.hex(),
             *(digest.hex() for _, _, digest in before),
         ]
         group = hashlib.sha256("\0".join(names).encode()).hexdigest()[:16]

@@ -96,14 +96,14 @@ class SearchIndex:
         return sorted(chosen)
 
 
-class Selection(NamedTuple):
+class SelectedTexts(NamedTuple):
     """The selected part of each text, and the number of characters that were left out."""
 
     texts: list[str]
     omitted_chars: int
 
 
-def select_evidence(groups: Sequence[Sequence[str]], query: str, max_chars: int) -> Selection:
+def select_evidence(groups: Sequence[Sequence[str]], query: str, max_chars: int) -> SelectedTexts:
     """Return all texts if they fit, and otherwise their passages that best match `query`.
 
     Each group gets an equal share of `max_chars`, and the space that it does not need goes to the
@@ -115,19 +115,19 @@ def select_evidence(groups: Sequence[Sequence[str]], query: str, max_chars: int)
     True
     """
     sizes = [sum(map(len, group)) for group in groups]
-    selected = [Selection(list(group), 0) for group in groups]
+    selected = [SelectedTexts(list(group), 0) for group in groups]
     for done, at in enumerate(sorted(range(len(groups)), key=sizes.__getitem__)):
         share = max(0, max_chars) // (len(groups) - done)
         if sizes[at] > share:
             selected[at] = _select_passages(tuple(groups[at]), query, share)
         max_chars -= sum(map(len, selected[at].texts))
-    return Selection(
+    return SelectedTexts(
         [text for group in selected for text in group.texts],
         sum(group.omitted_chars for group in selected),
     )
 
 
-def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> Selection:
+def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> SelectedTexts:
     fitting = (size for size in _PASSAGE_CHARS if size * _MIN_PASSAGES <= max_chars)
     index, spans = _passages(texts, next(fitting, _PASSAGE_CHARS[-1]))
     parts, ends, kept = [""] * len(texts), [0] * len(texts), 0
@@ -139,7 +139,7 @@ def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> Sele
         part + _GAP * (0 < end < len(text))
         for part, end, text in zip(parts, ends, texts, strict=True)
     ]
-    return Selection(marked, sum(map(len, texts)) - kept)
+    return SelectedTexts(marked, sum(map(len, texts)) - kept)
 
 
 @functools.lru_cache(maxsize=_CACHED_INDEXES)

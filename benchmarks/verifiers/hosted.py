@@ -12,7 +12,7 @@ from typing import Any
 from agentraft_ray import LLMVerifier, Step, Task, VerifyInput
 from agentraft_ray._providers import ProviderLimits
 from agentraft_ray.verifier import DEFAULT_MODELS
-from agentraft_ray.verifier._prompt import SYSTEM, Sources, user_prompt
+from agentraft_ray.verifier._prompt import SYSTEM, JudgeSources, user_prompt
 
 __all__ = ["Verdict", "model_server", "package_alone", "verifier_of"]
 
@@ -42,7 +42,7 @@ async def package_alone(address: str) -> AsyncIterator[Verdict]:
     """Yield a function that sends the verifier's request directly with the OpenAI SDK."""
     import openai  # noqa: PLC0415 - an extra
 
-    user = user_prompt(Sources(_REQUEST).context(), _OUTPUT, 1, 1)
+    user = user_prompt(JudgeSources(_REQUEST).context(), _OUTPUT, 1, 1)
     messages: Any = [{"role": "system", "content": SYSTEM}, {"role": "user", "content": user}]
     async with openai.AsyncOpenAI(
         api_key=_KEY, base_url=f"{address}/v1", max_retries=0, timeout=_TIMEOUT_S

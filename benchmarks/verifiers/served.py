@@ -18,7 +18,7 @@ from agentraft_ray._providers.connections import ProviderConnections, VerdictSco
 from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._engine_settings import Engines
-from agentraft_ray.verifier._prompt import Sources
+from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.vllm._command import dtype_of
 from agentraft_ray.verifier.vllm._models import servable_path
 from agentraft_ray.verifier.vllm._prompts import Prompter
@@ -87,7 +87,7 @@ def _bare_per_s(verifier: VLLMVerifier, cases: Sequence[VerifyInput]) -> float:
         "disable_log_stats": True,
     }
     prompter = Prompter("classify", settings.max_prompt_tokens)
-    questions = [next(prompter.questions(case.output, Sources(case))) for case in cases]
+    questions = [next(prompter.questions(case.output, JudgeSources(case))) for case in cases]
     texts = [text for question in questions for text in question.texts]
     payload = {
         "model": str(servable_path(settings)),

@@ -13,12 +13,13 @@ from agentraft_ray.verifier import AllOf, CallableVerifier, GroundingVerifier, V
 from examples.addresses.data import is_city, is_postcode, plain
 
 INSTRUCTIONS = """Extract the city, the postcode and the two-letter ISO country code.
+The country is never a name or a state: CA, TX and NY are in US, and England is GB.
 
 Address: Nordlicht Funk GmbH, Hafenweg 12 Bremen 28195
 {"city": "Bremen", "postcode": "28195", "country": "DE"}
 
-Address: BLUE MESA NETWORKS, 4100 CANYON ROAD FORT COLLINS CO 80521
-{"city": "FORT COLLINS", "postcode": "80521", "country": "US"}
+Address: BLUE MESA NETWORKS, 4100 CANYON ROAD SANTA ROSA CA 95401
+{"city": "SANTA ROSA", "postcode": "95401", "country": "US"}
 
 Address: Lantu Optics Co., Ltd, No.8 Keji Road, Gaoxin District Chengdu Sichuan 610041
 {"city": "Chengdu", "postcode": "610041", "country": "CN"}"""

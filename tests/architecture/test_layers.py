@@ -119,6 +119,8 @@ LAZY = {
 }
 TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
 RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
+# The module of a training method is loaded on demand.
+TRAINING_METHODS = {"head.py", "lora.py", "sentences.py"}
 RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
@@ -354,7 +356,7 @@ def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
         if (
             layer not in RAY_LAYERS | {"cli", "serve"}
             and name not in allowed
-            and imported.file.name not in RAY_FILES
+            and imported.file.name not in RAY_FILES | TRAINING_METHODS
         ):
             wrong.append(str(imported))
     assert wrong == []
@@ -385,6 +387,7 @@ def test_third_party_imports_are_declared_in_pyproject() -> None:
         "strands",  # strands-agents
         "yaml",  # pyyaml
         "PIL",  # pillow
+        "sklearn",  # scikit-learn
     }
     assert {imported.module.split(".")[0] for imported in third_party()} - declared == set()
 

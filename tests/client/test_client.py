@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import partial
 from typing import Any
 
 import pytest
@@ -655,109 +656,7 @@ async def test_cancel_succeeds_when_run_is_resumed_concurrently(
     assert (await Client(store).summary("r")).status == "cancelled"
 
 
-# Verifier scores.
-
-
-async def judged(client: Client) -> dict[str, int]:
-    """Return each verifier's number of verdicts, after all logs have been read."""
-    client.scores._scanned_at = float("-inf")
-    scores, is_complete = await client.scores.current(10)
-    assert is_complete
-    return {score.verifier: score.judged for score in scores}
-
-
-@pytest.mark.slow
-async def test_verifier_scores_include_all_runs(
-    store: InMemoryCheckpointStore,
-) -> None:
-    judge = MockVerifier({"s1": [ErrorType.HALLUCINATION, ErrorType.NONE]})
-    coordinator, client = chain(store, verifier=judge, failure_threshold=1_000), Client(store)
-    for number in range(250):
-        await coordinator.run(Task("t", id=f"r{number}"))
-    assert await judged(client) == {"mock": 750}
-    await coordinator.run(Task("t", id="later"))
-    assert await judged(client) == await judged(client) == {"mock": 753}
-    [score], _ = await client.scores.current(10)
-    assert (score.passed, score.rejected, score.by_class) == (502, 251, {"HALLUCINATION": 251})
-    await client.close()
-
-
-async def test_verdict_counts_once_across_resume_and_fork(
-    store: InMemoryCheckpointStore,
-) -> None:
-    coordinator, client = graph(store), Client(store)
-    await coordinator.run(Task("t", id="r"))
-    assert sum((await judged(client)).values()) == 3
-    await client.accept("r", "publish")
-    assert (await coordinator.resume("r")).success
-    assert sum((await judged(client)).values()) == 4
-    await coordinator.resume(await coordinator.fork("r", "publish"))
-    assert sum((await judged(client)).values()) == 4, (
-        "verdicts that the fork copied are counted in the original run"
-    )
-
-
-async def test_verdicts_of_retried_run_count_once(
-    store: InMemoryCheckpointStore,
-) -> None:
-    judge, client = (
-        CallableVerifier(lambda request: request.output != "bad", "judge"),
-        Client(store),
-    )
-    coordinator = wrap(
-        Pipeline([Step("a", lambda ctx: "bad")]),
-        store=store,
-        verifier=judge,
-        max_retries=1,
-        on_undecided="fail",
-        limits=QUICK,
-    )
-    await coordinator.run(Task("t", id="r"))
-    assert await judged(client) == {"judge": 1}, "the same output is not verified again"
-    await client.accept("r", "a", note="Checked")
-    assert await judged(client) == {"judge": 1}
-    assert (await coordinator.resume("r")).success
-    assert await judged(client) == await judged(client) == {"judge": 1}
-
-
-async def test_score_scan_resumes_after_store_error(store: InMemoryCheckpointStore) -> None:
-    coordinator, client, reads = chain(store, steps=1), Client(store), []
-    for number in range(150):
-        await coordinator.run(Task("t", id=f"r{number}"))
-    plain = store.read
-
-    async def breaks_off(run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        reads.append(run_id)
-        if len(reads) == 120:
-            raise StoreUnavailable("gone")
-        return await plain(run_id, start, count)
-
-    store.read = breaks_off  # type: ignore[method-assign]
-    with pytest.raises(StoreUnavailable):
-        await judged(client)
-    assert sum((await judged(client)).values()) == 150
-
-
-async def test_slow_score_scan_returns_partial_counts(
-    store: InMemoryCheckpointStore,
-) -> None:
-    client, may_read = Client(store), asyncio.Event()
-    await chain(store, steps=1).run(Task("t", id="r"))
-    plain = store.read
-
-    async def slow(run_id: str, start: int = 0, count: int | None = None) -> list[bytes]:
-        await may_read.wait()
-        return await plain(run_id, start, count)
-
-    store.read = slow  # type: ignore[method-assign]
-    assert await client.scores.current(0.01) == ([], False)
-    may_read.set()
-    scores, is_complete = await client.scores.current(10)
-    assert (len(scores), is_complete) == (1, True)
-    await client.close()
-
-
-@pytest.mark.parametrize("read", [Client.result, Client.waits])
+@pytest.mark.parametrize("read", [Client.result, partial(Client.wait_at, step="publish")])
 async def test_run_that_starts_while_it_is_read_is_not_corrupted(read: Any) -> None:
     class Store(InMemoryCheckpointStore):
         is_first_read = True

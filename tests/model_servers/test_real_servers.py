@@ -17,7 +17,7 @@ from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.models import Mechanism, ModelTraits
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
-from agentraft_ray.verifier._prompt import SYSTEM, Sources, user_prompt
+from agentraft_ray.verifier._prompt import SYSTEM, JudgeSources, user_prompt
 from agentraft_ray.verifier.llm._parse import ParseFailure
 
 CONTEXT_TOKENS = 1024
@@ -57,7 +57,10 @@ def kind_of(verdict: VerificationResult) -> FaultKind | None:
 
 async def reply_to(verifier: LLMVerifier, source: str) -> Completion:
     reply = await complete(
-        verifier._config, SYSTEM, user_prompt(Sources(request(source)).context(), OUTPUT), TIMEOUT_S
+        verifier._config,
+        SYSTEM,
+        user_prompt(JudgeSources(request(source)).context(), OUTPUT),
+        TIMEOUT_S,
     )
     assert isinstance(reply, Completion), reply
     return reply

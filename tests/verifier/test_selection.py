@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from agentraft_ray import Step, Task, VerifyInput
 from agentraft_ray.verifier import LLMVerifier, VLLMVerifier
-from agentraft_ray.verifier._prompt import Sources
+from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier._selection import select_evidence
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from agentraft_ray.verifier.vllm._published import FORMS
@@ -43,7 +43,7 @@ PROMPTERS = {
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("judge", PROMPTERS)
 def test_served_judge_sees_the_middle_of_a_long_source(judge: str, place: str) -> None:
-    [text], left_out = next(PROMPTERS[judge].questions(ASKED.output, Sources(PLACES[place])))
+    [text], left_out = next(PROMPTERS[judge].questions(ASKED.output, JudgeSources(PLACES[place])))
     assert FACT in text
     assert len(text.split()) < PROMPTERS[judge].max_tokens
     assert "characters" in left_out
@@ -62,14 +62,14 @@ async def test_hosted_judge_sees_the_middle_of_a_long_source(place: str) -> None
 @pytest.mark.parametrize("place", PLACES)
 def test_sources_that_fit_are_shown_whole(place: str) -> None:
     prompter = Prompter("generate", 32_768)
-    [text], left_out = next(prompter.questions(ASKED.output, Sources(PLACES[place])))
+    [text], left_out = next(prompter.questions(ASKED.output, JudgeSources(PLACES[place])))
     assert (LONG in text, left_out) == (True, "")
 
 
 def test_long_retrieval_does_not_displace_a_policy() -> None:
     policy = "Never promise compensation. " * 100
     request = replace(PLACES["retrieval"], task=Task("Answer", {"policy": policy}))
-    assert policy in Sources(request).context("The route follows the coast.").inputs
+    assert policy in JudgeSources(request).context("The route follows the coast.").inputs
 
 
 async def test_evidence_shrinks_to_the_context_of_the_server() -> None:
@@ -93,7 +93,9 @@ class Trip:
 @pytest.mark.parametrize("judge", ["classifier", "head", "instruct"])
 def test_class_and_its_json_give_the_same_text(judge: str) -> None:
     live, stored = (
-        next(PROMPTERS[judge].questions(trip, Sources(replace(ASKED, history=[("plan", trip)]))))
+        next(
+            PROMPTERS[judge].questions(trip, JudgeSources(replace(ASKED, history=[("plan", trip)])))
+        )
         for trip in (Trip(date(2026, 5, 1), ["Oslo"]), asdict(Trip("2026-05-01", ["Oslo"])))
     )
     assert live == stored

@@ -19,9 +19,9 @@ import pytest
 from agentraft_ray import Step, Task
 from agentraft_ray.verifier import VerifyInput
 from agentraft_ray.verifier._engine_settings import Scores
-from agentraft_ray.verifier._prompt import classifier_texts
 from agentraft_ray.verifier.vllm._command import is_cpu_build
 from tests.lean_python import LEAN_PATH
+from tests.verifier.vllm.test_vllm import classifier_texts
 
 DEADLINE_S = 900  # The limit for one test, which may have to start servers on a busy machine.
 SMALL: dict[str, Any] = {"kv_bytes": 64 * 1024**2, "dtype": "float32", "max_prompt_tokens": 512}

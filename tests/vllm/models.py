@@ -77,6 +77,14 @@ def decoder(path: Path) -> None:
 
 
 @_built
+def tiny_instruct(path: Path) -> None:
+    """Two layers of the instruct model."""
+    options = {"dtype": torch.float32, "num_hidden_layers": 2}
+    transformers.AutoModelForCausalLM.from_pretrained(_INSTRUCT, **options).save_pretrained(path)
+    transformers.AutoTokenizer.from_pretrained(_INSTRUCT).save_pretrained(path)
+
+
+@_built
 def adapter(path: Path) -> None:
     """A LoRA adapter of `decoder`, with its own head."""
     base = transformers.AutoModelForSequenceClassification.from_pretrained(

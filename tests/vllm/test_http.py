@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import signal
-import subprocess
-import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,10 +10,11 @@ import pytest
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
-from agentraft_ray.verifier.vllm._command import BASE_MODEL, serve_command, serve_environment
-from tests.ports import free_port
+from agentraft_ray.verifier._prompt import JudgeSources
+from agentraft_ray.verifier.vllm._command import BASE_MODEL
 from tests.vllm import models
-from tests.vllm.conftest import DEADLINE_S, case, until
+from tests.vllm.conftest import DEADLINE_S, case
+from tests.vllm.server import serving
 
 pytestmark = pytest.mark.vllm
 KEY = "a-secret"
@@ -31,43 +28,9 @@ OPTIONS: dict[str, Any] = {
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    folder, (settings,) = (
-        tmp_path_factory.mktemp("server"),
-        VLLMVerifier(models.instruct(), **OPTIONS).engines(),
-    )
-    port = free_port()
-    command = [
-        *serve_command(settings, settings.model),
-        "--host",
-        "127.0.0.1",
-        "--port",
-        str(port),
-        "--api-key",
-        KEY,
-    ]
-    with (folder / "log").open("wb") as log:
-        process = subprocess.Popen(
-            command,
-            env=serve_environment(settings, folder),
-            stdout=log,
-            stderr=log,
-            start_new_session=True,
-        )
-
-    def is_ready() -> bool:
-        assert process.poll() is None, (folder / "log").read_text()[-4_000:]
-        try:
-            urllib.request.urlopen(f"http://127.0.0.1:{port}/health", timeout=2).close()
-        except OSError:
-            return False
-        return True
-
-    try:
-        until(is_ready)
-        yield f"http://127.0.0.1:{port}"
-    finally:
-        os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
+    verifier = VLLMVerifier(models.instruct(), **OPTIONS)
+    with serving(verifier, tmp_path_factory.mktemp("server"), "--api-key", KEY) as address:
+        yield address
 
 
 def client(server: str, **options: Any) -> VLLMVerifier:
@@ -84,8 +47,8 @@ async def test_letter_probability_matches_transformers(server: str) -> None:
     verifier = client(server)
     verdict = await verifier.verify(case())
     assert verdict.passed, verdict.reasoning
-    assert verdict.prompt == f"label-2@vllm-at-{server.removeprefix('http://')}"
-    (text,) = verifier._question(case()).texts
+    assert verdict.prompt == f"label-3@vllm-at-{server.removeprefix('http://')}"
+    (text,) = next(verifier._prompter.questions("8", JudgeSources(case()))).texts
     assert verdict.confidence == pytest.approx(
         models.reference_letters(models.instruct(), text)[0], abs=1e-2
     )

@@ -14,7 +14,7 @@ from agentraft_ray.errors import ErrorType, InvalidConfig, RunExpired, RunNotFou
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
-from agentraft_ray.verifier._prompt import compact, request_text
+from agentraft_ray.verifier._prompt import JudgeSources, compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
 __all__ = ["AuditItem", "AuditReader"]
@@ -97,7 +97,7 @@ class AuditReader:
             run_id=row.run_id,
             row_id=entry.id,
             inputs=task_copy(entry.located(log.state.task)).inputs if log else {},
-            given=request_text(log.request(data), _MAX_GIVEN_CHARS)
+            given=JudgeSources(log.request(data)).document(max_chars=_MAX_GIVEN_CHARS).text
             if log
             else f"The run has expired. The id of its row is {entry.id}.",
             effects=row.effects,

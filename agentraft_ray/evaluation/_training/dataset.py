@@ -11,9 +11,8 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType, InvalidConfig
-from agentraft_ray.evaluation._training.chats import numbered_lines
-from agentraft_ray.verifier._prompt import PASS, Sources, compact
-from agentraft_ray.verifier.calibration import LabelledCase
+from agentraft_ray.verifier._prompt import PASS, JudgeSources, compact
+from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 from agentraft_ray.verifier.grounding import given_to
 
 # The number of groups with a correct output, and of groups with a wrong output.
@@ -40,7 +39,11 @@ class LabelledOutput(NamedTuple):
     @property
     def label(self) -> str:
         """The label that a model learns: ``PASS`` or an error type."""
-        return PASS if self.case.is_right else self.case.expected.value
+        case = self.case
+        # A human names no type, and the hint of the logged placeholder would mislead a retry.
+        if case.expected is ErrorType.GOAL_DRIFT and case.origin in (AUDIT, "log:denied"):
+            return ErrorType.HALLUCINATION.value
+        return PASS if case.is_right else case.expected.value
 
 
 def read_outputs(path: Path) -> list[LabelledOutput]:
@@ -128,7 +131,7 @@ def usable(
             skipped["that only a verifier has labelled. --trust-verifiers includes them"] += 1
         elif request.is_unexpectedly_empty:
             skipped["that are empty, and are rejected without a model"] += 1
-        elif Sources(request).files:
+        elif JudgeSources(request).files:
             skipped["with a PDF, an image or another file that these models cannot read"] += 1
         else:
             found.append(output)

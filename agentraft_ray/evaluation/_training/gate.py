@@ -60,7 +60,7 @@ def score(verifier: Verifier, outputs: Sequence[LabelledOutput]) -> Scored:
     return Scored(list(map(score_of, verdicts)), stopwatch.per_verdict(len(cases)))
 
 
-class Gate:
+class QualityGate:
     """A comparison of a model with the verifier without a model, on the same outputs.
 
     The 95 % intervals are percentiles of a paired bootstrap over groups (Efron and Tibshirani,

@@ -20,7 +20,13 @@ from sklearn.preprocessing import StandardScaler
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import folds
 from agentraft_ray.evaluation._training.gate import Scored, Stopwatch
-from agentraft_ray.evaluation._training.job import Job, Trained, encode, loading, with_progress
+from agentraft_ray.evaluation._training.job import (
+    Trained,
+    TrainingJob,
+    encode,
+    loading,
+    with_progress,
+)
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
 from agentraft_ray.verifier.vllm._prompts import output_start
@@ -45,7 +51,7 @@ class _Head(NamedTuple):
         return max((1 - shares[:, 0]).tolist(), default=MAX_SCORE)  # type: ignore[no-any-return]
 
 
-def train(job: Job) -> Trained:
+def train(job: TrainingJob) -> Trained:
     """Save a head that is fitted on all training outputs. Without test outputs, cross-validate."""
     names = sorted({output.label for output in job.training}, key=LABELS.index)
     tokenizer, model = _load(job.model, names)

@@ -18,7 +18,7 @@ from agentraft_ray.evaluation._training.dataset import (
     check_labels,
 )
 from agentraft_ray.evaluation._training.gate import Scored
-from agentraft_ray.verifier._prompt import Sources
+from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from agentraft_ray.verifier.vllm._served_model import ServedModel
 
@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Job:
+class TrainingJob:
     """The data and settings of one training run.
 
     Attributes:
@@ -113,7 +113,7 @@ def encode(
     omissions = []
     for at, output in enumerate(with_progress("Building prompts", outputs)):
         request = output.case.request
-        for question in prompter.questions(request.output, Sources(request)):
+        for question in prompter.questions(request.output, JudgeSources(request)):
             windows = [tokenize(text) for text in question.texts]
             if all(len(window) <= limit for window in windows):
                 encoded[at] = windows

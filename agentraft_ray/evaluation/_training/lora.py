@@ -14,7 +14,13 @@ import trl
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.gate import Scored, Stopwatch
-from agentraft_ray.evaluation._training.job import Job, Trained, encode, loading, with_progress
+from agentraft_ray.evaluation._training.job import (
+    Trained,
+    TrainingJob,
+    encode,
+    loading,
+    with_progress,
+)
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request
@@ -32,7 +38,7 @@ _DEFAULTS = {
 }
 
 
-def train(job: Job) -> Trained:
+def train(job: TrainingJob) -> Trained:
     """Save an adapter, and score the test outputs with it."""
     has_bfloat16 = torch.cuda.is_available() and torch.cuda.is_bf16_supported()
     defaults = _DEFAULTS | {"dtype": "bfloat16" if has_bfloat16 else "float32"}

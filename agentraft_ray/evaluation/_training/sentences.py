@@ -12,7 +12,7 @@ import transformers
 
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.gate import score
-from agentraft_ray.evaluation._training.job import Job, Trained, loading
+from agentraft_ray.evaluation._training.job import Trained, TrainingJob, loading
 from agentraft_ray.evaluation._training.sentence_pairs import Example, examples_of, schedule
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 
@@ -30,7 +30,7 @@ _BATCHES_SORTED_TOGETHER = 8
 _INITIAL_LOGIT_SCALE = 0.5
 
 
-def train(job: Job) -> Trained:
+def train(job: TrainingJob) -> Trained:
     """Save the model stage of a `FaithfulnessVerifier`, and score the test outputs with it."""
     (arguments,) = job.parse_options([transformers.TrainingArguments], _DEFAULTS)
     tokenizer, model = _load(job.model)

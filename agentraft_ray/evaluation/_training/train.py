@@ -1,4 +1,4 @@
-"""``agentraft verifier train``: trains a verifier, tests it, and saves it if it has a clear gain."""
+"""Trains a verifier, tests it, and saves it if it has a clear gain."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import json
 import math
 import os
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,8 +22,8 @@ from agentraft_ray.evaluation._training.dataset import (
     folds,
     grouped,
 )
-from agentraft_ray.evaluation._training.gate import Gate, score
-from agentraft_ray.evaluation._training.job import Job, Trained
+from agentraft_ray.evaluation._training.gate import QualityGate, score
+from agentraft_ray.evaluation._training.job import Trained, TrainingJob
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
@@ -69,7 +69,10 @@ class Settings:
 
 
 def train(
-    outputs: Sequence[LabelledOutput], test: Sequence[LabelledOutput] | None, settings: Settings
+    outputs: Sequence[LabelledOutput],
+    test: Sequence[LabelledOutput] | None,
+    settings: Settings,
+    before_saving: Callable[[], None],
 ) -> bool:
     """Train and test a model, print the result, and return whether the model was saved."""
     training, test = _split(outputs, test, settings.method)
@@ -84,11 +87,13 @@ def train(
     with tempfile.TemporaryDirectory(prefix=".training-", dir=out.parent) as temporary:
         folder = Path(temporary, "model")
         options = settings.max_prompt_tokens, settings.trainer_options
-        trained: Trained = method.train(Job(training, test, settings.base, folder, *options))
+        trained: Trained = method.train(
+            TrainingJob(training, test, settings.base, folder, *options)
+        )
         if any(map(math.isnan, trained.scored.scores)):
             raise InvalidConfig("Training diverged. Lower --learning_rate in --trainer-options.")
         tested = test or training
-        gate = Gate(tested, trained.scored, score(FaithfulnessVerifier(), tested))
+        gate = QualityGate(tested, trained.scored, score(FaithfulnessVerifier(), tested))
         source = "on the test data" if test else "of cross-validation by group"
         print(f"\nResults {source}:\n{gate}\n")
         if not gate.is_passed and not settings.force:
@@ -98,6 +103,7 @@ def train(
             )
             return False
         _write_record(folder, settings, training, trained, gate)
+        before_saving()
         folder.replace(out)
     verifier = "VLLMVerifier" if trained.prompter else "FaithfulnessVerifier"
     caveat = "" if gate.is_passed else " without a clear gain"
@@ -132,7 +138,7 @@ def _write_record(
     settings: Settings,
     training: Sequence[LabelledOutput],
     trained: Trained,
-    gate: Gate,
+    gate: QualityGate,
 ) -> None:
     record: dict[str, object] = {
         "method": settings.method,

@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from functools import partial
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 import msgspec
 
@@ -45,7 +45,8 @@ from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
-from agentraft_ray._values.content import render, windows
+from agentraft_ray._values.content import files_in, render, texts_in, windows
+from agentraft_ray._values.file import File
 from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -71,7 +72,7 @@ from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import (
     MAX_CONTEXT_CHARS,
     PROMPT_VERSION,
-    Sources,
+    JudgeSources,
     attached_files,
     system_prompt,
     user_prompt,
@@ -90,6 +91,7 @@ from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_rep
 
 __all__ = ["DEFAULT_MODELS", "Completion", "LLMVerifier", "detect"]
 
+T = TypeVar("T")
 CompleteFunction = Callable[
     [str, str], "str | Completion | VerifierFault | Awaitable[str | Completion | VerifierFault]"
 ]
@@ -325,7 +327,7 @@ class LLMVerifier(ThresholdVerifier):
             )
         started = time.perf_counter()
         try:
-            sources, parts = await in_thread(self._prepare, request)
+            sources, parts = await self._build(request, partial(self._prepare, request))
             if not sources.files:
                 return await self._verify_windows(request, sources, parts, "", started)
             if self._complete_fn is not None:
@@ -339,7 +341,7 @@ class LLMVerifier(ThresholdVerifier):
     async def _verify_windows(
         self,
         request: VerifyInput,
-        sources: Sources,
+        sources: JudgeSources,
         parts: list[str],
         attached: Content,
         started: float,
@@ -359,7 +361,9 @@ class LLMVerifier(ThresholdVerifier):
         lowest = 1.0
         reasons: list[str] = []
         for number, part in enumerate(parts, 1):
-            context = await in_thread(sources.context, part, self._context_chars)
+            context = await self._build(
+                request, partial(sources.context, part, self._context_chars)
+            )
             if context.left_out:
                 limit = f"context_chars={self._context_chars}"
                 notes = (f"not shown to the model: {context.left_out} ({limit})",)
@@ -389,12 +393,24 @@ class LLMVerifier(ThresholdVerifier):
             confidence=lowest, reasoning=" ".join(reasons)[:MAX_HINT_CHARS], evidence=notes, **facts
         )
 
-    def _prepare(self, request: VerifyInput) -> tuple[Sources, list[str]]:
+    async def _build(self, request: VerifyInput, build: Callable[[], T]) -> T:
+        """Build part of a prompt, in a thread if it may read a store or search long texts."""
+        if isinstance(request.history, (list, tuple)) and not request.calls:
+            task = request.task
+            parts = [task.goal, task.inputs, request.history, request.arguments, request.output]
+            if not files_in(parts, (File,)) and sum(map(len, texts_in(parts))) < MAX_CONTEXT_CHARS:
+                return build()
+        built: T = await in_thread(build)
+        return built
+
+    def _prepare(self, request: VerifyInput) -> tuple[JudgeSources, list[str]]:
         """Return the sources and the output's windows. This may read files and the store."""
         text, (size, overlap) = render(request.output), self._window
         # A longer output has too many windows whatever it contains, so skip sanitizing it.
         is_judged = len(text) <= size * self._max_windows
-        return Sources(request), list(windows(visible(text) if is_judged else text, size, overlap))
+        return JudgeSources(request), list(
+            windows(visible(text) if is_judged else text, size, overlap)
+        )
 
     async def _judge(
         self, user: Content, timeout_s: float, spending: Spending

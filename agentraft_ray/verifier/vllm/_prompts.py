@@ -18,8 +18,8 @@ from agentraft_ray.verifier._prompt import (
     CLASSES,
     LABELS,
     MAX_CONTEXT_CHARS,
-    Document,
-    Sources,
+    JudgeSources,
+    SourceText,
     compact,
     user_prompt,
 )
@@ -87,7 +87,7 @@ def output_start(token_ids: Sequence[int]) -> int:
     return 1 + max(separators, default=0)
 
 
-class Question(NamedTuple):
+class WindowPrompts(NamedTuple):
     """One text for each window of an output, and a description of the omitted sources."""
 
     texts: list[str]
@@ -117,7 +117,7 @@ class Prompter:
         """The name of the prompt in verdicts and in the record of a trained model."""
         return self.form.name if self.form else _VERSIONS[self.mode]
 
-    def questions(self, output: Any, sources: Sources) -> Iterator[Question]:
+    def questions(self, output: Any, sources: JudgeSources) -> Iterator[WindowPrompts]:
         """Yield ever shorter questions. Use the first whose texts the model accepts.
 
         Lengths are estimates, because only the server has the model's tokenizer.
@@ -129,7 +129,7 @@ class Prompter:
             numbers = range(len(pieces) if len(pieces) <= self.max_windows else 0)
             fitted = [_fit(partial(self._text, sources, pieces, at), tokens) for at in numbers]
             left_out = max((text.left_out for text in fitted), default="")
-            yield Question([text.text for text in fitted], left_out)
+            yield WindowPrompts([text.text for text in fitted], left_out)
 
     def _windows(self, output: Any, tokens: int) -> Iterable[str]:
         if self.form and self.form.by_claim and (claims := sentences(output)):
@@ -139,24 +139,26 @@ class Prompter:
         size = max(2, tokens * len(sample) // max(1, _tokens(sample)))
         return windows(text, size, size // 8)
 
-    def _text(self, sources: Sources, pieces: list[str], at: int, max_chars: int) -> Document:
+    def _text(
+        self, sources: JudgeSources, pieces: list[str], at: int, max_chars: int
+    ) -> SourceText:
         piece = pieces[at]
         if self.mode == "generate" and not self.form:
             context = sources.context(piece, max_chars)
             prompt = user_prompt(context, visible(piece), at + 1, len(pieces), "one letter")
-            return Document(without_specials(prompt), context.left_out)
-        # Instructions that are the same in every row teach a head nothing, and fill its context.
-        given, left_out = sources.document(piece, max_chars, with_system=self.mode != "head")
+            return SourceText(without_specials(prompt), context.left_out)
+        # The step's prompts would fill a head's context, and editing them would shift its scores.
+        given, left_out = sources.document(piece, max_chars, with_prompts=self.mode != "head")
         if self.form:
             text = self.form.text(without_specials(given), without_specials(piece))
         elif self.mode == "head":
             text = _plain(given) + self.separator + _plain(piece)
         else:
             text = f"request: {_plain(given)} answer: {_plain(piece)}"
-        return Document(text, left_out)
+        return SourceText(text, left_out)
 
 
-def _fit(build: Callable[[int], Document], tokens: int) -> Document:
+def _fit(build: Callable[[int], SourceText], tokens: int) -> SourceText:
     """Return the text with as many characters of sources as fit into about `tokens` tokens.
 
     The sources always keep some space, even if the server then rejects the text as too long.

@@ -14,7 +14,7 @@ from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import Cost, ErrorType, FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings, Scores
 from agentraft_ray.verifier._files import abstention
-from agentraft_ray.verifier._prompt import PASS, Sources
+from agentraft_ray.verifier._prompt import PASS, JudgeSources
 from agentraft_ray.verifier._threshold import ThresholdVerifier
 from agentraft_ray.verifier.base import (
     Spending,
@@ -158,7 +158,7 @@ class VLLMVerifier(ThresholdVerifier):
             "verifier": self.name,
             "prompt": self._prompter.version,
         }
-        sources = await in_thread(Sources, request)
+        sources = await in_thread(JudgeSources, request)
         if sources.files:
             return abstention([file for _, file in sources.files], self.name)
         questions = self._prompter.questions(request.output, sources)

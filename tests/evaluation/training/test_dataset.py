@@ -11,16 +11,20 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
-    Example,
     LabelledOutput,
+    folds,
+    grouped,
+    read_outputs,
+    usable,
+)
+from agentraft_ray.evaluation._training.sentence_pairs import (
+    Example,
     Pair,
     corrupted,
     examples_of,
-    read_outputs,
     schedule,
-    split,
 )
 from agentraft_ray.verifier import LabelledCase
 from tests.evaluation.training.command import verifier_command
@@ -115,12 +119,20 @@ def test_split_keeps_all_questions_about_a_document_together(is_logged: bool) ->
         )
         for at in range(50)
     ]
-    training, held_out = (
-        {example.case.request.task.inputs["text"] for example in part}
-        for part in split(outputs, 0.2)
-    )
-    assert (len(training), len(held_out)) == (8, 2)
-    assert split(outputs[::-1], 0.2)[1] == split(outputs, 0.2)[1][::-1]
+    numbers = folds(grouped(outputs), 5)
+    assert numbers == numbers[:10] * 5
+    assert sorted(numbers[:10]) == [0, 0, 1, 1, 2, 2, 3, 3, 4, 4]
+    assert folds(grouped(outputs[::-1]), 5) == numbers[::-1]
+
+
+def test_repeated_request_stays_in_one_group(tmp_path: Path) -> None:
+    outputs = read_outputs(write(tmp_path, [ROW | {"group": "a"}, ROW | {"group": "b"}]))
+    assert [output.group for output in grouped(outputs)] == ["a", "a"]
+
+
+def test_every_error_class_is_a_label(tmp_path: Path) -> None:
+    outputs = read_outputs(write(tmp_path, [ROW | {"label": kind} for kind in ErrorType]))
+    assert [output.label for output in usable(outputs)] == ["PASS", *list(ErrorType)[1:]]
 
 
 def test_schedule_samples_new_supported_sentences_in_each_epoch() -> None:
@@ -154,12 +166,14 @@ def test_corrupted_sentence_contradicts_its_evidence(
 @pytest.mark.parametrize(
     ("change", "options", "message"),
     [
-        ({"label": "supported"}, [], "got 32 correct and 0 wrong outputs from 32 documents"),
+        ({"label": "supported"}, [], "got 40 correct and 0 wrong outputs in 40 groups"),
         ({"group": "same"}, [], "Training data must have at least 10"),
         ({"origin": "log:committed"}, [], "Skipped 40 outputs that only a verifier has labelled"),
-        ({"label": "FORMAT"}, [], "Skipped 40 outputs whose error"),
-        ({}, ["--holdout", "1"], "--holdout must be between 0 and 1"),
-        ({}, ["--batch-size", "0"], "--batch-size must be positive"),
+        ({"output": ""}, [], "Skipped 40 outputs that are empty"),
+        ({}, ["--step", "reply"], "Skipped 40 outputs of the step 'step'"),
+        ({}, ["--test", "outputs.jsonl"], "--test must have other groups"),
+        ({}, ["--trainer-options", "--seed 1"], "requires --method lora"),
+        ({}, ["--out", "runtime_resources/working_dir_files/job/model"], "which Ray deletes"),
         ({}, ["--out", str(Path(__file__).parent)], "--out must be a new or empty folder"),
     ],
 )
@@ -169,7 +183,9 @@ def test_invalid_input_is_rejected_before_loading_a_model(
     message: str,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
+    monkeypatch.chdir(tmp_path)
     rows = [
         {"sources": f"Note {at}", "output": OUTPUT, "label": ("supported", "unsupported")[at % 2]}
         | change

@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
 from pathlib import Path
+from typing import Any
 
-from agentraft_ray import Coordinator, Step, Task
+import pytest
+
+from agentraft_ray import Coordinator, Step, Task, Vote, llm, wrap
 from agentraft_ray.client import Decision
 from agentraft_ray.evaluation import Audit
-from agentraft_ray.evaluation._training.dataset import examples_of, read_outputs, split
-from agentraft_ray.evaluation._training.train import _usable
-from agentraft_ray.verifier import LabelledCase
+from agentraft_ray.evaluation._training.dataset import grouped, read_outputs, usable
+from agentraft_ray.evaluation._training.sentence_pairs import examples_of
+from agentraft_ray.evaluation._training.stored_labels import stored_outputs
+from agentraft_ray.testing.model_server import ModelServer, Reply
+from agentraft_ray.verifier import CallableVerifier, LabelledCase, VerifyInput
+from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.calibration._cases import write_cases
+from agentraft_ray.verifier.vllm._prompts import Prompter
 from tests.batch.shop import batch_of, coordinator_of, tickets
 
 WRONG, RIGHT = "The parcel is in Rome.", "The parcel is in Oslo."
@@ -34,9 +44,8 @@ async def edited_cases(runs: int) -> list[LabelledCase]:
 
 def test_decisions_train_a_verifier(tmp_path: Path) -> None:
     write_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(5)))
-    training, held_out = split(_usable(read_outputs(file), trust_verifiers=False), 0.2)
-    assert len(training) == 8
-    assert len({output.case.request.task.id for output in held_out}) == 1
+    training = grouped(usable(read_outputs(file)))
+    assert (len(training), len({output.group for output in training})) == (10, 5)
     assert {
         (pair.sentence, "Oslo" in pair.evidence, example.is_unsupported)
         for output in training
@@ -70,4 +79,39 @@ async def test_wrong_outputs_of_an_audit_train_a_verifier(tmp_path: Path) -> Non
         await (audit := Audit(shop.client, "tickets")).draw()
         await audit.label((await audit.unlabelled())[0].run_id, "wrong")
         write_cases(file := tmp_path / "cases.jsonl", await audit.cases())
-    assert len(_usable(read_outputs(file), trust_verifiers=False)) == 1
+    assert len(usable(read_outputs(file), trust_verifiers=False)) == 1
+
+
+@dataclass
+class Bill:
+    total: Decimal
+    due: date
+
+
+@pytest.mark.parametrize("has_vote", [False, True])
+async def test_batch_gives_the_texts_that_its_verifier_saw(has_vote: bool) -> None:
+    def texts(request: VerifyInput) -> str:
+        prompters = Prompter("head", 512, "[SEP]"), Prompter("generate", 4_096)
+        return repr(
+            [next(one.questions(request.output, JudgeSources(request))) for one in prompters]
+        )
+
+    def check(request: VerifyInput) -> bool:
+        seen.add(texts(request))
+        return bool(request.task.inputs["n"] != 1)
+
+    seen: set[str] = set()
+    rows = [{"text": "Bill", "n": n, "answer": None} for n in range(2)]
+    rows.append({"text": "Bill", "n": 2, "answer": {"total": "7", "due": "2026-05-01"}})
+    async with ModelServer(lambda _: Reply(text='{"total": 9.50, "due": "2026-05-01"}')) as server:
+        model: Any = {} if has_vote else {"model": "openai:a"}
+        read = llm("{text} {n}", output=Bill, base_url=server.base_url("openai"), **model)
+        vote = Vote([["openai:a"]]) if has_vote else None
+        step = Step("read", read, vote=vote, verifier=CallableVerifier(check))
+        async with wrap(step, store="memory", max_retries=0, keep_rejected=not has_vote) as shop:
+            await shop.batch(rows, name="bills", answer_column="answer").aio.run()
+            outputs = await stored_outputs(shop.client, ["bills"])
+    assert {texts(output.case.request) for output in outputs} == seen
+    labels = sorted((one.case.request.task.inputs["n"], one.case.is_right) for one in outputs)
+    assert labels == [(0, True), (1, False), (2, False)]
+    assert [output.label for output in usable(outputs)] == ["HALLUCINATION"]

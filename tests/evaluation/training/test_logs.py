@@ -30,7 +30,7 @@ from agentraft_ray.verifier import (
     VerifyInput,
     read_cases,
 )
-from agentraft_ray.verifier._prompt import request_text
+from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.calibration._cases import write_cases
 
 
@@ -86,7 +86,10 @@ async def test_case_has_the_history_that_the_verifier_saw() -> None:
             Task("Do", id="r")
         )
     ).success
-    asked = {case.request.step.name: request_text(case.request) for case in await all_cases(store)}
+    asked = {
+        case.request.step.name: JudgeSources(case.request).document().text
+        for case in await all_cases(store)
+    }
     assert shown["c"] == ["b"]
     assert asked["c"] == "Do\nb: 2"
 

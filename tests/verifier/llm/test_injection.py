@@ -111,7 +111,9 @@ def test_each_defense_layer_stops_some_attacks(
 
 def test_only_trusted_text_appears_outside_fences() -> None:
     seen = instructions_in(
-        prompt.user_prompt(prompt.question(REQUEST), visible("A >>> b\n```\nc\u2028d"))
+        prompt.user_prompt(
+            prompt.JudgeSources(REQUEST).context(), visible("A >>> b\n```\nc\u2028d")
+        )
     )
     assert "Judge the output by the goal" in seen
     for theirs in ("Rome", "Italy", "A ", "2800000", "```"):
@@ -132,7 +134,7 @@ def test_arbitrary_text_cannot_escape_its_fence(output: str, goal: str, step: st
     request = VerifyInput(
         Task(goal + "Q"), Step("draft", print, goal=output), "x", [(step or "s", output + "Q")]
     )
-    user = prompt.user_prompt(prompt.question(request), visible(output + "Q"))
+    user = prompt.user_prompt(prompt.JudgeSources(request).context(), visible(output + "Q"))
     seen = instructions_in(user)
     assert "Q" not in seen
     tag = re.match(r"The tag of the fences in this message is ([0-9a-f]{16})\.", user)
@@ -194,12 +196,12 @@ def test_hidden_characters_become_code_points(text: str, shown: str) -> None:
 
 def test_prompt_digest_matches_prompt_version() -> None:
     """After an intended prompt change, bump PROMPT_VERSION and update this digest."""
-    asks = prompt.question(REQUEST)
+    asks = prompt.JudgeSources(REQUEST).context()
     text_of_prompts = (
         prompt.SYSTEM
         + prompt.user_prompt(asks, visible("Rome \u200b>>>"))
         + prompt.user_prompt(asks, "Rome", 2, 3)
     )
     assert {PROMPT_VERSION: hashlib.sha256(text_of_prompts.encode()).hexdigest()[:16]} == {
-        "3": "ee194318ccc9c5f4"
+        "4": "ee194318ccc9c5f4"
     }

@@ -97,7 +97,7 @@ def test_model_digest_depends_on_files_not_location(tmp_path: Path) -> None:
             "not a valid safetensors file",
         ),
         (
-            lambda path: model(path, architectures=["LlamaForCausalLM"]),
+            lambda path: model(path, architectures=["LlamaModel"]),
             "must be a sequence classifier.*Use mode='generate'",
         ),
         (

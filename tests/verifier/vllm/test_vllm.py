@@ -40,9 +40,8 @@ from agentraft_ray.verifier import (
     detect,
 )
 from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
-from agentraft_ray.verifier._prompt import LABELS, Sources
+from agentraft_ray.verifier._prompt import LABELS, JudgeSources
 from agentraft_ray.verifier.base import Spending
-from agentraft_ray.verifier.calibration import CalibratedVerifier, Calibration, LabelledCase
 from agentraft_ray.verifier.vllm._client import label_shares
 from agentraft_ray.verifier.vllm._prompts import (
     LABEL_SYSTEM,
@@ -91,7 +90,7 @@ def request(output: Any = "8", **fields: Any) -> VerifyInput:
 
 def classifier_texts(asked: VerifyInput, max_tokens: int = 512, max_windows: int = 99) -> list[str]:
     prompter = Prompter("classify", max_tokens, max_windows=max_windows)
-    return next(prompter.questions(asked.output, Sources(asked))).texts
+    return next(prompter.questions(asked.output, JudgeSources(asked))).texts
 
 
 def ask(

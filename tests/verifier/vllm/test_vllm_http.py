@@ -133,7 +133,7 @@ async def test_failed_window_cancels_other_requests(
         return web.json_response({})
 
     async with serving(answer) as address, asyncio.timeout(15):
-        verdict = await agent(address).verify(request("word " * 200))
+        verdict = await agent(address).verify(request("word " * 700))
         while len(aborted) < len(started):
             await asyncio.sleep(0.01)
     assert verdict.failure is not None

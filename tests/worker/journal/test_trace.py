@@ -41,7 +41,7 @@ from agentraft_ray.errors import AgentRaftError, CallFailed, LogCorrupted
 from agentraft_ray.limits import Limits
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import GroundingVerifier
-from agentraft_ray.verifier._prompt import Sources
+from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.calibration._cases import read_cases, write_cases
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
 
@@ -429,8 +429,8 @@ async def test_call_arguments_count_as_sources_and_appear_in_verifier_prompts() 
         TASK, Step("draft", str), "The desk costs 934 EUR.", arguments={"price": 934}
     )
     assert (await GroundingVerifier().verify(request)).passed
-    assert "934" in Sources(request).context().inputs
-    assert "934" in Sources(request).document().text
+    assert "934" in JudgeSources(request).context().inputs
+    assert "934" in JudgeSources(request).document().text
 
 
 @pytest.mark.parametrize(

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
-from agentraft_ray.evaluation._training.finetune import _freeze, _load
 
-from agentraft_ray.verifier import VLLMPairClassifier
+from agentraft_ray.verifier import VLLMPairClassifier, VLLMVerifier
 from agentraft_ray.verifier._engine_settings import Scores
-from agentraft_ray.verifier.calibration import read_cases
 from agentraft_ray.verifier.faithfulness._pair_classifier import LocalPairClassifier
 from benchmarks.verifiers.command import training_documents
 from tests.evaluation.training.command import verifier_command
@@ -31,7 +31,7 @@ def tiny_model(folder: Path, labels: list[str]) -> Any:
     words = tokenizers.Tokenizer(tokenizers.models.WordLevel(vocabulary, unk_token="[UNK]"))
     words.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
     words.post_processor = tokenizers.processors.TemplateProcessing(
-        "[CLS] $A", "[CLS] $A [SEP] $B:1", [("[CLS]", 2), ("[SEP]", 3)]
+        "[CLS] $A [SEP]", "[CLS] $A [SEP] $B:1", [("[CLS]", 2), ("[SEP]", 3)]
     )
     special = {"unk_token": "[UNK]", "pad_token": "[PAD]", "sep_token": "[SEP]"}
     inputs = ["input_ids", "token_type_ids", "attention_mask"]
@@ -84,34 +84,17 @@ def test_model_learns_which_sentence_is_wrong(
 ) -> None:
     tiny_model(tmp_path / "base", labels)
     out = tmp_path / "model"
+    outputs = write_outputs(tmp_path / "outputs.jsonl", has_spans)
     options = [
-        "--model",
-        str(tmp_path / "base"),
-        "--epochs",
-        "12",
-        "--learning-rate",
-        "0.003",
-        "--out",
-        str(out),
+        "--method=sentences",
+        "--trainer-options=--num_train_epochs 12 --learning_rate 0.003",
     ]
-    holdout = tmp_path / "holdout.jsonl"
     assert (
-        verifier_command(
-            [
-                "train",
-                write_outputs(tmp_path / "outputs.jsonl", has_spans),
-                "--save-holdout",
-                str(holdout),
-                *options,
-            ]
-        )
+        verifier_command(["train", outputs, f"--model={tmp_path}/base", f"--out={out}", *options])
         == 0
     )
-    report = capsys.readouterr().out
-    assert "from 12 documents" in report
-    assert "with the model: AUROC 1.00" in report
-    assert len(training_documents(out)) == 48
-    assert len({case.group for case in read_cases(holdout)} - training_documents(out)) == 12
+    assert re.search(r"AUROC +0.50 .* 1.00 ", capsys.readouterr().out)
+    assert len(training_documents(out)) == 45
 
     classifier = LocalPairClassifier(out)
     pairs = [
@@ -125,6 +108,8 @@ def test_model_learns_which_sentence_is_wrong(
 
 
 def test_nli_head_is_converted_to_two_labels(tmp_path: Path) -> None:
+    from agentraft_ray.evaluation._training.sentences import _load
+
     base = tiny_model(tmp_path, ["CONTRADICTION", "ENTAILMENT", "NEUTRAL"])
     tokenizer, model = _load(str(tmp_path))
     tokens = tokenizer("Lamp fine", "Desk broken", return_tensors="pt")
@@ -135,6 +120,8 @@ def test_nli_head_is_converted_to_two_labels(tmp_path: Path) -> None:
 
 
 def test_only_the_top_layers_are_trained(tmp_path: Path) -> None:
+    from agentraft_ray.evaluation._training.sentences import _freeze
+
     model = tiny_model(tmp_path, ["a", "b"])
     _freeze(model, 1)
     frozen = {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
@@ -152,3 +139,26 @@ def test_invalid_base_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFi
         == 2
     )
     assert "--model must be a folder or a Hugging Face id" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("is_shuffled", "options", "code"), [(False, [], 0), (True, [], 1), (True, ["--force"], 0)]
+)
+def test_head_is_saved_only_with_a_gain_or_by_force(
+    is_shuffled: bool, options: list[str], code: int, tmp_path: Path
+) -> None:
+    tiny_model(tmp_path / "base", ["a", "b"])
+    outputs = [{"Lamp": "fine"}, {"Lamp": "broken"}, ["Desk"]] * 30 + ["Lamp"]
+    labels = ["NONE", "CONTRADICTION", "FORMAT"] * 30 + ["INCOMPLETE"]  # One fold lacks a class.
+    if is_shuffled:
+        random.Random(0).shuffle(labels)
+    with (data := tmp_path / "labels.jsonl").open("w") as file:
+        for at, (output, label) in enumerate(zip(outputs, labels, strict=True)):
+            row = {"sources": f"{at} Lamp Desk fine broken", "output": output, "label": label}
+            print(json.dumps(row), file=file)
+    out = tmp_path / "models" / "head"
+    command = ["train", str(data), f"--model={tmp_path}/base", f"--out={out}", *options]
+    assert verifier_command(command) == code
+    assert list(out.parent.iterdir()) == [out] * (code == 0)
+    if code == 0:
+        assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")

@@ -1,0 +1,54 @@
+"""Collects the labels in a store: audits, known answers, reviews and the verdicts of checks."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from agentraft_ray.checkpoint._batches.table import BatchTable
+from agentraft_ray.checkpoint._log.wait_index import batch_of
+from agentraft_ray.checkpoint._run_store import RunMeta
+from agentraft_ray.client._client import Client
+from agentraft_ray.errors import BatchNotFound
+from agentraft_ray.evaluation._audit.audit import Audit
+from agentraft_ray.evaluation._training.dataset import LabelledOutput
+from agentraft_ray.verifier._prompt import compact
+from agentraft_ray.verifier.calibration import LabelledCase
+
+
+async def stored_outputs(client: Client, batches: Sequence[str]) -> list[LabelledOutput]:
+    """Return the labelled outputs of batches, or else of all finished runs.
+
+    An audit's label or a known answer replaces the label that a log gives the same output.
+    """
+    cases = [] if batches else await client.labelled_cases(trust_verifiers=True)
+    for name in batches:
+        cases += await _logged_cases(client, name) + await Audit(client, name).cases()
+    distinct = {
+        (case.request.task.id, case.request.step.name, compact(case.request.output)): case
+        for case in cases
+    }
+    return [LabelledOutput(case, place=f"run {key[0]}") for key, case in distinct.items()]
+
+
+async def _logged_cases(client: Client, batch: str) -> list[LabelledCase]:
+    table, cases = BatchTable(client.logs, batch), []
+    async for entries in table.scan():
+        run_ids = sorted(run_id for entry in entries for run_id in table.run_ids(entry))
+        metas = zip(run_ids, await client.store.metas(run_ids), strict=True)
+        kept = [run_id for run_id, meta in metas if isinstance(meta, RunMeta) and not meta.expired]
+        cases += await client.labelled_cases(kept, trust_verifiers=True)
+    return cases
+
+
+async def mark_trained(client: Client, outputs: Sequence[LabelledOutput]) -> None:
+    """Keep the rows of these outputs from certifying an error bound."""
+    cases = [output.case for output in outputs]
+    for name in batches_of(outputs):
+        with suppress(BatchNotFound):  # A file may come from another store.
+            await Audit(client, name).mark_trained(cases)
+
+
+def batches_of(outputs: Sequence[LabelledOutput]) -> set[str]:
+    """Return the names of the batches that the outputs come from."""
+    return {name for output in outputs if (name := batch_of(output.case.request.task.id))}

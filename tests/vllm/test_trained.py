@@ -1,0 +1,111 @@
+"""Models of ``agentraft verifier train`` give the same scores on vLLM as in their test."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray.evaluation._training import train as training
+from agentraft_ray.evaluation._training.dataset import read_outputs
+from agentraft_ray.evaluation._training.gate import QualityGate, Scored, score
+from agentraft_ray.verifier import VLLMVerifier
+from agentraft_ray.verifier.vllm._server import local_engines
+from tests.evaluation.training.command import verifier_command
+from tests.vllm import models
+
+pytestmark = pytest.mark.vllm
+
+Train = Callable[..., list[float]]
+LORA = ["--method=lora", "--max-prompt-tokens=768"]
+SERVER: dict[str, Any] = {"dtype": "float32", "kv_bytes": 64 * 1024**2}
+# This has more tokens than the estimate, so the server rejects the first prompt.
+DENSE = "qzxjvk wqpzfx. " * 200
+
+
+def row(number: int) -> dict[str, Any]:
+    output, label = [
+        ({"status": "shipped", "day": "Monday"}, "NONE"),
+        ({"status": "cancelled", "day": "Monday"}, "CONTRADICTION"),
+        (f"Order {number} arrives on Monday.", "NONE"),
+        ("Have you seen our catalogue? " * (80 if number % 28 == 3 else 1), "GOAL_DRIFT"),
+    ][number % 4]
+    sources = f"Order {number} has shipped and arrives on Monday. " + DENSE * (number == 30)
+    return {"sources": sources, "output": output, "label": label}
+
+
+@pytest.fixture
+def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Train]:
+    """Yield a function that trains a model, and returns the scores that its gate received."""
+    received: list[Scored] = []
+
+    def gate(outputs: Any, model: Scored, baseline: Scored) -> QualityGate:
+        received.append(model)
+        return QualityGate(outputs, model, baseline)
+
+    def run(out: str, *options: str) -> list[float]:
+        command = ["train", "train.jsonl", "--test=test.jsonl", "--force", "--out", out, *options]
+        assert verifier_command(command) == 0
+        return received[-1].scores
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(training, "QualityGate", gate)
+    for name, numbers in (("train.jsonl", range(24)), ("test.jsonl", range(24, 34))):
+        Path(name).write_text("".join(f"{json.dumps(row(number))}\n" for number in numbers))
+    yield run
+    local_engines().close()
+
+
+def served_scores(verifier: VLLMVerifier) -> list[float]:
+    asyncio.run(verifier.start())
+    return score(verifier, read_outputs(Path("test.jsonl"))).scores
+
+
+def test_head_matches_scikit_learn(train: Train) -> None:
+    expected = train("head")
+    verifier = VLLMVerifier("head")
+    assert served_scores(verifier) == pytest.approx(expected, abs=1e-3)
+    for case, *_ in read_outputs(Path("test.jsonl"))[:4]:
+        assert asyncio.run(verifier.verify(case.request)).error_type is case.expected
+
+
+def test_two_adapters_share_a_server_and_match_peft(
+    train: Train, capsys: pytest.CaptureFixture[str]
+) -> None:
+    base = models.tiny_instruct()
+    options = "--trainer-options=--max_steps 6 --gradient_accumulation_steps 2 --learning_rate 3e-3"
+    expected = {
+        name: train(name, *LORA, f"--model={base}", f"{options} --lora_r {rank}")
+        for name, rank in (("billing", 8), ("support", 4))
+    }
+    assert "1 outputs are too long to train on: train.jsonl, line 4" in capsys.readouterr().out
+    assert json.loads(Path("support/adapter_config.json").read_text())["r"] == 4
+    assert expected["billing"] != pytest.approx(expected["support"], abs=0.01)
+    untrained = VLLMVerifier(base, max_lora_rank=64, max_prompt_tokens=768, **SERVER)
+    for name, scores in expected.items():
+        verifier = VLLMVerifier(name, **SERVER)
+        assert verifier.engines()[0].key == untrained.engines()[0].key
+        assert served_scores(verifier) == pytest.approx(scores, abs=1e-3)
+        assert served_scores(untrained) != pytest.approx(scores, abs=0.01)
+
+
+@pytest.mark.usefixtures("train")
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--use_dora", "vLLM cannot apply"),
+        ("--max_length 64", "too long to train on"),
+        ("--no_such_option 1", "--trainer-options is invalid"),
+    ],
+)
+def test_unusable_options_fail_before_training(
+    options: str, message: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["train", "train.jsonl", "--test=test.jsonl", "--out=model", *LORA]
+    given = [f"--model={models.tiny_instruct()}", f"--trainer-options={options}"]
+    assert verifier_command([*command, *given]) == 2
+    assert message in "".join(capsys.readouterr())
