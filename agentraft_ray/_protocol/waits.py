@@ -110,11 +110,13 @@ def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
 
 def earlier_decisions(state: RunState, wait: OpenWait) -> list[HumanDecision]:
     """Return the decisions beside which an output waits, oldest first."""
-    verdict = state.proposed[wait.step].certificate if wait.about == "output" else None
-    decisions = state.decisions.of(wait.step)
-    if verdict is not None and verdict.is_held:
+    if wait.about != "output":
+        return []
+    proposal, decisions = state.proposed[wait.step], state.decisions.of(wait.step)
+    if proposal.certificate is not None and proposal.certificate.is_held:
         return decisions
-    return [decision for decision in decisions if decision.id == wait.id]
+    # A fork or retry can revive a wait that was decided in the meantime.
+    return [decision for decision in decisions if decision.at > proposal.at]
 
 
 def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:

@@ -134,9 +134,9 @@ def test_earlier_value_is_kept_with_one_key(
     page: Page, serve: Callable[..., Threaded], tmp_path: Path
 ) -> None:
     threaded = serve(drives=False, undo_s=0)
-    write_receipts(tmp_path, 1)
+    write_receipts(folder := tmp_path / "receipts", 1)
     coordinator = wrap(read, store=threaded.server.services.client.store)
-    batch = coordinator.batch(tmp_path, name="october", goal="Read the receipt").aio
+    batch = coordinator.batch(folder, name="october", goal="Read the receipt").aio
     threaded.run(batch.run())
     [row] = threaded.run(batch.rows())
     threaded.run(coordinator.accept(row.run_id, "read", true_receipt(1), by="ann"))

@@ -19,12 +19,14 @@ from agentraft_ray import (
     VerificationResult,
     Vote,
     keys,
+    llm,
     wrap,
 )
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.client import Client, ReviewItem
 from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig
 from agentraft_ray.evaluation._audit.step_log import read_step
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import Verifier, VerifyInput
 
 TASK = Task("Read the receipt", id="r")
@@ -256,6 +258,31 @@ async def test_new_key_and_verifier_reuse_samples_with_their_calls(desk: Desk) -
     assert checker.seen == [["page 1"]] * 2
     audited = await read_step(desk.client, result.run_id, "read")
     assert [len(reply.calls) for reply in audited.replies if reply.seat] == [1, 1]
+
+
+@pytest.mark.slow
+async def test_encrypted_prompt_job_pays_only_for_a_new_prompt() -> None:
+    store, requests = InMemoryCheckpointStore(), []
+
+    def model(request: Any) -> Reply:
+        requests.append(request)
+        return Reply(text=f'{{"shop": "{request.model}", "total": 60}}')
+
+    async def run(prompt: str, key: Any) -> tuple[str, int]:
+        read = llm(prompt, output=Receipt, base_url=server.base_url("openai"), api_key="key")
+        step = Step("read", read, vote=Vote(["openai:mini", "openai:flash"], key=key))
+        async with wrap(step, store=store, encryption_key=bytes(range(32))) as coordinator:
+            batch = batch_of(coordinator)
+            await (batch.retry(stale=True) if requests else batch.run())
+            [row] = await batch.rows()
+            if row.status == "succeeded":
+                await coordinator.correct(row.run_id, RIGHT)
+            return row.status, len(requests)
+
+    async with ModelServer(model) as server:
+        assert await run("Read {text}", None) == ("waiting", 2)
+        assert await run("Read {text}", lambda output, _: output.total) == ("succeeded", 2)
+        assert await run("Extract {text}", keys.fields("total")) == ("succeeded", 4)
 
 
 async def test_retry_draws_only_the_sample_that_raised(desk: Desk) -> None:
