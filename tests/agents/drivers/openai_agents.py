@@ -62,7 +62,7 @@ async def run_bare(kit: Kit) -> str:
     while result.interruptions:
         state = result.to_state()
         for call in result.interruptions:
-            (state.accept if await kit.approve(call.tool_name, call.arguments) else state.reject)(
+            (state.approve if await kit.approve(call.tool_name, call.arguments) else state.reject)(
                 call
             )
         result = await run(agent, state, run_config=config)

@@ -134,7 +134,7 @@ async def run_bare(agent: Agent[Any], context: Any = None, **options: Any) -> An
     while result.interruptions:
         state = result.to_state()
         for item in result.interruptions:
-            (state.accept if reviewer(item.arguments) == "yes" else state.reject)(item)
+            (state.approve if reviewer(item.arguments) == "yes" else state.reject)(item)
         result = await Runner.run(agent, state, **options)
     return result.final_output
 

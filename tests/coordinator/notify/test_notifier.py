@@ -249,7 +249,7 @@ async def test_deciding_one_of_two_waits_is_no_news() -> None:
 
 
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
-@pytest.mark.parametrize("edit", ["many", 99], ids=["invalid", "rejected"])
+@pytest.mark.parametrize("edit", ["many", 98], ids=["invalid", "rejected"])
 async def test_item_that_returns_after_a_bad_edit_is_reported(
     edit: object, on_undecided: str
 ) -> None:
