@@ -119,17 +119,22 @@ class AuditReader:
             row.add(data) for data in own if not only_shown or data == row.outputs[row.shown]
         ]
         await grader.grade(row, entry)
+        if row.grades is None:
+            return []
+        right = {row.outputs[output] for output in outputs if output not in row.grades.wrong}
+        if not row.grades.is_final and row.value is None:  # The log knows the vote's keys.
+            keys = {reply.key for reply in log.replies if reply.key and reply.data in right}
+            right |= {reply.data for reply in log.replies if reply.data and reply.key in keys}
         return [
             # A label does not name the type of an error, so use the type of a reviewer's rejection.
             LabelledCase(
                 log.request(row.outputs[output]),
-                ErrorType.GOAL_DRIFT if output in row.grades.wrong else ErrorType.NONE,
+                ErrorType.NONE if row.outputs[output] in right else ErrorType.GOAL_DRIFT,
                 row.content.hex(),
                 log.state.plan.spec.name,
                 AUDIT,
             )
             for output in outputs
-            if row.grades is not None
         ]
 
 

@@ -41,6 +41,7 @@ class StoredReply(NamedTuple):
         version: The version of the pipeline that ran the step.
         seat: For a sample, its `StepSpec.seat`.
         source: For a sample, its `StepVersion.source`.
+        key: For a usable sample, the digest of its key.
         verdict: The verdict, if it ended the step's automatic attempts.
     """
 
@@ -50,6 +51,7 @@ class StoredReply(NamedTuple):
     trace: Trace
     seat: tuple[str, int] | None = None
     source: str = ""
+    key: bytes | None = None
     verdict: Certificate | None = None
     cost: Cost = FREE
     calls: tuple[TracedCall, ...] = ()
@@ -166,6 +168,7 @@ class _Reader:
         reply = self._reply(state, record)._replace(
             seat=state.plan.step(self._step).seat(state.stage(self._step).number, record.sample),
             source=record.source,
+            key=record.key,
             cost=record.cost + self._reported.pop(record.sample, FREE),
         )
         if record.reused_calls is not None:

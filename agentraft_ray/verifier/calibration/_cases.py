@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import os
-import stat
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
-from agentraft_ray._util.private_files import open_private
 from agentraft_ray._values.content import strict_json
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.errors import ErrorType, InvalidConfig
@@ -25,7 +21,6 @@ __all__ = [
     "placeholder_step",
     "read_cases",
     "with_attributes",
-    "write_cases",
 ]
 
 AUDIT = "audit"
@@ -221,25 +216,6 @@ def read_cases(path: Path | str) -> list[LabelledCase]:
                 except (ValueError, TypeError) as problem:
                     raise InvalidConfig(f"{path}, line {number}: {problem}") from problem
     return cases
-
-
-def write_cases(path: Path | str, cases: Iterable[LabelledCase]) -> int:
-    """Write cases to a JSONL file atomically, and return their number.
-
-    Outputs must be JSON-serializable. A new file is readable only by its owner, and an existing
-    file keeps its permissions.
-    """
-    count, whole = 0, Path(path)
-    partial = whole.with_name(f"{whole.name}.partial")
-    with open_private(partial, "wb") as file:
-        os.fchmod(file.fileno(), stat.S_IMODE(whole.stat().st_mode) if whole.exists() else 0o600)
-        for case in cases:
-            file.write(
-                json.dumps(case.to_dict(), ensure_ascii=False, allow_nan=False).encode() + b"\n"
-            )
-            count += 1
-    partial.replace(whole)
-    return count
 
 
 def _pair(item: Any) -> tuple[str, Any]:

@@ -329,7 +329,8 @@ async def test_label_of_another_process_is_compared_by_the_key() -> None:
     async with audited([1], step, answer_column=None) as (coordinator, audit):
         await audit.draw(coordinator)
         [item] = await audit.unlabelled(None)
-        await Audit(coordinator.client, "rows").label(item.run_id, "right")
+        await (other := Audit(coordinator.client, "rows")).label(item.run_id, "right")
+        assert [case.is_right for case in await other.cases()] == [True, True]
         with pytest.raises(InvalidConfig, match="compared by the pipeline"):
             await audit.calibrate(0.5)
         await audit.draw(coordinator)

@@ -20,9 +20,9 @@ from agentraft_ray.evaluation._training.stored_labels import stored_outputs
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, LabelledCase, VerifyInput
 from agentraft_ray.verifier._prompt import JudgeSources
-from agentraft_ray.verifier.calibration._cases import write_cases
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from tests.batch.shop import batch_of, coordinator_of, tickets
+from tests.verifier.calibration.files import write_cases
 
 WRONG, RIGHT = "The parcel is in Rome.", "The parcel is in Oslo."
 STEPS = [Step("reply", lambda _: WRONG, needs_approval=True), Step("send", lambda _: "Sent.")]

@@ -31,7 +31,7 @@ from agentraft_ray.verifier import (
     read_cases,
 )
 from agentraft_ray.verifier._prompt import JudgeSources
-from agentraft_ray.verifier.calibration._cases import write_cases
+from tests.verifier.calibration.files import write_cases
 
 
 async def all_cases(store: InMemoryCheckpointStore) -> list[LabelledCase]:

@@ -14,7 +14,7 @@ from agentraft_ray.verifier import (
     LabelledCase,
     read_cases,
 )
-from agentraft_ray.verifier.calibration._cases import write_cases
+from tests.verifier.calibration.files import write_cases
 
 LINES = [
     {
@@ -85,7 +85,7 @@ def test_case_round_trips_through_jsonl(tmp_path: Path) -> None:
         pipeline="p",
         origin="person",
     )
-    assert write_cases(tmp_path / "cases.jsonl", [whole, LabelledCase.of("", "NONE")]) == 2
+    write_cases(tmp_path / "cases.jsonl", [whole, LabelledCase.of("", "NONE")])
     first, second = read_cases(tmp_path / "cases.jsonl")
     assert (
         first.to_dict(),
@@ -96,13 +96,3 @@ def test_case_round_trips_through_jsonl(tmp_path: Path) -> None:
         ("r", "s[3]", 2),
         "",
     )
-
-
-def test_case_file_is_private_and_keeps_its_permissions(
-    tmp_path: Path,
-) -> None:
-    write_cases(tmp_path / "cases.jsonl", [LabelledCase.of("in Rome")])
-    assert (tmp_path / "cases.jsonl").stat().st_mode & 0o777 == 0o600
-    (tmp_path / "cases.jsonl").chmod(0o640)
-    write_cases(tmp_path / "cases.jsonl", [])
-    assert (tmp_path / "cases.jsonl").stat().st_mode & 0o777 == 0o640

@@ -42,7 +42,8 @@ from agentraft_ray.limits import Limits
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import GroundingVerifier
 from agentraft_ray.verifier._prompt import JudgeSources
-from agentraft_ray.verifier.calibration._cases import read_cases, write_cases
+from agentraft_ray.verifier.calibration._cases import read_cases
+from tests.verifier.calibration.files import write_cases
 from tests.worker.helpers import TASK, Service, coordinator_for, run_with_answers
 
 REJECTION = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Finish it.")
