@@ -590,6 +590,7 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "max_body_bytes": TOO_MUCH,
         "max_streams": ShownBy(HTTP, "test_stream_limit_frees_slot_on_disconnect"),
         "max_runs": TOO_MUCH,
+        "undo_s": ShownBy("browser/test_form.py", "test_receipts_are_cleared_by_keyboard"),
         "adopt_s": here("test_server_on_a_cluster_resumes_runs_periodically"),
     },
 }

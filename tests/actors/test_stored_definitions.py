@@ -40,7 +40,9 @@ async def store_with(definition: bytes) -> InMemoryCheckpointStore:
 
 
 async def test_stored_bytes_are_never_unpickled(load: Load) -> None:
-    definition = msgpack.encode([f"{__name__}:PIPELINE", "", {}, b"unpickling this would raise"])
+    definition = msgpack.encode(
+        [f"{__name__}:PIPELINE", "", {}, False, b"unpickling this would raise"]
+    )
     assert await load(await store_with(definition)) is PIPELINE
 
 

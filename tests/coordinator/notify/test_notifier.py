@@ -249,9 +249,9 @@ async def test_deciding_one_of_two_waits_is_no_news() -> None:
 
 
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
-@pytest.mark.parametrize("edit", ["many", 98], ids=["invalid", "rejected"])
+@pytest.mark.parametrize("edits", [["many"] * 3, [97, 98, 99]], ids=["invalid", "rejected"])
 async def test_item_that_returns_after_a_bad_edit_is_reported(
-    edit: object, on_undecided: str
+    edits: list[object], on_undecided: str
 ) -> None:
     async def count(_: StepContext) -> int:
         return 50
@@ -261,7 +261,7 @@ async def test_item_that_returns_after_a_bad_edit_is_reported(
     async with coordinator_of(step, verifier=verifier, on_undecided=on_undecided) as shop:
         changes = Changes(shop)
         await shop.run(Task("Count", id="run"))
-        for _ in range(3):
+        for edit in edits:
             assert "1 waiting for review (1 new)" in await changes.next()
             assert not await changes.next()
             [entry] = (await shop.client.reviews.page()).entries
