@@ -12,6 +12,7 @@ from pathlib import Path
 
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier.vllm._command import serve_command, serve_environment
+from agentraft_ray.verifier.vllm._models import servable_path
 from tests.ports import free_port
 from tests.vllm.conftest import until
 
@@ -22,7 +23,7 @@ def serving(verifier: VLLMVerifier, folder: Path, *arguments: str) -> Iterator[s
     (settings,) = verifier.engines()
     port = free_port()
     command = [
-        *serve_command(settings, settings.model),
+        *serve_command(settings, servable_path(settings)),
         "--host",
         "127.0.0.1",
         "--port",

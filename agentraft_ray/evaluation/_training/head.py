@@ -48,7 +48,7 @@ class _Head(NamedTuple):
     def score(self, vectors: Vectors) -> float:
         """Return the probability that the worst window of an output is wrong."""
         shares = torch.from_numpy(vectors @ self.weight.T + self.bias).softmax(-1)
-        return max((1 - shares[:, 0]).tolist(), default=MAX_SCORE)  # type: ignore[no-any-return]
+        return max((1 - shares[:, 0]).tolist(), default=MAX_SCORE)
 
 
 def train(job: TrainingJob) -> Trained:

@@ -62,7 +62,7 @@ def write_outputs(path: Path, has_spans: bool) -> str:
     with path.open("w") as file:
         for at in range(60):
             row = {
-                "sources": f"Item {at}: Lamp Desk Fine Broken",
+                "sources": f"Item {at}: Fine Broken Lamp Desk",
                 "output": "Lamp fine. Desk fine.",
                 "label": "supported",
             }
@@ -98,7 +98,7 @@ def test_model_learns_which_sentence_is_wrong(
 
     classifier = LocalPairClassifier(out)
     pairs = [
-        ("sources: Item 99: Lamp Desk Fine Broken", sentence)
+        ("sources: Item 99: Fine Broken Lamp Desk", sentence)
         for sentence in ("Lamp fine.", "Desk broken.")
     ]
     scores = asyncio.run(classifier.classify(pairs, 600))
