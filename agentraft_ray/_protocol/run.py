@@ -275,6 +275,9 @@ class Run:
     def release(self, attempt: Attempt, outcome: str) -> None:
         """Release the attempt's breaker permit, if it has one."""
         if attempt.permit is not None:
+            # Stored samples fail in the same way again, whatever the step's health is now.
+            if outcome != "success" and (poll := self.state.polls.get(attempt.step)):
+                outcome = "released" if poll.reused else outcome
             self._commands.append(ReleasePermit(attempt.permit, outcome))
             attempt.permit = None
 

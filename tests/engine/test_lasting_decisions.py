@@ -298,6 +298,15 @@ async def test_retry_draws_only_the_sample_that_raised(desk: Desk) -> None:
     assert (await desk.fork(step)).totals.accepted == "redrawn"
 
 
+async def test_reused_samples_do_not_open_the_breaker(desk: Desk) -> None:
+    settings = {"on_breaker_open": "fail", "failure_threshold": 2}
+    async with desk.wrap(desk.step(WRONG, OTHER, vote=VOTE), **settings) as coordinator:
+        await coordinator.run(TASK)
+        for _ in range(4):
+            fork = await coordinator.fork("r", "read")
+            assert (await coordinator.resume(fork)).status == "waiting"
+
+
 async def test_vote_draws_again_if_any_earlier_output_has_changed(desk: Desk) -> None:
     pages = ["old page", "new page"]
     first = [Step("scan", lambda ctx: pages.pop(0)), Step("sort", lambda ctx: "receipt")]
