@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import time
 from collections.abc import Callable, Sequence
+from typing import Any
 
 import ray
 from ray.exceptions import RayError
@@ -175,11 +176,15 @@ def _prepare(
     timeout_s = sum(engine.startup_timeout_s for engine in engines)
     applications.update(lambda table: table.stage(engines, timeout_s))
     # In this process, a handle of Ray Serve would reconnect to Ray after `ray.shutdown()`.
-    task = ray.remote(num_cpus=0, max_calls=1)(_find_problem)
+    tester: Any = ray.remote(num_cpus=0)(_Tester).remote()
     try:
-        problem = ray.get(task.remote(applications.settings, engines, verifier, timeout_s))
+        problem = ray.get(
+            tester.find_problem.remote(applications.settings, engines, verifier, timeout_s)
+        )
     except RayError as error:
         problem = f"The verifier could not be tested on the cluster: {brief(error)}"
+    finally:
+        ray.kill(tester)
     if problem:
         applications.update(lambda table: table.unstage(engines))
         raise InvalidConfig(problem)
@@ -230,3 +235,9 @@ def version_of(verifier: Verifier) -> Version:
         verifier.engines(),
         tuple(sorted(modules)),
     )
+
+
+class _Tester:
+    """An actor for one test, which can be killed together with Ray Serve's threads."""
+
+    find_problem = staticmethod(_find_problem)

@@ -5,10 +5,8 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import secrets
 import shlex
 import shutil
-import signal
 import subprocess
 import sys
 import sysconfig
@@ -21,12 +19,12 @@ import pytest
 from tenacity import Retrying, retry_if_exception_message, stop_after_delay, wait_fixed
 
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from tests.ports import free_port
+from tests.ray_head import RAY, ray_head
 
 HERE = Path(__file__).resolve().parent
 ROOT = HERE.parents[1]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
-RAY = ("-m", "ray.scripts.scripts")
+
 UNTIL_DONE = Retrying(stop=stop_after_delay(180), wait=wait_fixed(1), reraise=True)
 # The job agent can start later than the dashboard.
 UNTIL_SUBMITTED = UNTIL_DONE.copy(
@@ -96,30 +94,8 @@ def test_newest_releases_of_dependencies(wheel: Path, tmp_path: Path) -> None:
 
 @pytest.fixture
 def dashboard(python: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
-    """Start an unmodified Ray head, and yield the URL of its dashboard."""
-    monkeypatch.setenv("RAY_AUTH_MODE", "token")
-    monkeypatch.setenv("RAY_AUTH_TOKEN", secrets.token_hex(32))
-    # Otherwise Ray replaces 127.0.0.1 with a public address.
-    monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
-    monkeypatch.setenv("RAY_ENABLE_UV_RUN_RUNTIME_ENV", "0")
-    monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")
-    port = free_port()
-    # Use a short path, because it contains Ray's Unix sockets.
-    with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder:
-        options = (
-            f"start --head --block --node-ip-address=127.0.0.1 --port={free_port()} "
-            f"--dashboard-host=127.0.0.1 --dashboard-port={port} --num-cpus=1 "
-            f"--dashboard-agent-listen-port={free_port()} --object-store-memory=100000000 "
-            f"--temp-dir={folder}"
-        )
-        with subprocess.Popen([python, *RAY, *options.split()], start_new_session=True) as head:
-            yield f"http://127.0.0.1:{port}"
-            head.terminate()  # `ray start --block` also stops its children.
-            try:
-                head.wait(60)
-            finally:
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(head.pid, signal.SIGKILL)
+    with ray_head(python, monkeypatch) as url:
+        yield url
 
 
 def test_ray_job_imports_the_whole_package(python: Path, dashboard: str) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,8 @@ from agentraft_ray.evaluation._training.gate import QualityGate, Scored, score
 from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier.vllm._server import local_engines
 from tests.evaluation.training.command import verifier_command
+from tests.ray_head import RAY, ray_head
+from tests.release.test_wheel import UNTIL_DONE, UNTIL_SUBMITTED, run
 from tests.vllm import models
 
 pytestmark = pytest.mark.vllm
@@ -47,7 +50,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Train]:
         received.append(model)
         return QualityGate(outputs, model, baseline)
 
-    def run(out: str, *options: str) -> list[float]:
+    def scores_of(out: str, *options: str) -> list[float]:
         command = ["train", "train.jsonl", "--test=test.jsonl", "--force", "--out", out, *options]
         assert verifier_command(command) == 0
         return received[-1].scores
@@ -56,7 +59,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Train]:
     monkeypatch.setattr(training, "QualityGate", gate)
     for name, numbers in (("train.jsonl", range(24)), ("test.jsonl", range(24, 34))):
         Path(name).write_text("".join(f"{json.dumps(row(number))}\n" for number in numbers))
-    yield run
+    yield scores_of
     local_engines().close()
 
 
@@ -109,3 +112,25 @@ def test_unusable_options_fail_before_training(
     given = [f"--model={models.tiny_instruct()}", f"--trainer-options={options}"]
     assert verifier_command([*command, *given]) == 2
     assert message in "".join(capsys.readouterr())
+
+
+@pytest.mark.usefixtures("train")
+def test_lora_runs_as_a_ray_job_with_a_gpu(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    python, out = Path(sys.executable), tmp_path / "adapter"
+    command = ["verifier", "train", "train.jsonl", "--test=test.jsonl", "--force", f"--out={out}"]
+    options = [*LORA, f"--model={models.tiny_instruct()}", "--trainer-options=--max_steps 1"]
+    with ray_head(python, monkeypatch, gpus=1) as url:
+        UNTIL_DONE(run, python, *RAY, "job", "list", "--address", url)
+        job = [
+            "job",
+            "submit",
+            "--address",
+            url,
+            "--entrypoint-num-gpus=1",
+            "--working-dir",
+            tmp_path,
+        ]
+        UNTIL_SUBMITTED(
+            run, python, *RAY, *job, "--", python, "-m", "agentraft_ray", *command, *options
+        )
+    assert VLLMVerifier(out).engines()[0].adapter == str(out)

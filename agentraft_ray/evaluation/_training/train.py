@@ -79,6 +79,7 @@ def train(
     require_extra("Training a verifier", "lora" if settings.method == "lora" else "train")
     # With several GPUs, transformers would copy the model to all of them in every step.
     os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
+    os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")  # TRL would report each run.
     os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
     print(f"Training on {settings.base} with the method {settings.method} ...", flush=True)
     method = importlib.import_module(f"{__package__}.{settings.method}")
