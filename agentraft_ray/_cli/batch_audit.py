@@ -2,61 +2,30 @@
 
 from __future__ import annotations
 
-import asyncio
-import textwrap
-from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from agentraft_ray._cli.batch_definition import last_definition
-from agentraft_ray._cli.options import client_of, json_option, store_options
+from agentraft_ray._cli.batch_definition import last_definition, last_prompt
+from agentraft_ray._cli.options import json_option, store_options, with_client
 from agentraft_ray._cli.output import OK, Printer, only_results_on_stdout
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.terminal import ProgressLine
-from agentraft_ray._values.codec import output_as_json
 from agentraft_ray.checkpoint._batches.table import BatchTable
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray.client import Client
     from agentraft_ray.coordinator import Coordinator
-    from agentraft_ray.evaluation import Audit, AuditItem
-    from agentraft_ray.evaluation._audit.sample import Judgment
+    from agentraft_ray.evaluation import AuditEstimate
 
-__all__ = ["audit_command"]
-
-_KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
+__all__ = ["audit_command", "importable_coordinator"]
 
 
 @click.command("audit")
 @click.argument("name")
-@click.option(
-    "--count",
-    "limit",
-    type=click.IntRange(0),
-    default=100,
-    show_default=True,
-    help="The number of rows to show.",
-)
-@click.option(
-    "--label",
-    "labels",
-    multiple=True,
-    type=(str, click.Choice(list(_KEYS.values()))),
-    metavar="RUN LABEL",
-    help="Record or correct a label (right, wrong or unsure) without a prompt. May be repeated.",
-)
-@click.option(
-    "--value",
-    "values",
-    multiple=True,
-    type=(str, str),
-    metavar="RUN VALUE",
-    help="Record a row's correct output, as text or JSON, without a prompt. May be repeated.",
-)
 @click.option(
     "--answers",
     type=(str, str),
@@ -90,53 +59,26 @@ _KEYS: dict[str, Judgment] = {"r": "right", "w": "wrong", "u": "unsure"}
 @click.option("--verifier", metavar="MODULE:NAME", help="The verifier (default: the batch's).")
 @json_option
 @store_options
-def audit_command(
-    name: str,
-    limit: int,
-    labels: tuple[tuple[str, Judgment], ...],
-    values: tuple[tuple[str, str], ...],
-    shadow: str | None,
-    printer: Printer,
-    deployment: ClusterSettings,
-    **options: Any,
-) -> int:
-    """Measure the errors of a batch, by labelling a random sample of its rows.
+def audit_command(name: str, printer: Printer, deployment: ClusterSettings, **options: Any) -> int:
+    """Draw a random sample of a batch's rows, and report its errors.
 
-    Each label is stored immediately. Stop at any time, and continue later here or in the monitor.
-    With --json, --label, --value, --answers or --shadow there are no prompts, and --json also
-    lists the next rows to label.
+    Label the rows on the batch's page in the monitor, or add known answers from a table.
 
     \b
     Examples:
       agentraft batch audit november
-      agentraft batch audit november --count 0               # only the report
       agentraft batch audit november --answers checked.csv total
       agentraft batch audit november --shadow app:new_verifier
       agentraft batch audit november --all-voters --size 800
     """  # noqa: D301
-    from agentraft_ray.verifier.calibration._measurement import verifier_at  # noqa: PLC0415
-
-    add_project_to_path()
-    is_scripted = printer.as_json or labels or values or shadow or options["answers"]
-    with _open_client(deployment) as (runner, client):
-        with only_results_on_stdout():
-            audit = runner.run(_draw(client, name, **options))
-        for run_id, label in labels:
-            runner.run(audit.label(run_id, label))
-        for run_id, value in values:
-            runner.run(audit.label(run_id, value=value))
-        for _ in range(0 if is_scripted else limit):
-            items = runner.run(audit.unlabelled())
-            if not items or (answer := _ask(printer, items[0])) is None:
-                break
-            runner.run(audit.label(items[0].run_id, **answer))
-        with only_results_on_stdout():
-            estimate = runner.run(audit.estimate(shadow=verifier_at(shadow) if shadow else None))
-        if printer.as_json:
-            items = runner.run(audit.unlabelled(limit))
-            printer.document({"estimate": estimate, "unlabelled": [*map(_as_json, items)]})
-            return OK
+    with only_results_on_stdout():
+        estimate = with_client(deployment, lambda client: _audit(client, name, **options))
+    if printer.as_json:
+        printer.document(estimate)
+        return OK
     printer.line(str(estimate))
+    if estimate.unlabelled:
+        printer.line("To label them, run `agentraft review --web`, and open the batch's audit.")
     if options["all_voters"]:
         printer.line(
             f"Next: agentraft verifier calibrate --batch {name} --max-error-rate 0.05 "
@@ -145,7 +87,7 @@ def audit_command(
     return OK
 
 
-async def _draw(
+async def _audit(
     client: Client,
     name: str,
     *,
@@ -154,19 +96,18 @@ async def _draw(
     pipeline: str | None,
     verifier: str | None,
     compare: str | None,
+    shadow: str | None,
     thresholds: tuple[float, ...],
     **sample: Any,
-) -> Audit:
-    """Draw or continue the sample, and add known answers."""
+) -> AuditEstimate:
+    """Draw or continue the sample, add known answers, and estimate the errors."""
     from agentraft_ray.evaluation import Audit  # noqa: PLC0415 - slow import
+    from agentraft_ray.verifier.calibration._measurement import verifier_at  # noqa: PLC0415
 
-    needs_code = all_voters or answers or pipeline
-    coordinator = await _coordinator(client, name, pipeline, verifier) if needs_code else None
-    if all_voters and coordinator is None:
-        raise InvalidConfig(
-            f"The store has no import path for the pipeline of batch {name!r}. Pass --pipeline "
-            "MODULE:NAME, and --verifier if it has one."
-        )
+    if all_voters or answers or pipeline:
+        coordinator: Coordinator | None = await _coordinator(client, name, pipeline, verifier)
+    else:
+        coordinator = await importable_coordinator(client, name)
     known = await _read_answers(client, name, *answers) if answers else {}
     audit, line = Audit(coordinator or client, name), ProgressLine()
     await audit.draw(
@@ -180,20 +121,32 @@ async def _draw(
     )
     if known:
         await audit.add_answers(known)
-    return audit
+    return await audit.estimate(shadow=verifier_at(shadow) if shadow else None)
+
+
+async def importable_coordinator(client: Client, name: str) -> Coordinator | None:
+    """Load the batch's pipeline, or return None if it is unavailable or in a script."""
+    add_project_to_path()
+    if (last := await last_definition(client, name)) and not last.is_script:
+        with suppress(InvalidConfig, VerifierUnavailable):
+            return await _coordinator(client, name)
+    return None
 
 
 async def _coordinator(
-    client: Client, name: str, pipeline: str | None, verifier: str | None
-) -> Coordinator | None:
-    """Load the batch's pipeline, or return None if it has no import path."""
+    client: Client, name: str, pipeline: str | None = None, verifier: str | None = None
+) -> Coordinator:
     from agentraft_ray.cluster._pipeline_references import load_pipeline  # noqa: PLC0415
     from agentraft_ray.coordinator._wrap import coordinator_of  # noqa: PLC0415
 
-    last = await last_definition(client, name)
-    if last is None or not (pipeline := pipeline or last.pipeline):
-        return None
-    compiled = load_pipeline(pipeline, verifier or last.verifier, last.settings)
+    add_project_to_path()
+    last, prompt = await last_definition(client, name), await last_prompt(client, name)
+    if last is None or not (found := pipeline or (prompt or last).pipeline):
+        raise InvalidConfig(
+            f"The store has no import path for the pipeline of batch {name!r}. Pass --pipeline "
+            "MODULE:NAME, and --verifier if it has one."
+        )
+    compiled = load_pipeline(found, verifier or last.verifier, last.settings)
     return coordinator_of(compiled, client.store, client.logs.cipher)
 
 
@@ -209,49 +162,3 @@ async def _read_answers(client: Client, name: str, file: str, column: str) -> di
             )
         answers[row[ids]] = row[column]
     return answers
-
-
-@contextmanager
-def _open_client(deployment: ClusterSettings) -> Iterator[tuple[asyncio.Runner, Client]]:
-    """Yield a client and its event loop.
-
-    The loop does not run during a prompt, so that Ctrl-C can interrupt the prompt.
-    """
-    with asyncio.Runner() as runner:
-        stack = AsyncExitStack()
-        try:
-            yield runner, runner.run(stack.enter_async_context(client_of(deployment)))
-        finally:
-            runner.run(stack.aclose())
-
-
-def _as_json(item: AuditItem) -> dict[str, Any]:
-    names = "run_id", "row_id", "given", "effects", "output"
-    return {name: output_as_json(getattr(item, name)) for name in names}
-
-
-def _ask(printer: Printer, item: AuditItem) -> dict[str, Any] | None:
-    """Show a row and return the arguments of `Audit.label`, or None if the labeller stops."""
-    from agentraft_ray.verifier._prompt import compact  # noqa: PLC0415 - slow import
-
-    printer.line(f"--- {item.run_id}")
-    for title, text in (
-        ("Given", item.given),
-        ("Effects", "\n".join(item.effects)),
-        ("Output", compact(item.output)),
-    ):
-        if text:
-            printer.line(f"{title}:\n{textwrap.indent(text, '    ')}")
-    may_edit = not item.effects
-    try:
-        key = click.prompt(
-            f"[r]ight, {'[e]nter the correct value, ' * may_edit}[w]rong, [u]nsure or [q]uit",
-            type=click.Choice([*_KEYS, *"e" * may_edit, "q"]),
-            show_choices=False,
-        )
-        if key == "e":
-            return {"value": click.prompt("Correct value (a record or list as JSON)")}
-    except click.Abort:  # Ctrl-C, or the end of the input
-        key = "q"
-    printer.line()
-    return {"label": _KEYS[key]} if key in _KEYS else None

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from agentraft_ray._cli.batch_audit import importable_coordinator
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
 from agentraft_ray.errors import InvalidConfig
@@ -159,7 +160,9 @@ def train_command(
     settings = Settings(**options)
     outputs = [output for path in files for output in read_outputs(path)]
     if batches or not files:
-        outputs += asyncio.run(in_store(stored_outputs, batches))
+        outputs += asyncio.run(
+            in_store(partial(stored_outputs, load=importable_coordinator), batches)
+        )
     select = partial(usable, step=step, trust_verifiers=trust_verifiers)
     outputs, tested = select(outputs), select(read_outputs(test)) if test else None
 

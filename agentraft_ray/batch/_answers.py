@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Awaitable, Callable
+from datetime import date, datetime, time
 from decimal import Decimal, InvalidOperation
 from typing import Any
 
@@ -45,19 +46,38 @@ async def matches_answer(
                 return expected == await _key_digest(step.key, output, task)
         return None
     found = await _key_digest(None, output, task)
-    is_record = step.output_type.has_classes and fields_of(output) is not None
-    if found is None or (is_record and not typed):
+    records = typed if step.output_type.has_classes else [*filter(_is_record, readings)]
+    if found is None or (_is_record(output) and not records):
         return None
     return found in [await _key_digest(None, reading, task) for reading in (*typed, *readings)]
 
 
 def readings_of(answer: Any, output: Any, step: StepFunction) -> tuple[list[Any], list[Any]]:
     """Return the values that an answer may stand for, in the step's type and as plain data."""
-    readings, typed = _readings(answer, output), []
+    readings, typed = [_like(output, one) for one in _readings(answer, output)], []
     for reading in readings:
         with contextlib.suppress(OutputMismatch):
             typed.append(step.output_type.validate(reading, "The known answer"))
     return typed, readings
+
+
+def _is_record(value: Any) -> bool:
+    return fields_of(value) is not None
+
+
+def _like(output: Any, answer: Any) -> Any:
+    """Restore the decimals and dates of an answer, which JSON and data frames cannot hold."""
+    match output, answer:
+        case Decimal(), str():
+            with contextlib.suppress(InvalidOperation):
+                return Decimal(answer)
+        case date(), datetime() if type(output) is date and answer.time() == time():
+            return answer.date()
+        case [first, *_], list():
+            return [_like(first, item) for item in answer]
+        case _, dict() if fields := fields_of(output):
+            return {name: _like(fields.get(name), item) for name, item in answer.items()}
+    return answer
 
 
 def _readings(answer: Any, output: Any) -> list[Any]:

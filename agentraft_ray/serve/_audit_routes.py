@@ -100,14 +100,6 @@ async def label_audited_output(
     return await _view(audit, services)
 
 
-@audit_router.post("/answers", status_code=204)
-async def add_known_answers(
-    name: _Name, answers: dict[str, Any], services: Serving, principal: Operator, _: HeavySlot
-) -> None:
-    """Store correct outputs, by the id of their row."""
-    await (await _audit(name, services, principal)).add_answers(answers)
-
-
 async def _view(audit: Audit, services: Serving) -> AuditView:
     estimate, items = await audit.estimate(), await audit.unlabelled()
     item = await _item_view(items[0], services) if items else None

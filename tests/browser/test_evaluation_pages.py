@@ -86,9 +86,6 @@ def test_batch_is_audited_in_the_monitor(page: Page, serve: Callable[..., Thread
             == 403
         )
         assert reader.get("/missing/audit").status_code == 404
-        assert reader.post("/tickets/audit/answers", json={"0": "x"}).status_code == 403
-        boss = {"authorization": f"Bearer {BOSS}"}
-        assert reader.post("/tickets/audit/answers", json={"0": "x"}, headers=boss).is_success
 
 
 def test_receipt_is_labelled_with_its_correct_value(

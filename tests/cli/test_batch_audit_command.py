@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import subprocess
 import sys
@@ -15,19 +14,14 @@ from tests.cli.test_batch_commands import Agentraft, run_command
 pytestmark = pytest.mark.server
 
 
-def test_labels_are_kept_between_commands(
-    agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_labels_are_kept_between_commands(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "audited", 4))
-    # The input ends at the third output.
-    monkeypatch.setattr("sys.stdin", io.StringIO("r\nmaybe\nw\n"))
-    shown = agentraft("batch", "audit", "audited").out
-    assert shown.count("Output:\n    shipped") == 3
-    assert "50.0 % (1.3 to 98.7) of the results are wrong." in shown
-
-    third, fourth = agentraft("batch", "audit", "audited", "--json").document["unlabelled"]
-    agentraft("batch", "audit", "audited", "--label", third["run_id"], "right")
-    (project / "known.csv").write_text(f"order,truth\n{fourth['row_id']},{fourth['output']}\n")
+    assert "agentraft review" in agentraft("batch", "audit", "audited").out
+    (project / "known.csv").write_text("order,truth\naudited0,lost\n")
+    first = agentraft("batch", "audit", "audited", "--answers", "known.csv", "truth", "--json")
+    assert first.document["unlabelled"] == 3
+    rows = "".join(f"audited{number},shipped audited{number}\n" for number in (1, 2, 3))
+    (project / "known.csv").write_text(f"order,truth\n{rows}")
     (project / "judging.py").write_text(
         "from agentraft_ray.verifier import CallableVerifier\n"
         "verifier = CallableVerifier(lambda _: True)"
@@ -65,14 +59,22 @@ def test_error_bound_applies_in_another_process(
     (project / "voting.py").write_text(VOTING)
     rows = [{"goal": "Double", "n": n, "sum": {"value": 2 * n} if n else None} for n in range(20)]
     (project / "sums.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    agentraft("batch", "run", "voting:pipeline", "sums.jsonl", "--name=sums", "--answer-column=sum")
+    agentraft(
+        "batch",
+        "run",
+        "voting:pipeline",
+        "sums.jsonl",
+        "--name=sums",
+        "--answer-column=sum",
+        "--id-column=n",
+    )
     calibrate = ("verifier", "calibrate", "--out", "bound.json", "--max-error-rate")
     assert "--all-voters" in agentraft(*calibrate, "0.4", "--batch=sums", code=2).err
 
     audit = ("batch", "audit", "sums", "--all-voters")
-    assert len(agentraft(*audit, "--json").document["unlabelled"]) == 1
-    monkeypatch.setattr("sys.stdin", io.StringIO('e\n{"value": 0}\n'))
-    assert "Rows left to label: 0 of 20" in agentraft(*audit).out
+    assert agentraft(*audit, "--json").document["unlabelled"] == 1
+    (project / "late.jsonl").write_text('{"n": 0, "sum": {"value": 0}}')
+    assert "left to label: 0 of 20" in agentraft(*audit, "--answers", "late.jsonl", "sum").out
     assert "No policy" in agentraft(*calibrate, "0.01", "--batch=sums", code=1).out
     assert not (project / "bound.json").exists()
     shown = agentraft(*calibrate, "0.4", "--batch=sums", "--plot=bound.svg").out

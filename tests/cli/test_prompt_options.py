@@ -59,6 +59,16 @@ def test_retry_with_a_corrected_prompt(
         agentraft("batch", "run", *wrong, code=2)
 
 
+def test_prompt_is_audited_with_later_answers(
+    agentraft: Agentraft, project: Path, model: ModelServer
+) -> None:
+    (project / "prompt.txt").write_text("Repeat {net}")
+    (project / "known.csv").write_text('net,sum\n10,"{""total"": 10}"\n20,"{""total"": 2}"\n')
+    agentraft("batch", "run", *PROMPT, "in.csv", "--name=checked", "--id-column=net", code=0)
+    audit = "batch", "audit", "checked", "--all-voters", "--answers", "known.csv", "sum"
+    assert "2 labels (1 wrong)" in agentraft(*audit, code=0).out
+
+
 def test_schema_may_allow_an_empty_reply(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:

@@ -166,7 +166,7 @@ async def batches(world: World) -> str:
             budget=Budget(tokens=1_000),
         ).aio
         assert (await batch.run()).succeeded == size
-    audit = Audit(world.client, "rows")
+    audit = Audit(coordinator, "rows")
     await audit.draw()
     first, *_ = await batch.rows()
     await audit.add_answers({first.id: "MARKER_known"})

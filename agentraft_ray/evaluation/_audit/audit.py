@@ -15,7 +15,7 @@ from agentraft_ray._values.disputes import Draft
 from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._input import encoded_answer, text_of_id
-from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable, Entry
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig
@@ -24,7 +24,7 @@ from agentraft_ray.evaluation._audit.certification import (
     LabelledResult,
     PolicyOutcomes,
 )
-from agentraft_ray.evaluation._audit.drawing import MAX_SIZE, Drawing, progress_of
+from agentraft_ray.evaluation._audit.drawing import MAX_SIZE, ROWS_PER_WRITE, Drawing, progress_of
 from agentraft_ray.evaluation._audit.estimate import (
     AuditEstimate,
     ShadowResult,
@@ -66,7 +66,7 @@ class Audit:
         self._client = client if isinstance(client, Client) else client.client
         self._table = BatchTable(self._client.logs, name)
         self._store, self._reader = SampleStore(self._table), AuditReader(self._client, self._table)
-        self._grader = RowGrader(self._client.logs, compiled)
+        self._grader = RowGrader(self._client.logs, self._table, compiled)
 
     async def is_drawn(self) -> bool:
         """Return True if the batch has a sample."""
@@ -90,11 +90,13 @@ class Audit:
             coordinator: The pipeline to certify with `calibrate`. Its verifier runs in this process
                 on every sample of a vote, as does each voter whose sample is not stored. The audit
                 also compares later labels by this pipeline's key.
-            step: The step. Defaults to the coordinator's only step with voters, or the last step.
+            step: The step. Defaults to the earlier step that the sample has, or else to the
+                coordinator's only step with voters, or else to the last step.
             size: The number of rows, at most 10,000. Defaults to 500. A sample never shrinks.
             thresholds: The verifier scores to try as limits. Defaults to nine values from 0.001 to
                 0.4, or to no values if the step is verified only by rules.
-            compare: A function of an output and a known answer. Defaults to the vote's key.
+            compare: A function of an output and a known answer. Defaults to the vote's key. Once
+                it was given, the batch's audit compares known answers only by such a function.
             again: Whether to draw an independent sample of the batch as it is now. The label of an
                 unchanged row counts again when the new sample reaches it.
             max_concurrency: The number of rows whose voters are running.
@@ -112,8 +114,8 @@ class Audit:
         if thresholds is not None and coordinator is None:
             raise InvalidConfig("thresholds require the coordinator (--all-voters).")
         sample, replayer = await self._store.sample(), None
-        if not (is_new := again or not sample.size):
-            step = await self._same_step(sample, step)
+        is_new = again or not sample.size
+        step = await self._step(sample, step, is_new=is_new)
         if coordinator is not None:
             replayer = Replayer(self._client, self._table, coordinator.compiled, step)
             step = replayer.step.name
@@ -128,9 +130,11 @@ class Audit:
         if replayer is not None:
             await drawing.replay(replayer)
 
-    async def _same_step(self, sample: Sample, step: str | None) -> str:
-        rows = await self._store.rows(sample.positions)
-        drawn = next((row.step for row in rows.values() if row.step), sample.step)
+    async def _step(self, sample: Sample, step: str | None, *, is_new: bool) -> str | None:
+        rows = (await self._store.rows(sample.positions)).values()
+        if is_new:  # Another step would discard the labels.
+            return step or (None if all(row.is_last_step for row in rows) else sample.step)
+        drawn = next((row.step for row in rows if row.step), sample.step)
         if step not in (None, drawn):
             raise InvalidConfig(
                 f"step must be {drawn!r}, as in the existing sample, got {step!r}. Draw a new "
@@ -190,10 +194,10 @@ class Audit:
 
         async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
             row = next((row for row in rows.values() if row.shown and row.run_id == run_id), None)
-            if row is None or row.sample != sample.id:
+            if row is None or not sample.id or row.sample != sample.id:
                 raise InvalidConfig(f"run_id must be in the audit sample, got {run_id!r:.150}.")
             row.judgment, row.value = label, None if label else _encoded_value(value, fields, row)
-            await self._grader.grade(row, *await self._table.entries(positions))
+            await self._grader.grade(row, (await self._table.entries(positions))[0], sample)
             sample.see(positions, await self._table.head())
 
         await self._store.change(known, store, positions)
@@ -205,8 +209,14 @@ class Audit:
             answers: The correct outputs, by the id of their row. Blank answers are skipped.
 
         Raises:
-            InvalidConfig: An id is not in the batch. No answer is stored.
+            InvalidConfig: An id is not in the batch, or the audit has no coordinator. No answer is
+                stored.
         """
+        if self._grader.compiled is None:
+            raise InvalidConfig(
+                "Known answers must be compared by the pipeline. Pass --pipeline MODULE:NAME, or "
+                "the coordinator to Audit."
+            )
         given = {text_of_id(key): encoded_answer(answer) for key, answer in answers.items()}
         known, head, found = await self._store.sample(), await self._table.head(), list[Entry]()
         async for entries in self._table.scan():
@@ -221,14 +231,15 @@ class Audit:
             if head.version != sample.version:
                 sample.ledger.measure(version=head.version)
             for entry in chunk.values():
-                row = rows.setdefault(entry.position, AuditRow(entry.position, entry.content))
+                if (row := rows.get(entry.position)) is None or not row.sample:
+                    row = rows[entry.position] = await self._reader.drawn(entry, Sample(), row)
                 row.answer = entry.content, given[entry.id] or b""
-                await self._grader.grade(row, entry)
+                await self._grader.grade(row, entry, sample)
             sample.see(chunk, head)
 
-        for start in range(0, len(found), CHUNK_ROWS):
+        for start in range(0, len(found), ROWS_PER_WRITE):
             chunk = {
-                one.position: one for one in found[start : start + CHUNK_ROWS] if given[one.id]
+                one.position: one for one in found[start : start + ROWS_PER_WRITE] if given[one.id]
             }
             await self._store.change(known, store, [*chunk])
 
@@ -242,20 +253,20 @@ class Audit:
             VerifierUnavailable: The shadow verifier has failed.
         """
         sample, rows = await self._read()
-        results = [row for row in _counted(rows) if row.is_result]
+        # A row without a result cannot change the rate, so its answer need not be compared.
+        ordered = [row for row in rows if row.is_result or not row.known_answer]
+        results = [row for row in _counted(ordered) if row.is_result]
         graded = [(row.grades, row.shown) for row in results if row.grades]
-        wrong = [grades for grades, shown in graded if shown in grades.wrong]
-        answered = [row.grades for row in results if not (row.judgment or row.value)]
+        wrong = sum(shown in grades.wrong for grades, shown in graded)
         return AuditEstimate(
-            rate=Proportion(len(wrong), len(graded)).estimate,
+            rate=Proportion(wrong, len(graded)).estimate,
             size=sample.size,
             labels=len(graded),
-            wrong=len(wrong),
+            wrong=wrong,
             unlabelled=sum(row.needs_label for row in rows),
-            waiting=sum(row.grades is not None for row in rows[len(_counted(rows)) :]),
+            waiting=sum(row.grades is not None for row in ordered[len(_counted(ordered)) :]),
             errors=breakdown_of(graded),
-            without_value=sum(not grades.has_value for grades in wrong),
-            without_key=sum(not grades.is_final for grades in answered if grades),
+            uncompared=sum(row.needs_label for row in rows if row.known_answer),
             can_grow=sample.size < len(sample.order),
             is_outdated=sample.progress != progress_of(await self._table.head()),
             shadow=None if shadow is None else await self._shadow(shadow, sample, results),
@@ -268,7 +279,7 @@ class Audit:
         for row in rows:
             if row.position not in sample.ledger.spent:
                 [entry] = await self._table.entries([row.position])
-                cases += await self._reader.cases(row, entry, self._grader, only_shown=True)
+                cases += await self._reader.cases(row, entry, self._grader, sample, only_shown=True)
         if not cases:
             raise InvalidConfig(_NO_FRESH_ROWS)
         return await measure_shadow(verifier, cases)
@@ -277,9 +288,10 @@ class Audit:
         """Return the models' own outputs for all rows with a label or known answer, for training.
 
         This needs no sample. Rows that are labelled "unsure" or whose logs have expired are
-        omitted. Call `mark_trained` if a verifier learns from the cases.
+        omitted. Without a coordinator, so are the outputs that only its key could judge.
+        Call `mark_trained` if a verifier learns from the cases.
         """
-        cases = []
+        sample, cases = await self._store.sample(), []
         async for entries in self._table.scan():
             rows = await self._store.rows([entry.position for entry in entries])
             for entry in entries:
@@ -287,7 +299,7 @@ class Audit:
                 if row is None or not (row.judgment or row.value):
                     is_known = entry.has_run and (entry.answer or (row and row.answer))
                     row = await self._reader.drawn(entry, Sample(), row) if is_known else None
-                cases += await self._reader.cases(row, entry, self._grader) if row else []
+                cases += await self._reader.cases(row, entry, self._grader, sample) if row else []
         return cases
 
     async def mark_trained(self, cases: Iterable[LabelledCase]) -> None:

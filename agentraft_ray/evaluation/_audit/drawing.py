@@ -19,17 +19,17 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.rows import AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample, SampleStore
 
-__all__ = ["MAX_SIZE", "Drawing", "progress_of"]
+__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "progress_of"]
 
 MAX_SIZE = 10_000
 _SIZE = 500
-_ROWS_PER_WRITE = 50
+ROWS_PER_WRITE = 50
 _REDRAW = "Draw a new sample with --redraw (again=True)."
 
 
 def progress_of(head: Head) -> tuple[int, ...]:
     """Return the value of `Sample.progress`."""
-    return head.size, head.counts["succeeded"], head.ended
+    return head.size, head.counts["succeeded"], head.ended, head.outcomes["accepted_by_human"]
 
 
 @dataclass(frozen=True)
@@ -103,16 +103,17 @@ class Drawing:
             raise InvalidConfig(f"The pipeline has changed since the sample was drawn. {_REDRAW}")
 
         async def add(sample: Sample, rows: dict[int, AuditRow]) -> None:
+            sample.has_compare |= self.grader.compare is not None
             for entry in await table.entries(positions):
                 if not entry.is_erased:
                     if (row := rows.get(entry.position)) is None or row.sample != sample.id:
                         row = rows[entry.position] = await self.reader.drawn(entry, sample, row)
-                    await self.grader.grade(row, entry)
+                    await self.grader.grade(row, entry, sample)
             sample.size = max(sample.size, start + len(positions))
             sample.see([at for at, row in rows.items() if row.grades], head)
 
-        for start in range(0, size, _ROWS_PER_WRITE):
-            positions = known.order[start : min(start + _ROWS_PER_WRITE, size)]
+        for start in range(0, size, ROWS_PER_WRITE):
+            positions = known.order[start : min(start + ROWS_PER_WRITE, size)]
             await self.store.change(known, add, positions)
 
     async def replay(self, replayer: Replayer) -> None:
@@ -165,12 +166,12 @@ class Drawing:
     async def _save(self, known: Sample, row: AuditRow, entry: Entry) -> None:
         """Store a row with any label that it has received meanwhile. Its first results stay."""
 
-        async def save(_: Sample, rows: dict[int, AuditRow]) -> None:
+        async def save(sample: Sample, rows: dict[int, AuditRow]) -> None:
             if (stored := rows.get(row.position)) is not None and stored.results is None:
                 row.judgment, row.value, row.answer = stored.judgment, stored.value, stored.answer
                 rows[row.position] = row
                 if row.results:
-                    await self.grader.grade(row, entry)
+                    await self.grader.grade(row, entry, sample)
 
         await self.store.change(known, save, [row.position])
 

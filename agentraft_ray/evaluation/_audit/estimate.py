@@ -28,10 +28,17 @@ class ErrorBreakdown:
         fields: The share of the shipped rows in which a field is wrong, for each field with errors.
         classes: The share of an expected class that shipped with another value. A class is a value
             of the output or of a field, such as ``kind = fraud``, whose values repeat.
+        omitted: The number of wrong results whose correct value is not known.
     """
 
     fields: dict[str, Proportion]
     classes: dict[str, Proportion]
+    omitted: int
+
+    def caveats(self) -> Iterator[str]:
+        """Yield a sentence if the tables are incomplete."""
+        if self.omitted and (self.fields or self.classes):
+            yield f"Fields and classes omit {self.omitted:,} errors without a correct value."
 
     def lines(self) -> Iterator[str]:
         """Yield a table of the worst fields, and a table of the worst classes."""
@@ -58,7 +65,8 @@ def breakdown_of(rows: Sequence[tuple[Grades, bytes | None]]) -> ErrorBreakdown:
         if 2 * distinct[name] <= filled[name]
     }
     shares = {name: Proportion(count, shipped) for name, count in fields.items()}
-    return ErrorBreakdown(_worst_first(shares), _worst_first(classes))
+    omitted = sum(output in grades.wrong for grades, output in rows if not grades.has_value)
+    return ErrorBreakdown(_worst_first(shares), _worst_first(classes), omitted)
 
 
 def _worst_first(shares: Mapping[str, Proportion]) -> dict[str, Proportion]:
@@ -111,8 +119,7 @@ class AuditEstimate:
         unlabelled: The number of sampled rows that need a label.
         waiting: The number of labels that do not count yet, because an earlier row has no label.
         errors: The errors by field and by class.
-        without_value: The number of wrong results that `errors` omits for lack of a correct value.
-        without_key: The number of known answers that were compared without the pipeline.
+        uncompared: The number of unlabelled rows whose known answer could not be compared.
         can_grow: Whether the batch has further rows to sample.
         is_outdated: Whether rows have been added or have run since the sample was drawn.
         shadow: The measurement of the verifier that was passed to `Audit.estimate`.
@@ -125,8 +132,7 @@ class AuditEstimate:
     unlabelled: int
     waiting: int
     errors: ErrorBreakdown
-    without_value: int
-    without_key: int
+    uncompared: int
     can_grow: bool
     is_outdated: bool
     shadow: ShadowResult | None = None
@@ -144,12 +150,11 @@ class AuditEstimate:
         yield f"Rows left to label: {self.unlabelled:,} of {self.size:,}."
         if self.waiting:
             yield f"{self.waiting:,} labels do not count until the rows before them are labelled."
-        if self.without_value and (self.errors.fields or self.errors.classes):
-            yield f"Fields and classes omit {self.without_value:,} errors without a correct value."
-        if self.without_key:
+        yield from self.errors.caveats()
+        if self.uncompared:
             yield (
-                f"{self.without_key:,} known answers were compared without the pipeline's key and "
-                "output type. To use them, pass --pipeline, or the coordinator to Audit."
+                f"{self.uncompared:,} known answers were not compared. They must be whole outputs, "
+                "and need the pipeline (--pipeline) and any earlier --compare function."
             )
         if self.is_outdated:
             yield "Rows have changed since the sample was drawn. Draw it again to measure them."

@@ -17,10 +17,10 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._answers import Compare, matches_answer, readings_of
-from agentraft_ray.checkpoint._batches.table import Entry
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import PastType, task_copy
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.evaluation._audit.sample import AuditRow, Grades
+from agentraft_ray.evaluation._audit.sample import AuditRow, Grades, Sample
 from agentraft_ray.pipeline import Task
 
 __all__ = ["RowGrader"]
@@ -31,40 +31,58 @@ _UNKNOWN_STEP = StepFunction(repr, OutputType.of_annotation(Any), is_async=False
 
 @dataclass(frozen=True)
 class RowGrader:
-    """A grader of rows. Without the pipeline, it compares plain data as a vote without a key."""
+    """A grader of rows. Without the pipeline, it grades only where no key is needed."""
 
     logs: RunLogs
+    table: BatchTable
     compiled: CompiledPipeline | None = None
     compare: Compare | None = None
 
-    async def grade(self, row: AuditRow, entry: Entry) -> None:
+    async def grade(self, row: AuditRow, entry: Entry, sample: Sample) -> None:
         """Update the grades of a row, unless they are current."""
-        known = row.known = entry.answer if entry.content == row.content else row.known
-        added = row.answer[1] if row.answer and row.answer[0] == row.content else None
-        answer = (added or known) if row.is_last_step else None
-        basis = short_digest((row.judgment, row.value, answer, sorted(row.outputs)))
-        step = self._step(row.step)
-        is_improvable = step is not _UNKNOWN_STEP and row.grades and not row.grades.is_final
-        if not row.shown or (basis == row.graded and not is_improvable and not self.compare):
+        row.known = entry.answer if entry.content == row.content else row.known
+        answer = row.known_answer
+        source = row.judgment or row.value or (answer, sample.has_compare)
+        basis = short_digest((source, sorted(row.outputs)))
+        step = self._step(row.step, sample)
+        is_labelled = row.judgment or row.value
+        has_key = step is not _UNKNOWN_STEP and (is_labelled or not sample.has_compare)
+        is_improvable = self.compare or (has_key and not (row.grades and row.grades.is_final))
+        if not row.shown or (row.grades and basis == row.graded and not is_improvable):
             return
         row.graded = basis
         if row.judgment in ("wrong", "unsure"):
             row.grades = Grades({output: [""] for output in row.outputs})
         elif label := row.outputs[row.shown] if row.judgment else row.value:
             row.grades = await (await self._comparison(row, step, label)).with_label()
-        elif answer is None:
-            row.grades = None
-        else:
+        elif answer and (has_key or self.compare):
+            row.grades = await (await self._comparison(row, step, answer)).with_answer(self.compare)
+        elif answer and not sample.has_compare and (grade := self._batch_grade(row, entry)):
             comparison = await self._comparison(row, step, answer)
-            # The batch has graded its result with the pipeline's key.
-            is_graded = answer == known and entry.output == row.outputs[row.shown]
-            grade = entry.grades[1] if entry.grades and is_graded and not self.compiled else ""
-            row.grades = await comparison.with_answer(self.compare, grade)
+            row.grades = comparison.grades({row.shown} if grade == "right" else set())
+        else:
+            row.grades = None
 
-    def _step(self, name: str) -> StepFunction:
+    def _batch_grade(self, row: AuditRow, entry: Entry) -> str:
+        """Return "right" or "wrong" if the batch has compared this output and answer by the key."""
+        is_same = (
+            (row.run_id, row.known_answer) == (self.table.run_id(entry), entry.answer)
+            and row.is_result
+            and entry.output in (None, row.outputs[row.shown])  # The table omits large outputs.
+        )
+        grade = entry.grades[1] if entry.grades and is_same else ""
+        return grade if grade in ("right", "wrong") else ""
+
+    def _step(self, name: str, sample: Sample) -> StepFunction:
         if self.compiled is None or (at := self.compiled.plan.index_of(name)) is None:
             return _UNKNOWN_STEP
-        return self.compiled.functions[at % self.compiled.plan.width]
+        at %= self.compiled.plan.width
+        present = self.compiled.bound_digests(self.compiled.pipeline.block[at])
+        # An edited key must not grade the outputs that certify the earlier key.
+        is_edited = any(
+            sample.digests.get(part) not in (None, present[part]) for part in ("key", "code")
+        )
+        return _UNKNOWN_STEP if is_edited else self.compiled.functions[at]
 
     async def _comparison(self, row: AuditRow, step: StepFunction, correct: bytes) -> _Comparison:
         # Only a key reads the task.
@@ -89,18 +107,14 @@ class _Comparison:
         forms = {*map(canonical_bytes, self._forms())}
         equal = {at for at, output in self.outputs.items() if canonical_bytes(output) in forms}
         agreeing = {at for at, matches in (await self._matches(None)).items() if matches}
-        # The labeller has changed something that the key ignores, so the key cannot judge this row.
-        right = equal if self.shown in agreeing - equal else equal | agreeing
-        return self._grades(right, is_certain=len(self.outputs) == 1)
+        # A key cannot judge a row in which the labeller has changed something that it ignores.
+        is_exact = self.shown in agreeing - equal or self.step is _UNKNOWN_STEP
+        return self.grades(equal if is_exact else equal | agreeing)
 
-    async def with_answer(self, compare: Compare | None, grade: str) -> Grades | None:
+    async def with_answer(self, compare: Compare | None) -> Grades | None:
         matches = await self._matches(compare)
-        if grade:
-            matches[self.shown] = {"right": True, "wrong": False}.get(grade)
-        if matches[self.shown] is None:
-            return None
         right = {at for at in matches if matches[at]}
-        return self._grades(right, is_certain=bool(grade) and len(self.outputs) == 1)
+        return None if matches[self.shown] is None else self.grades(right)
 
     async def _matches(self, compare: Compare | None) -> dict[bytes, bool | None]:
         return {
@@ -112,14 +126,14 @@ class _Comparison:
         typed, plain = readings_of(self.correct, self.outputs[self.shown], self.step)
         return typed + plain
 
-    def _grades(self, right: set[bytes], *, is_certain: bool) -> Grades:
+    def grades(self, right: set[bytes]) -> Grades:
         expected = self._forms()[0]
         wrong = {
             at: sorted({"", *self._wrong_fields(output, expected)})
             for at, output in self.outputs.items()
             if at not in right
         }
-        is_final = is_certain or self.step is not _UNKNOWN_STEP
+        is_final = len(self.outputs) == 1 or self.step is not _UNKNOWN_STEP
         return Grades(wrong, dict(_classes(expected, ())), has_value=True, is_final=is_final)
 
     def _wrong_fields(self, output: Any, expected: Any) -> list[str]:

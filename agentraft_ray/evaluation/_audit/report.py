@@ -116,6 +116,7 @@ class BoundReport:
         )
         if self.bound.uncovered:
             yield f"Not compared, and not covered: {'; '.join(self.bound.uncovered)}."
+        yield from self.errors.caveats() if self.errors else ()
         if missed := self.missed_classes.items():
             texts = (f"{name!r} in {share.count} of {share.of} rows" for name, share in missed)
             yield f"Warning: this policy misses {', '.join(texts)}."

@@ -6,7 +6,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from msgspec import structs
+
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
@@ -106,7 +109,13 @@ class AuditReader:
         )
 
     async def cases(
-        self, row: AuditRow, entry: Entry, grader: RowGrader, *, only_shown: bool = False
+        self,
+        row: AuditRow,
+        entry: Entry,
+        grader: RowGrader,
+        sample: Sample,
+        *,
+        only_shown: bool = False,
     ) -> list[LabelledCase]:
         """Return the models' distinct outputs for a row, as far as its label decides them."""
         if row.judgment == "unsure" or (log := await self._log(row)) is None:
@@ -115,35 +124,49 @@ class AuditReader:
         # A judgment says nothing about other outputs, unless it confirms a value of a vote.
         is_value = row.judgment == "right" and any(reply.seat for reply in log.replies)
         only_shown |= row.judgment is not None and not is_value
-        outputs = [
-            row.add(data) for data in own if not only_shown or data == row.outputs[row.shown]
-        ]
-        await grader.grade(row, entry)
-        if row.grades is None:
-            return []
-        right = {row.outputs[output] for output in outputs if output not in row.grades.wrong}
-        if not row.grades.is_final and row.value is None:  # The log knows the vote's keys.
-            keys = {reply.key for reply in log.replies if reply.key and reply.data in right}
-            right |= {reply.data for reply in log.replies if reply.data and reply.key in keys}
+        outputs = [data for data in own if not only_shown or data == row.outputs[row.shown]]
+        await grader.grade(row, entry, sample)
+        stored = row.verdicts()  # They may come from a process that had the pipeline.
+        for data in outputs:
+            row.add(data)
+        await grader.grade(row, entry, sample)
+        verdicts = row.verdicts() | stored
+        verdicts = verdicts if sample.has_compare else _by_key(verdicts, log) | verdicts
         return [
             # A label does not name the type of an error, so use the type of a reviewer's rejection.
             LabelledCase(
-                log.request(row.outputs[output]),
-                ErrorType.NONE if row.outputs[output] in right else ErrorType.GOAL_DRIFT,
+                log.request(data),
+                ErrorType.NONE if verdicts[data] else ErrorType.GOAL_DRIFT,
                 row.content.hex(),
                 log.state.plan.spec.name,
                 AUDIT,
             )
-            for output in outputs
+            for data in outputs
+            if data in verdicts
         ]
+
+
+def _by_key(verdicts: dict[bytes, bool], log: StepLog) -> dict[bytes, bool]:
+    """Return whether each sample agreed with a right output, if its logged key decides that."""
+    keys = {reply.data: reply.key for reply in log.replies if reply.data and reply.key}
+    right = {key for data, key in keys.items() if verdicts.get(data)}
+    wrong = {key for data, key in keys.items() if verdicts.get(data) is False}
+    return {data: key in right for data, key in keys.items()} if right and not right & wrong else {}
 
 
 def _inherit(row: AuditRow, old: AuditRow) -> None:
     row.answer = old.answer
-    if (row.content, row.step) != (old.content, old.step):
+    is_same_step = row.step == old.step or (row.is_last_step and old.is_last_step)
+    if row.content != old.content or not is_same_step:
         return
     if (row.shown, row.effects) == (old.shown, old.effects):
         row.judgment, row.value = old.judgment, old.value
+        # Keep the grades for a process without the pipeline. Its key may have changed.
+        row.outputs, row.graded = old.outputs, old.graded
+        row.grades = old.grades and structs.replace(old.grades, is_final=False)
+    elif old.value and row.shown and not row.effects:
+        values = (decode_output(data) for data in (old.value, row.outputs[row.shown]))
+        row.value = old.value if len({*map(canonical_bytes, values)}) == 1 else None
     if row.run_id == old.run_id and old.results and not any(draw.failure for draw in old.draws):
         row.draws, row.digests, row.fleet = old.draws, old.digests, old.fleet
         for data in old.outputs.values():

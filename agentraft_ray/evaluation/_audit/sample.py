@@ -73,8 +73,9 @@ class Sample(msgspec.Struct):
     Attributes:
         id: A random id, or "" before the first draw.
         version: The version of the batch's pipeline at the draw.
-        progress: The numbers of the batch's rows, results and ended runs at the draw.
+        progress: The numbers of the batch's rows, results, ended runs and decided rows at the draw.
         is_whole: Whether all rows had run at the draw.
+        has_compare: Whether known answers require the user's function instead of the key.
         digests: See `ErrorBound.digests`. They are empty until the audit receives the pipeline.
         candidates: The policies to test, which never change as the sample grows.
     """
@@ -88,6 +89,7 @@ class Sample(msgspec.Struct):
     progress: tuple[int, ...] = ()
     is_whole: bool = False
     has_labels: bool = False
+    has_compare: bool = False
     digests: dict[str, str] = {}
     thresholds: list[float] = []
     candidates: Candidates | None = None
@@ -119,7 +121,8 @@ class Grades(msgspec.Struct, frozen=True):
         wrong: The wrong fields of each wrong output. The field "" stands for the whole output.
         classes: The correct value of each field that may hold a class, as text.
         has_value: Whether the correct value is known.
-        is_final: False if the pipeline's key and output type could change the grades.
+        is_final: False if the pipeline's key and output type could change the grades. Only the
+            shown output is then known to be wrong.
     """
 
     wrong: dict[bytes, list[str]]
@@ -172,6 +175,20 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
     @property
     def needs_label(self) -> bool:
         return bool(self.shown) and self.grades is None
+
+    @property
+    def known_answer(self) -> bytes | None:
+        added = self.answer[1] if self.answer and self.answer[0] == self.content else None
+        return (added or self.known) if self.is_last_step else None
+
+    def verdicts(self) -> dict[bytes, bool]:
+        """Return whether each encoded output is right, if that is known."""
+        return {
+            data: at not in self.grades.wrong
+            for at, data in self.outputs.items()
+            if self.grades
+            and (self.grades.is_final or at == self.shown or at not in self.grades.wrong)
+        }
 
     def add(self, output: bytes) -> bytes:
         """Add an encoded output, and return its digest. The first output is shown."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client._client import Client
+from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import BatchNotFound
 from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._training.dataset import LabelledOutput
@@ -16,14 +17,22 @@ from agentraft_ray.verifier._prompt import compact
 from agentraft_ray.verifier.calibration import LabelledCase
 
 
-async def stored_outputs(client: Client, batches: Sequence[str]) -> list[LabelledOutput]:
+async def stored_outputs(
+    client: Client,
+    batches: Sequence[str],
+    load: Callable[[Client, str], Awaitable[Coordinator | None]] | None = None,
+) -> list[LabelledOutput]:
     """Return the labelled outputs of batches, or else of all finished runs.
 
     An audit's label or a known answer replaces the label that a log gives the same output.
+    `load` returns a batch's pipeline, whose key decides the labels of further outputs.
     """
     cases = [] if batches else await client.labelled_cases(trust_verifiers=True)
     for name in batches:
-        cases += await _logged_cases(client, name) + await Audit(client, name).cases()
+        coordinator = await load(client, name) if load else None
+        cases += (
+            await _logged_cases(client, name) + await Audit(coordinator or client, name).cases()
+        )
     distinct = {
         (case.request.task.id, case.request.step.name, compact(case.request.output)): case
         for case in cases

@@ -111,7 +111,7 @@ async def test_audit_rejects_missing_batch_or_sample_and_invalid_labels(
     with pytest.raises(InvalidConfig, match="must be a step"):
         await audit.draw(step="other", again=True)
     with pytest.raises(InvalidConfig, match="must be rows"):
-        await audit.add_answers({"other": 1})
+        await Audit(coordinator, "tickets").add_answers({"other": 1})
     await coordinator.batch([], name="empty", goal="Answer").aio.run()
     with pytest.raises(InvalidConfig, match="has no rows to audit"):
         await Audit(coordinator.client, "empty").draw()

@@ -299,7 +299,7 @@ async def test_training_rows_do_not_certify() -> None:
 
 async def test_training_on_selected_rows_excludes_the_whole_batch() -> None:
     async with audited(range(4), answer_column=None) as (coordinator, audit):
-        await audit.add_answers({1: 1})
+        await Audit(coordinator, "rows").add_answers({1: 1})
         cases = await audit.cases()
         assert {case.request.output: case.is_right for case in cases} == {"1": True, "2": False}
         await audit.mark_trained(cases)
