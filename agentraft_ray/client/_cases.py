@@ -10,9 +10,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterable
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import Any
 
-from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
     HUMAN,
     AttemptRejected,
@@ -32,6 +31,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Task
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import (
     LabelledCase,
@@ -39,12 +39,31 @@ from agentraft_ray.verifier.calibration._cases import (
     with_attributes,
 )
 
-__all__ = ["UNCHECKED", "cases_of_runs"]
-
-UNCHECKED = "log:unchecked"
-"""The origin of an output that shipped because a bulk decision overruled its verifier."""
+__all__ = ["cases_of_runs", "logged_request"]
 
 _ACCEPTED = ("log:approved", "log:corrected")
+_DENIED = (ErrorType.GOAL_DRIFT, "log:denied")  # A human names no type of error.
+
+
+def logged_request(
+    state: RunState,
+    step: int,
+    output: Any,
+    history: list[tuple[str, Any]],
+    attempt: int,
+    calls: tuple[TracedCall, ...],
+) -> VerifyInput:
+    """Return the request of a step's verifier, with the task and settings in its log."""
+    spec = state.plan.step(step)
+    settings = spec.goal or None, spec.criticality, spec.may_be_empty, spec.is_typed
+    return VerifyInput(
+        Task(state.task.goal, decode_output(state.task.inputs), state.run_id),
+        placeholder_step(state.plan.name(step), *settings),
+        output,
+        history,
+        attempt,
+        calls=calls,
+    )
 
 
 async def cases_of_runs(logs: RunLogs, run_ids: Iterable[str]) -> list[LabelledCase]:
@@ -69,20 +88,10 @@ async def cases_of_runs(logs: RunLogs, run_ids: Iterable[str]) -> list[LabelledC
 
 
 async def _read(logs: RunLogs, run_id: str) -> _Reader:
-    reader = _Reader(logs, run_id)
+    reader = _Reader(logs)
     async for state, record in logs.replay(run_id, reader.note_trace):
-        await reader.take(record, state.index - 1)
+        await reader.take(state, record)
     return reader
-
-
-class _Candidate(NamedTuple):
-    """An output that may become a labelled case.
-
-    `request` is its verifier input. `group` is an id shared by all outputs for the same request.
-    """
-
-    request: VerifyInput
-    group: str
 
 
 class _Reader:
@@ -93,15 +102,13 @@ class _Reader:
 
     admitted: RunAdmitted  # Every log starts with this record.
 
-    def __init__(self, logs: RunLogs, run_id: str) -> None:
+    def __init__(self, logs: RunLogs) -> None:
         self._logs = logs
-        self._run_id = run_id
         self.copied: dict[tuple[int, bytes], tuple[ErrorType, str]] = {}  # The origin's labels.
         self._outputs: dict[int, tuple[Any, bytes]] = {}
-        self._candidates: dict[tuple[int, bytes], _Candidate] = {}
+        self._candidates: dict[tuple[int, bytes], LabelledCase] = {}
         self._labels: dict[tuple[int, bytes], tuple[ErrorType, str]] = {}
         self._positions: dict[int, tuple[int, bytes]] = {}
-        self._verdicts: dict[tuple[int, bytes], Certificate] = {}
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
         self._decisions: dict[int, CommandTaken] = {}  # The latest one of each open attempt.
         self._corrected: dict[int, tuple[int, bytes]] = {}  # The output that an edit has replaced.
@@ -124,47 +131,36 @@ class _Reader:
         """Return a case's key: the step, its output, and a digest of its non-model calls."""
         return step, output + self._traces.get(step, EMPTY_TRACE).evidence
 
-    async def take(self, record: Any, position: int) -> None:
-        """Process one record."""
+    async def take(self, state: RunState, record: Record) -> None:
+        """Process one record. `state` follows the record."""
         if isinstance(record, RunAdmitted):
             self.admitted = record
-        elif self.admitted.forked_from and position == self.admitted.forked_from[1]:
+        elif self.admitted.forked_from and state.index - 1 == self.admitted.forked_from[1]:
             self.copied = dict(self._labels)
-        if isinstance(record, OutputProposed):
-            await self._keep(record.step, record.attempt, record.output)
-            if (verdict := record.certificate) is not None:
-                key = self._key(record.step, record.output.digest)
-                self._verdicts[key] = verdict
-                if verdict.kind == "reject":
+        match record:
+            case OutputProposed(certificate=verdict):
+                await self._keep(state, record.step, record.attempt, record.output)
+                if verdict is not None and verdict.kind == "reject":
+                    key = self._key(record.step, record.output.digest)
                     self._labels.setdefault(key, (ErrorType(verdict.error_type), "log:rejected"))
-        elif isinstance(record, StepCommitted):
-            await self._commit(record, position)
-        elif isinstance(record, AttemptRejected):
-            await self._reject(record.certificate)
-        elif isinstance(record, RolledBack):
-            self._roll_back(record)
-        elif isinstance(record, CommandTaken) and record.applied and record.output:
-            self._command(record)
+            case StepCommitted():
+                await self._commit(state, record)
+            case AttemptRejected():
+                await self._reject(state, record.certificate)
+            case RolledBack():
+                self._roll_back(record)
+            case CommandTaken(applied=True) if record.output:
+                self._command(record)
 
-    async def _reject(self, certificate: Certificate) -> None:
-        key = self._key(certificate.step, certificate.output)
+    async def _reject(self, state: RunState, verdict: Certificate) -> None:
+        key = self._key(verdict.step, verdict.output)
         if key not in self._candidates:
-            await self._keep(
-                certificate.step, certificate.attempt, Payload(certificate.output, 0, None)
-            )
-        if (decision := self._decisions.pop(certificate.step, None)) and decision.is_bulk:
+            await self._keep(state, verdict.step, verdict.attempt, Payload(verdict.output, 0, None))
+        if (decision := self._decisions.pop(verdict.step, None)) and decision.is_bulk:
             self._denied_in_bulk.add(key)
-            return
-        if decision is None and key in self._denied_in_bulk:  # The denial is only repeated.
-            return
-        self._verdicts[key] = certificate
-        if certificate.kind != "reject":
-            return
-        denied = self._origin(key) == "log:denied"
-        self._labels[key] = (
-            ErrorType(certificate.error_type),
-            "log:denied" if denied else "log:rejected",
-        )
+        elif verdict.kind == "reject" and (decision or key not in self._denied_in_bulk):
+            origin = "log:denied" if self._origin(key) == "log:denied" else "log:rejected"
+            self._labels[key] = (ErrorType(verdict.error_type), origin)
 
     def _command(self, record: CommandTaken) -> None:
         key = self._key(record.step, record.output)
@@ -175,116 +171,77 @@ class _Reader:
         if record.kind == "approve":
             self._labels[key] = (ErrorType.NONE, "log:approved")
         elif record.kind == "deny":
-            # A denial has no error type, so use GOAL_DRIFT as the generic one.
-            self._labels[key] = (ErrorType.GOAL_DRIFT, "log:denied")
+            self._labels[key] = _DENIED
 
-    async def _commit(self, record: StepCommitted, position: int) -> None:
+    async def _commit(self, state: RunState, record: StepCommitted) -> None:
         step = record.certificate.step
         key = self._key(step, record.output.digest)
         previous = self._outputs.get(step, (None, b""))
         self._outputs[step] = (
-            await self._keep(step, record.certificate.attempt, record.output),
+            await self._keep(state, step, record.certificate.attempt, record.output),
             record.output.digest,
         )
-        self._positions[position] = key
-        self._verdicts[key] = record.certificate
+        self._positions[state.index - 1] = key
         decision = self._decisions.pop(step, None)
         if decision and not decision.is_bulk and decision.output == record.output.digest:
             if (corrected := self._corrected.pop(step, None)) is not None:
-                found = self._verdicts[corrected]
-                error = (
-                    ErrorType(found.error_type) if found.kind == "reject" else ErrorType.GOAL_DRIFT
+                error, _ = self._labels.get(corrected, _DENIED)
+                self._labels[corrected] = (
+                    _DENIED if error is ErrorType.NONE else (error, "log:denied")
                 )
-                self._labels[corrected] = (error, "log:denied")
-            is_corrected = corrected is not None or decision.kind == "pick"
-            self._labels[key] = (
-                ErrorType.NONE,
-                "log:corrected" if is_corrected else "log:approved",
-            )
+            origin = "log:corrected" if corrected or decision.kind == "pick" else "log:approved"
         elif record.certificate.verifier.startswith(HUMAN):  # A corrected result.
-            self._labels[self._key(step, previous[1])] = (ErrorType.GOAL_DRIFT, "log:denied")
-            self._labels[key] = (ErrorType.NONE, "log:corrected")
-        elif self._origin(key) not in _ACCEPTED:
-            self._labels[key] = (
-                ErrorType.NONE,
-                "log:committed" if record.certificate.passed else UNCHECKED,
-            )
-        self._labels[key] = self._labels.pop(key)  # The committed output is its step's last case.
+            self._labels[self._key(step, previous[1])] = _DENIED
+            origin = "log:corrected"
+        elif (origin := self._origin(key)) not in _ACCEPTED:
+            origin = "log:committed" if record.certificate.passed else ""
+        self._labels.pop(key, None)  # The committed output is its step's last case.
+        if origin:  # Otherwise a bulk decision has overruled the verifier.
+            self._labels[key] = (ErrorType.NONE, origin)
 
     def _roll_back(self, record: RolledBack) -> None:
         for step, position in record.removed:
             key = self._positions.get(position)
             self._outputs.pop(step, None)
-            if key is not None and step == record.suspect:
-                self._verdicts[key] = record.certificate
-            if key is not None and self._origin(key) in _ACCEPTED:
+            if key is None or self._origin(key) in _ACCEPTED:
                 continue
-            if key is not None and step == record.suspect:
+            if step == record.suspect:
                 self._labels[key] = (ErrorType(record.certificate.error_type), "log:rolled-back")
-            elif key is not None:
-                # The output was rolled back only because its inputs were, so its quality is
-                # unknown.
+            else:  # Only its inputs were wrong, so its quality is unknown.
                 self._labels.pop(key, None)
 
     def _origin(self, key: tuple[int, bytes]) -> str:
         """Return the origin of an output's label, or "" if it has no label."""
         return self._labels[key][1] if key in self._labels else ""
 
-    async def _keep(self, step: int, attempt: int, payload: Payload) -> Any:
-        data = (
-            payload.data
-            if payload.data is not None
-            else await self._logs.blob(self._run_id, payload.digest)
-        )
-        if data is None:
+    async def _keep(self, state: RunState, step: int, attempt: int, payload: Payload) -> Any:
+        logs, plan = self._logs, state.plan
+        if (data := payload.data or await logs.blob(state.run_id, payload.digest)) is None:
             return None
         output = with_attributes(decode_output(data))
-        plan, stored = plan_of(self.admitted.plan), self.admitted.task
-        spec = plan.step(step)
-        before = [
-            (plan.name(history_step), *self._outputs[history_step])
-            for history_step in _history_steps(plan, step)
-            if history_step in self._outputs
-        ]
-        task = Task(stored.goal, decode_output(stored.inputs), self._run_id)
-        verified_step = placeholder_step(
-            plan.name(step), spec.goal or None, spec.criticality, spec.may_be_empty, spec.is_typed
-        )
-        request_only = VerifyInput(task, verified_step, output, attempt=attempt)
+        before = sorted(self._outputs.keys() & plan.ancestors(step))
+        history = [(plan.name(at), self._outputs[at][0]) for at in before]
         names = [
             plan.spec.name,
-            spec.name,
-            stored.goal,
-            stored.inputs.hex(),
-            *(digest.hex() for _, _, digest in before),
+            plan.step(step).name,
+            state.task.goal,
+            state.task.inputs.hex(),
+            *(self._outputs[at][1].hex() for at in before),
         ]
-        group = hashlib.sha256("\0".join(names).encode()).hexdigest()[:16]
-        calls = tuple(
-            await CallReader(self._logs.store, self._logs.cipher, self._run_id).trace(
-                self._traces[step].positions
-            )
+        calls = await CallReader(logs.store, logs.cipher, state.run_id).trace(
+            self._traces[step].positions
         )
-        history = [(name, earlier) for name, earlier, _ in before]
-        self._candidates[self._key(step, payload.digest)] = _Candidate(
-            replace(request_only, history=history, calls=calls), group
+        self._candidates[self._key(step, payload.digest)] = LabelledCase(
+            logged_request(state, step, output, history, attempt, tuple(calls)),
+            group=hashlib.sha256("\0".join(names).encode()).hexdigest()[:16],
+            pipeline=plan.spec.name,
         )
         return output
 
     def cases(self) -> dict[tuple[int, bytes], LabelledCase]:
         """Return the cases whose output and label are both known."""
         return {
-            key: LabelledCase(
-                candidate.request,
-                label,
-                candidate.group,
-                self.admitted.plan.name,
-                origin,
-            )
+            key: replace(self._candidates[key], expected=label, origin=origin)
             for key, (label, origin) in self._labels.items()
-            if (candidate := self._candidates.get(key)) is not None
+            if key in self._candidates
         }
-
-
-def _history_steps(plan: Plan, step: int) -> Iterable[int]:
-    """Return the steps whose outputs the verifier of `step` receives as history."""
-    return range(step) if plan.is_chain else sorted(plan.ancestors(step))

@@ -49,7 +49,7 @@ from agentraft_ray.checkpoint._run_store import (
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.client import _log_check as auditing
 from agentraft_ray.client._batch_rows import with_rows
-from agentraft_ray.client._cases import UNCHECKED, cases_of_runs
+from agentraft_ray.client._cases import cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed
 from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision, send_held
 from agentraft_ray.client._erasure.eraser import erase
@@ -420,11 +420,7 @@ class Client(DecisionVerbs):
                 labels repeat that verifier's errors.
         """
         run_ids = await self.store.finished_runs() if run_ids is None else run_ids
-        cases = [
-            case
-            for case in await cases_of_runs(self.logs, map(check_run_id, run_ids))
-            if case.origin != UNCHECKED
-        ]
+        cases = await cases_of_runs(self.logs, map(check_run_id, run_ids))
         return [case for case in cases if trust_verifiers or case.is_reviewed]
 
     async def events(self, run_id: str, after: str | None = None) -> AsyncIterator[Event]:

@@ -130,10 +130,7 @@ class VoteRecorder:
         def parents(position: int) -> list[str]:
             return [pipeline.step_name(parent) for parent in pipeline.parents(position)]
 
-        ancestors, pending = set[int](), [self.position]
-        while pending:
-            pending += (new := {*pipeline.parents(pending.pop())} - ancestors)
-            ancestors |= new
+        ancestors = {*compiled.plan.ancestors(position)}
         self.earlier = [
             Step(step.name, step.fn, after=parents(position), vote=_single(step.vote))
             for position, step in enumerate(pipeline.block)

@@ -21,14 +21,13 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.trace import Trace, reused_entries, select
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.traces import CallReader
+from agentraft_ray.client._cases import logged_request
 from agentraft_ray.client._client import Client
-from agentraft_ray.pipeline import Task
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
-from agentraft_ray.verifier.calibration._cases import placeholder_step, with_attributes
+from agentraft_ray.verifier.calibration._cases import with_attributes
 
 __all__ = ["StepLog", "StoredReply", "read_step"]
 
@@ -85,17 +84,15 @@ class StepLog:
     def request(self, data: bytes) -> VerifyInput:
         """Return the request of the step's verifier for an output. Instances are plain data."""
         assert self.index is not None
-        plan, task = self.state.plan, task_copy(self.state.task)
         reply = next((reply for reply in self.replies if reply.data == data), None)
-        spec, earlier = plan.step(self.index), self.earlier or {}
-        settings = spec.goal or None, spec.criticality, spec.may_be_empty, spec.is_typed
-        return VerifyInput(
-            Task(task.goal, task.inputs, self.state.run_id),
-            placeholder_step(plan.name(self.index), *settings),
+        earlier = self.earlier or {}
+        return logged_request(
+            self.state,
+            self.index,
             with_attributes(decode_output(data)),
             [(name, with_attributes(decode_output(output))) for name, output in earlier.items()],
             reply.attempt if reply else 0,
-            calls=reply.calls if reply else (),
+            reply.calls if reply else (),
         )
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-import pkgutil
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
+from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
@@ -74,10 +74,7 @@ def verifier_at(path: str) -> Verifier:
     Raises:
         InvalidConfig: The path cannot be imported, or does not yield a `Verifier`.
     """
-    try:
-        found = pkgutil.resolve_name(path)
-    except (ValueError, ImportError, AttributeError) as problem:
-        raise InvalidConfig(f"The verifier {path}: {problem}") from problem
+    found = import_object(path)
     if not isinstance(found, Verifier) and callable(found):
         found = found()
     if not isinstance(found, Verifier):
