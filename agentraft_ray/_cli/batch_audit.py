@@ -13,7 +13,7 @@ from agentraft_ray._cli.output import OK, Printer, only_results_on_stdout
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.checkpoint._batches.table import BatchTable
-from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
@@ -128,7 +128,7 @@ async def importable_coordinator(client: Client, name: str) -> Coordinator | Non
     """Load the batch's pipeline, or return None if it is unavailable or in a script."""
     add_project_to_path()
     if (last := await last_definition(client, name)) and not last.is_script:
-        with suppress(InvalidConfig, VerifierUnavailable):
+        with suppress(AgentRaftError):
             return await _coordinator(client, name)
     return None
 
