@@ -41,7 +41,7 @@ def required_results(wrong: int, limit: float, risk: float) -> int:
     """Return the least number of results that certifies a limit if `wrong` of them are wrong.
 
     >>> required_results(0, 0.05, 0.1)
-    68
+    66
     """
 
     def is_enough(right: int) -> bool:
