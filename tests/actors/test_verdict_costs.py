@@ -19,7 +19,7 @@ from agentraft_ray.verifier import (
 )
 from tests.actors import hosted
 from tests.actors.local_cluster import WAIT_S, LocalCluster, until
-from tests.evaluation.audit.test_error_bound import bound_for, under
+from tests.evaluation.audit.test_error_bound import bound_for
 from tests.verifier.scripted_models import Model, judge, verdict_json
 
 server = pytest.mark.server
@@ -123,7 +123,8 @@ async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) 
     client = await cluster.client()
     verifier = judge(Model(verdict_json(confidence=0.8), verdict_json(confidence=0.95)))
     plain = replace(step("a"), version="1")
-    hosted = client.host([under(plain, bound_for(plain, (), 0.1, verifier=verifier))], verifier)
+    bound = bound_for(plain, (), 0.1, verifier=verifier)
+    hosted = client.host([replace(plain, calibration=bound)], verifier)
     await client.submit(hosted, "doubted")
     async with asyncio.timeout(WAIT_S):
         while not (waits := (await cluster.state("doubted")).parked):
