@@ -17,7 +17,7 @@ from tests.docs.pages import DOCS, ENVIRONMENT, ROOT, Block, blocks_of, follow_t
 BLOCKS = blocks_of(DOCS / "tutorials" / "documents.md")
 
 
-@pytest.mark.parametrize("name", ["make_receipts.py", "read_receipts.py"])
+@pytest.mark.parametrize("name", ["make_receipts.py", "receipt_step.py", "read_receipts.py"])
 def test_tutorial_shows_the_example(name: str) -> None:
     (block,) = (block for block in BLOCKS if block.file_name == name)
     assert block.code == f"# {name}\n" + (ROOT / "examples" / "receipts" / name).read_text()
@@ -45,7 +45,7 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         return list(csv.DictReader((tmp_path / name).read_text().splitlines()))
 
     follow_tutorial(BLOCKS, tmp_path)
-    read, answer, command = (block for block in BLOCKS if block.skip_reason == "calls models")
+    _, read, export, command = (block for block in BLOCKS if block.skip_reason)
     async with ModelServer(reply) as server:
         environment = dict(ENVIRONMENT)
         for provider in ("openai", "anthropic"):
@@ -58,7 +58,7 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         assert "1 disputed field: total" in waiting["reason"]
 
         decide = "agentraft review $(agentraft review | cut -d' ' -f1) accept --field total=90.95\n"
-        rows = await table_after(answer, "receipts.csv", decide)
+        rows = await table_after(export, "receipts.csv", decide)
         assert [row["total"] for row in rows] == ["60.5"] * 2 + ["90.95"] + ["60.5"] * 9
         assert len(server.requests) == 24
 

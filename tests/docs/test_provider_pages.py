@@ -91,7 +91,7 @@ def test_overview_lists_faults_and_limits() -> None:
 
 def test_model_names_appear_only_in_model_table() -> None:
     table = ROOT / "agentraft_ray" / "_providers" / "models.py"
-    example = ROOT / "examples" / "receipts" / "read_receipts.py"  # A tutorial has the same text.
+    example = ROOT / "examples" / "receipts" / "receipt_step.py"  # A tutorial has the same text.
     peer = ROOT / "benchmarks" / "performance" / "rows" / "peers.py"  # Its release is pinned.
     code = [
         file
