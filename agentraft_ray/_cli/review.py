@@ -6,6 +6,7 @@ import asyncio
 from dataclasses import replace
 from pathlib import Path
 from typing import cast, get_args
+from urllib.parse import urlencode
 
 import click
 
@@ -36,10 +37,9 @@ from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import add_project_to_path
-from agentraft_ray._values.codec import decode_output
-from agentraft_ray._values.disputes import Draft
 from agentraft_ray.batch import AsyncBatch, RowFilter
-from agentraft_ray.batch._outcomes import decided_rows, shipped_output
+from agentraft_ray.batch._corrected_rows import shipped_output
+from agentraft_ray.batch._outcomes import decided_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
 from agentraft_ray.client._decisions import RunDecisions, send_held
@@ -131,7 +131,9 @@ def review(
     _check_usage(**click.get_current_context().params)
     add_project_to_path()
     if web:
-        run_monitor(printer, deployment, port or 0, opens=not no_open)
+        query = urlencode({"batch": batch or (), "cause": cause, "pipeline": pipeline}, doseq=True)
+        route = query and f"#/review?{query}"
+        run_monitor(printer, deployment, port or 0, route, opens=not no_open)
         return
     wanted = ReviewFilter(cast("tuple[WaitCause, ...]", cause), batch, pipeline)
 
@@ -203,8 +205,8 @@ async def _correct(
 ) -> None:
     from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415 - slow import
 
-    old = decode_output(await shipped_output(client, run_id))
-    new = Draft(old, ()).answered(_answers(fields)) if text is None else value_of(text, old)
+    old, _ = await shipped_output(client, run_id)
+    new = old.answered(_answers(fields)) if text is None else value_of(text, old.record)
     with only_results_on_stdout():
         await DecidedRuns(client).correct(run_id, new, by=by, note=note)
 
@@ -236,8 +238,12 @@ def _check_usage(
             "Pass only one of ITEM, --all, --web, --export and --import.",
         ),
         (
-            (item or source or web) and (cause or batch or pipeline),
-            "Filters do not apply to ITEM, --web or --import.",
+            (item or source) and (cause or batch or pipeline),
+            "Filters do not apply to ITEM or --import.",
+        ),
+        (
+            web and (cause[1:] or pipeline[1:]),
+            "--web takes at most one --cause and one --pipeline.",
         ),
         (choice == "answer" and not value, "answer requires a VALUE."),
         (fields and choice not in ("accept", "correct"), "--field requires accept or correct."),

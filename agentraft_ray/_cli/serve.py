@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import webbrowser
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
@@ -146,7 +147,9 @@ def serve(
     run(settings, opening, lambda address: _print_address(printer, address))
 
 
-def run_monitor(printer: Printer, deployment: ClusterSettings, port: int, *, opens: bool) -> None:
+def run_monitor(
+    printer: Printer, deployment: ClusterSettings, port: int, route: str, *, opens: bool
+) -> None:
     """Serve the monitor on loopback until Ctrl-C, and continue the runs that it decides."""
     require_extra("The monitor", "serve")
     from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415
@@ -170,6 +173,7 @@ def run_monitor(printer: Printer, deployment: ClusterSettings, port: int, *, ope
     with TemporaryDirectory(prefix="agentraft-") as private:
 
         def ready(address: ListenAddress) -> None:
+            address = replace(address, route=route)
             _print_address(printer, address)
             if opens:
                 webbrowser.open(_write_redirect_page(address, Path(private)))

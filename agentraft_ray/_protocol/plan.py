@@ -75,6 +75,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         voters: The voters of each stage. `max_retries` is then the number of further stages.
         output_keys: A digest of the keys of the output's TypedDicts, because a stored dict does not
             show that a key was renamed. The fingerprint omits it.
+        shape: The encoded `Shape` of the output, for reviewers. The fingerprint omits it.
         is_typed: See `Step.is_typed`. The fingerprint omits it.
     """
 
@@ -95,6 +96,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     voters: tuple[tuple[str, ...], ...] = ()
     output_keys: str = ""
     is_typed: bool = False
+    shape: bytes = b""
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -350,6 +352,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "may_be_empty": False,
         "output_keys": "",
         "is_typed": False,
+        "shape": b"",
     }
     policies = Policies(
         verifier=spec.policies.verifier,

@@ -2,45 +2,17 @@
 
 from __future__ import annotations
 
-import datetime as dt
-import math
-from collections.abc import Iterable, Mapping, Sequence, Set
-from contextlib import suppress
+from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
-from decimal import Decimal
-from typing import Any, Literal, NamedTuple
-
-import msgspec
+from typing import Any, NamedTuple
 
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.comparison import equality_digest
-from agentraft_ray._values.file import FILE_TYPES
+from agentraft_ray._values.shapes import UNKNOWN, Shape, kind_of
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = [
-    "Choice",
-    "Dispute",
-    "Draft",
-    "FieldKind",
-    "blank",
-    "column",
-    "items_of",
-    "kind_of",
-    "path_text",
-    "typical",
-]
+__all__ = ["Choice", "Dispute", "Draft", "items_of", "path_text"]
 
-FieldKind = Literal["text", "number", "boolean", "date", "record", "list", "fixed"]
-
-_KINDS: dict[type, FieldKind] = {
-    bool: "boolean",
-    dt.date: "date",
-    dict: "record",
-    **dict.fromkeys((int, float, Decimal), "number"),
-    **dict.fromkeys((list, tuple, set, frozenset), "list"),
-    **dict.fromkeys(FILE_TYPES, "fixed"),
-}
-_EXAMPLES = {"number": "1234.50", "boolean": "true", "date": "2026-01-31"}
 _REMOVED = object()
 
 
@@ -87,13 +59,17 @@ class Choice:
 
 
 class Draft(NamedTuple):
-    """A merged record as plain data, in which each dispute has one voter's value."""
+    """A merged record as plain data, in which each dispute has one voter's value.
+
+    `shape` has the declared types. It is not encoded, because the run's plan holds it.
+    """
 
     record: Any
     disputes: tuple[Dispute, ...]
+    shape: Shape = UNKNOWN
 
     def encode(self) -> bytes:
-        return encode_output(tuple(self))
+        return encode_output((self.record, self.disputes))
 
     @classmethod
     def decode(cls, data: bytes) -> Draft:
@@ -116,39 +92,10 @@ class Draft(NamedTuple):
         ]:
             raise InvalidConfig(f"Every disputed field needs a value. Missing: {missing!r:.300}.")
         unused = dict(answers)
-        record = _Answers(unused, disputes).applied(self.record, (), None)
+        record = _Answers(unused, disputes).applied(self.record, (), self.shape)
         if unused:
             raise InvalidConfig(f"The output has no fields named {list(unused)!r:.300}.")
         return record
-
-
-def kind_of(value: Any) -> FieldKind:
-    """Return the kind of input for plain data."""
-    return _KINDS.get(type(value), "text")
-
-
-def typical(values: Iterable[Any]) -> Any:
-    """Return an example of the type of some values, with as few null fields as possible."""
-    known = [value for value in values if value is not None]
-    if not known or not all(isinstance(value, dict) for value in known):
-        return next((value for value in known if value != []), known[0] if known else None)
-    columns: dict[Any, list[Any]] = {}
-    for record in known:
-        for name, value in record.items():
-            columns.setdefault(name, []).append(value)
-    return {name: typical(cells) for name, cells in columns.items()}
-
-
-def blank(example: Any) -> Any:
-    """Return an empty value with the fields of an example."""
-    if isinstance(example, dict):
-        return {name: blank(value) for name, value in example.items()}
-    return [] if isinstance(example, list) else "" if isinstance(example, str) else None
-
-
-def column(example: Any, name: Any) -> Any:
-    """Return the example of a field, given the example of its record."""
-    return example.get(name) if isinstance(example, dict) else None
 
 
 def items_of(value: Any) -> list[Any]:
@@ -164,64 +111,57 @@ class _Answers:
     disputes: Mapping[str, Dispute]
 
     def applied(
-        self, value: Any, path: tuple[Any, ...], example: Any, is_item: bool = False
+        self, value: Any, path: tuple[Any, ...], shape: Shape, is_item: bool = False
     ) -> Any:
-        """Return a part of the record with its answers. `example` gives the type of a null."""
+        """Return a part of the record with its answers."""
         if (name := path_text(path)) in self.unused:
-            dispute = self.disputes.get(name)
+            dispute, answer = self.disputes.get(name), self.unused.pop(name)
             offered = dispute.values if dispute else (value,)
-            example = typical([*offered, example])
-            value = _chosen(name, self.unused.pop(name), offered, example)
-            if value is None and (is_item or (dispute and dispute.is_optional)):
+            shape = shape.of_all(offered)
+            value = _chosen(name, answer, offered, shape)
+            is_cleared = shape.empty == "omitted" and not isinstance(answer, Choice)
+            if value is None and (is_item or is_cleared or (dispute and dispute.is_optional)):
                 return _REMOVED
-        if self.unused and isinstance(value, dict):
-            return self._record(value, path, example)
-        if self.unused and kind_of(value) == "list":
-            return type(value)(self._items(items_of(value), path, example))
-        return value
+        shape, count = shape.of(value), len(self.unused)
+        if not count or shape.kind not in ("record", "list"):
+            return value
+        filled = self._record if shape.kind == "record" else self._items
+        new = filled(shape.blank() if value is None else value, path, shape)
+        if len(self.unused) == count:
+            return value
+        if shape.empty and shape.kind == "record" and new == shape.blank():
+            return None if shape.empty == "null" else _REMOVED
+        return new
 
-    def _record(self, record: dict[Any, Any], path: tuple[Any, ...], example: Any) -> Any:
+    def _record(self, record: dict[Any, Any], path: tuple[Any, ...], shape: Shape) -> Any:
         fields = {
-            name: self.applied(value, (*path, name), column(example, name))
-            for name, value in record.items()
+            name: self.applied(value, (*path, name), shape.part(name))
+            for name, value in (record | shape.omitted(record)).items()
         }
-        return {name: value for name, value in fields.items() if value is not _REMOVED}
+        return {
+            name: value
+            for name, value in fields.items()
+            if value is not _REMOVED and (name in record or value is not None)
+        }
 
-    def _items(self, items: list[Any], path: tuple[Any, ...], example: Any) -> list[Any]:
-        example = typical(items or items_of(example))
-        while path_text((*path, len(items))) in self.unused:
-            items.append(blank(example))
-        items = [self.applied(item, (*path, at), example, True) for at, item in enumerate(items)]
-        return [item for item in items if item is not _REMOVED]
+    def _items(self, value: Any, path: tuple[Any, ...], shape: Shape) -> Any:
+        items = items_of(value)
+        shape = shape.part().of_all(items)
+        while any(name.startswith(path_text((*path, len(items)))) for name in self.unused):
+            items.append(shape.blank())
+        items = [self.applied(item, (*path, at), shape, True) for at, item in enumerate(items)]
+        return type(value)(item for item in items if item is not _REMOVED)
 
 
-def _chosen(name: str, answer: Any, offered: Sequence[Any], example: Any) -> Any:
+def _chosen(name: str, answer: Any, offered: Sequence[Any], shape: Shape) -> Any:
     if isinstance(answer, Choice):
         if answer.index not in range(len(offered)):
             raise InvalidConfig(f"{name} has {len(offered)} choices, got index {answer.index}.")
         return offered[answer.index]
     answer = decode_output(encode_output(answer))
-    if isinstance(answer, str) and not any(isinstance(value, str) for value in offered):
-        answer = _parsed(name, answer, example)
+    if isinstance(answer, str) and answer not in offered:
+        text = next((value for value in offered if isinstance(value, str)), None)
+        answer = shape.of(text).parse(name, answer)
     # Prefer the offered form of the value, such as a Decimal for a float.
     key = equality_digest(answer)
     return next((value for value in offered if equality_digest(value) == key), answer)
-
-
-def _parsed(name: str, text: str, example: Any) -> Any:
-    """Read a text in the type of an example. A blank text is null."""
-    kind, word = kind_of(example), text.strip().lower()
-    if not word or kind not in _EXAMPLES:
-        return text if word else None
-    with suppress(msgspec.DecodeError, ValueError, ArithmeticError):
-        if kind == "date":
-            return dt.date.fromisoformat(word)
-        if kind == "boolean":
-            return msgspec.json.decode(word, type=bool)
-        if math.isfinite(number := Decimal(word)):
-            if isinstance(example, Decimal) or type(example)(number) == number:
-                return type(example)(number)
-            return float(number)
-    raise InvalidConfig(
-        f"{name or 'the value'} must be a {kind} such as {_EXAMPLES[kind]}, got {text!r:.100}."
-    )

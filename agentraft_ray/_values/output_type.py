@@ -42,6 +42,7 @@ from agentraft_ray._values.instances import (
     stored_type_of,
 )
 from agentraft_ray._values.quoting import escaped, evidence_line, quoted_leaves
+from agentraft_ray._values.shapes import Shape, shape_of_type
 from agentraft_ray._values.validation import TypeValidator
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 
@@ -150,6 +151,12 @@ class OutputType:
     def schema(self) -> str:
         """The type's name in a plan's fingerprint, or "" if it contains no data class."""
         return _fingerprint_text(self.annotation)
+
+    @property
+    def shape(self) -> Shape:
+        """The types of the output's fields, from its JSON Schema or else its annotation."""
+        declared: Shape | None = getattr(self._fn, "schema_shape", None)
+        return declared or shape_of_type(self.annotation, self._types)
 
     @property
     def choices(self) -> set[str]:

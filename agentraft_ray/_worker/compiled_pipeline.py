@@ -378,6 +378,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 stages,
                 output.keys_digest,
                 is_typed=step.is_typed,
+                shape=output.shape.encode(),
             )
         )
     own = tuple(map(_own_identity, pipeline.block))

@@ -283,7 +283,7 @@ class AsyncBatch:
 
         async def run(table: BatchTable) -> None:
             version = self._checked_version(await table.head(), frozenset())
-            await send_held(self._client.logs, f"{self.name}.", waits=False)
+            await send_held(self._client.logs, self.name, waits=False)
             await self._refresh(table, ["failed"])  # A decision reopens a failed run.
             async with self._driving(table, runner, version, frozenset(), lambda _: None) as head:
                 rows = await decided_rows(self._client, table)
@@ -425,7 +425,7 @@ class AsyncBatch:
             if progress is not None:
                 progress(_status_of(self.name, head, is_driven=True))
 
-        await send_held(self._client.logs, f"{self.name}.")
+        await send_held(self._client.logs, self.name)
         async with self._planner(table, command, version, may_stream=True) as (planner, reader):
             self._announce(await planner.plan(), on_plan)
             adds = reader is not None and command.filters is None

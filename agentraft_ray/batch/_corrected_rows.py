@@ -1,4 +1,4 @@
-"""The update of a batch row whose result a human corrects."""
+"""The result that a human corrects, and the update of its batch row."""
 
 from __future__ import annotations
 
@@ -6,12 +6,24 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from agentraft_ray._util.identity import is_batch_run
-from agentraft_ray.batch._outcomes import refresh
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.disputes import Draft
+from agentraft_ray._values.shapes import Shape
+from agentraft_ray.batch._outcomes import read_output, refresh
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["updating_row"]
+__all__ = ["shipped_output", "updating_row"]
+
+
+async def shipped_output(client: Client, run_id: str) -> tuple[Draft, bytes]:
+    """Return a run's result and its encoded form, or raise AgentRaftError if it has none."""
+    state = await client.logs.fold(run_id)
+    if state.finished is None or state.finished.outcome != "succeeded":
+        raise AgentRaftError(f"run {run_id} has no result. Review or retry it.", run_id=run_id)
+    data = await read_output(client, state)
+    return Draft(decode_output(data), (), Shape.decode(state.plan.step(-1).shape)), data
 
 
 @contextlib.asynccontextmanager

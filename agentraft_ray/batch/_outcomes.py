@@ -43,7 +43,6 @@ __all__ = [
     "read_outcome",
     "read_output",
     "refresh",
-    "shipped_output",
     "wait_text",
 ]
 
@@ -91,14 +90,6 @@ async def read_output(client: Client, state: RunState) -> bytes:
     """Return the encoded output of a run that has succeeded."""
     last = state.plan.size - 1
     return (await client.outputs_of(state, None).fetch((last,)))[last]
-
-
-async def shipped_output(client: Client, run_id: str) -> bytes:
-    """Return the encoded output of a run, or raise AgentRaftError if it has not succeeded."""
-    state = await client.logs.fold(run_id)
-    if state.finished is None or state.finished.outcome != "succeeded":
-        raise AgentRaftError(f"run {run_id} has no result. Review or retry it.", run_id=run_id)
-    return await read_output(client, state)
 
 
 def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:

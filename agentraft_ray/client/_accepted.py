@@ -17,6 +17,7 @@ from agentraft_ray._values.codec import Kept, decode_output, decode_raw, encode_
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.shapes import Shape
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig
@@ -33,6 +34,7 @@ class Offer:
         output: The waiting output. In a disagreement, it is one of the candidates.
         candidates: The distinct answers of a vote, by id.
         merged: The `Draft` of a disagreement about fields, or b"".
+        shape: The declared types of the output.
         decided: The values of the earlier decisions, by id.
     """
 
@@ -40,6 +42,7 @@ class Offer:
     candidates: dict[str, bytes]
     merged: bytes
     is_disagreement: bool
+    shape: Shape
     decided: dict[str, bytes] = field(default_factory=dict)
 
     @classmethod
@@ -60,13 +63,15 @@ class Offer:
             {one.id: await data(one.output) for one in candidates},
             await data(count.output if count else None),
             is_disagreement,
+            Shape.decode(state.plan.step(wait.step).shape),
             {output.id: await data(output) for output in decided if output.size},
         )
 
     @property
     def draft(self) -> Draft:
         """The merged record with its disputes, or else the waiting output."""
-        return Draft.decode(self.merged) if self.merged else Draft(decode_output(self.output), ())
+        draft = Draft.decode(self.merged) if self.merged else Draft(decode_output(self.output), ())
+        return draft._replace(shape=self.shape)
 
     def narrowed(self, candidate: str) -> Offer:
         """Return the offer of one candidate or decided value, or raise InvalidConfig."""
@@ -76,12 +81,14 @@ class Offer:
                     "The earlier value has another class. Edit or reject the output."
                 )
             draft = Draft(decode_output(earlier), ()).encode()
-            return Offer(self.output, self.candidates, draft, self.is_disagreement)
+            return Offer(self.output, self.candidates, draft, self.is_disagreement, self.shape)
         if (data := self.candidates.get(candidate)) is None:
             raise InvalidConfig(
                 f"the candidate must be one of {list(self.candidates)}, got {candidate!r:.100}."
             )
-        return Offer(data, {candidate: data}, b"", self.is_disagreement or data != self.output)
+        return Offer(
+            data, {candidate: data}, b"", self.is_disagreement or data != self.output, self.shape
+        )
 
     def accepting(self, value: Any, command: CommandReceived) -> CommandReceived:
         """Return an approval if `value` is the waiting output, and otherwise a pick or an edit."""

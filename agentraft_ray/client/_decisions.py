@@ -240,15 +240,16 @@ async def send_decision(
     return 0
 
 
-async def send_held(logs: RunLogs, prefix: str = "", *, waits: bool = True) -> list[str]:
-    """Send the held decisions of the runs whose ids start with `prefix`, and return these ids.
+async def send_held(logs: RunLogs, within: str = "", *, waits: bool = True) -> list[str]:
+    """Send the held decisions of a run with its children, of a batch, or of the whole store.
 
     With `waits`, this sleeps until each undo period ends. Otherwise such decisions stay held.
+    Returns the ids of the decided runs.
     """
     store, sent = HeldDecisions(logs), list[str]()
     for held in (await store.read()).values():
         left_s = held.due_at - time.time()
-        if held.run_id.startswith(prefix) and (waits or left_s <= 0):
+        if (not within or f"{held.run_id}.".startswith(f"{within}.")) and (waits or left_s <= 0):
             await asyncio.sleep(left_s)
             if final := await store.finalize(held):
                 await _send_final(logs, final)

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 from fastapi import APIRouter, Path
 
 from agentraft_ray._values.disputes import Draft
+from agentraft_ray._values.shapes import Shape
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, AuditEstimate, AuditItem
@@ -107,7 +108,7 @@ async def _view(audit: Audit, services: Serving) -> AuditView:
 
 
 async def _item_view(item: AuditItem, services: Serving) -> AuditItemView:
-    draft = Draft(item.output, ())
+    draft = Draft(item.output, (), Shape.decode(item.shape))
     try:
         form = await form_of(services.client.logs, item.run_id, draft, item.encoded)
     except (RunExpired, RunNotFound):

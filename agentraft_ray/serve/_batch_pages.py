@@ -20,7 +20,8 @@ from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.content import fields_of
-from agentraft_ray._values.disputes import items_of, kind_of
+from agentraft_ray._values.disputes import items_of
+from agentraft_ray._values.shapes import kind_of
 from agentraft_ray.batch import ROW_STATUSES, AsyncBatch, RowFilter, RowOutcome, RowStatus
 from agentraft_ray.batch._bulk import bulk_waits
 from agentraft_ray.batch._outcomes import refresh
@@ -276,7 +277,7 @@ class BatchPages(AsyncBatch):
 
 
 def _add_offer(row: RowView, offer: Offer) -> None:
-    record, disputes = offer.draft
+    record, disputes, _ = offer.draft
     row.output = _preview(record)
     names = {str(name) for dispute in disputes for name in dispute.path[:1]}
     if offer.is_disagreement:

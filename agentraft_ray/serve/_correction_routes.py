@@ -9,9 +9,7 @@ from fastapi import APIRouter
 from pydantic import Field
 
 from agentraft_ray._util.identity import digest
-from agentraft_ray._values.codec import decode_output
-from agentraft_ray._values.disputes import Draft
-from agentraft_ray.batch._outcomes import shipped_output
+from agentraft_ray.batch._corrected_rows import shipped_output
 from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.serve._auth import check_pipeline_access, check_scope
 from agentraft_ray.serve._form import Form, form_of
@@ -51,8 +49,8 @@ async def get_result_form(
     """Return the result of a run as a form."""
     client = services.client
     check_pipeline_access(principal, (await client.logs.admitted_plan(run_id)).spec.name)
-    data = await shipped_output(client, run_id)
-    form = await form_of(client.logs, run_id, Draft(decode_output(data), ()), data)
+    draft, data = await shipped_output(client, run_id)
+    form = await form_of(client.logs, run_id, draft, data)
     obstacle = "" if await services.pipeline_of(run_id) else _NO_PIPELINE
     return ResultForm(form, digest(data).hex(), obstacle)
 
@@ -70,10 +68,9 @@ async def correct_result(
     if (compiled := await services.pipeline_of(run_id)) is None:
         raise Refusal(409, "conflict", _NO_PIPELINE)
     client = services.client
-    data = await shipped_output(client, run_id)
+    draft, data = await shipped_output(client, run_id)
     if posted.digest not in ("", digest(data).hex()):
         raise Refusal(409, "conflict", "The result has changed. Open it again.")
-    draft = Draft(decode_output(data), ())
     value = draft.answered(posted.answers) if posted.answers else posted.value
     async with coordinator_of(compiled, client.store, client.logs.cipher) as coordinator:
         await coordinator.correct(run_id, value, by=principal.name, note=posted.note)

@@ -2,30 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.codec import Kept, decode_raw
-from agentraft_ray._values.disputes import (
-    Dispute,
-    Draft,
-    FieldKind,
-    blank,
-    column,
-    items_of,
-    kind_of,
-    path_text,
-    typical,
-)
+from agentraft_ray._values.disputes import Dispute, Draft, items_of, path_text
 from agentraft_ray._values.file import as_file
 from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.shapes import FieldKind, Shape, kind_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.serve._documents import FormDocument, FormSources, name_of
-
-_ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +36,7 @@ class FormField:
         blank: The template for a new item of a list.
         choices: The values of the voters.
         is_disputed: Whether the field needs an answer.
+        options: The only valid texts, if the type lists them.
     """
 
     name: str
@@ -58,6 +47,7 @@ class FormField:
     blank: FormField | None = None
     choices: tuple[FormChoice, ...] = ()
     is_disputed: bool = False
+    options: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,48 +82,47 @@ async def form_of(logs: RunLogs, run_id: str, draft: Draft | None, stored: bytes
 def field_of(draft: Draft, stored: bytes = b"") -> FormField:
     """Return a value as a tree of fields."""
     fields = _Fields({dispute.field: dispute for dispute in draft.disputes})
-    return fields.of(draft.record, (), None, decode_raw(stored) if stored else None)
+    return fields.of(draft.record, (), draft.shape, decode_raw(stored) if stored else None)
 
 
 @dataclass(frozen=True, slots=True)
 class _Fields:
     disputes: Mapping[str, Dispute]
 
-    def of(self, value: Any, path: tuple[Any, ...], example: Any, raw: Any = None) -> FormField:
+    def of(self, value: Any, path: tuple[Any, ...], shape: Shape, raw: Any = None) -> FormField:
         if (dispute := self.disputes.get(path_text(path))) is None:
-            return self._agreed(value, path, example, raw)
-        example = typical([*dispute.values, example])
+            # A null record or list has empty inputs, so that it can be filled.
+            is_fillable = value is None and shape.parts
+            return self._agreed(shape.blank() if is_fillable else value, path, shape, raw)
+        shape = shape.of_all(dispute.values)
         choices = tuple(
-            FormChoice(voters, self._agreed(one, path, example, None))
+            FormChoice(voters, self._agreed(one, path, shape, None))
             for one, voters in zip(dispute.values, dispute.voters, strict=True)
         )
-        return replace(self._agreed(value, path, example, None), choices=choices, is_disputed=True)
+        return replace(self._agreed(value, path, shape, None), choices=choices, is_disputed=True)
 
-    def _agreed(self, value: Any, path: tuple[Any, ...], example: Any, raw: Any) -> FormField:
+    def _agreed(self, value: Any, path: tuple[Any, ...], shape: Shape, raw: Any) -> FormField:
         name, label = path_text(path), _printable(path[-1]) if path else ""
         if isinstance(value, dict):
             is_instance = isinstance(raw, Kept) and raw.kind == "instance"
             title, raw = raw.content[:2] if is_instance else ("", raw)
+            raws = raw if isinstance(raw, dict) else {}
             parts = tuple(
-                self.of(item, (*path, key), column(example, key), column(raw, key))
-                for key, item in value.items()
+                self.of(item, (*path, key), shape.part(key), raws.get(key))
+                for key, item in (value | shape.omitted(value)).items()
             )
             return FormField(name, label, "record", title, parts)
         if kind_of(value) == "list":
             items, raws = items_of(value), dict(enumerate(items_of(raw)))
-            example = typical(items or items_of(example))
+            shape = shape.part().of_all(items)
             parts = tuple(
-                self.of(item, (*path, at), example, raws.get(at)) for at, item in enumerate(items)
+                self.of(item, (*path, at), shape, raws.get(at)) for at, item in enumerate(items)
             )
-            new = self._agreed(blank(example), (*path, len(items)), example, None)
+            new = self._agreed(shape.blank(), (*path, len(items)), shape, None)
             return FormField(name, label, "list", "", parts, new)
-        return FormField(name, label, _input_for(typical([value, example])), text_of(value))
-
-
-def _input_for(example: Any) -> FieldKind:
-    if isinstance(example, str) and _ISO_DATE.fullmatch(example):
-        return "date"
-    return "fixed" if (kind := kind_of(example)) in ("record", "list") else kind
+        if (kind := shape.of(value).kind) in ("record", "list"):
+            kind = "fixed"
+        return FormField(name, label, kind, text_of(value), options=tuple(map(str, shape.options)))
 
 
 def text_of(value: Any) -> str:

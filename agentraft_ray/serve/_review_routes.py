@@ -200,21 +200,23 @@ async def undo_decision(
 
 
 async def _with_form(logs: RunLogs, item: ReviewItem) -> FormItem:
+    decided = tuple(field_of(Draft(one.value, ())) for one in item.decided)
+    return FormItem(**vars(_as_json(item)), form=await _form(logs, item), decided_fields=decided)
+
+
+async def _form(logs: RunLogs, item: ReviewItem) -> Form:
     run_id = item.wait.run_id
     if item.wait.about != "output":
-        form = await form_of(logs, run_id, None)
+        return await form_of(logs, run_id, None)
+    run = await RunDecisions.read(logs, run_id)
+    offer = await Offer.read(logs, run.state, run.wait(item.wait.id))
     # Values that differ only in their class can be told apart only as whole candidates.
-    elif item.disputes and all(
+    if item.disputes and all(
         len({*map(equality_digest, one.values)}) == len(one.values) for one in item.disputes
     ):
-        form = await form_of(logs, run_id, Draft(item.merged, item.disputes))
-    else:
-        run = await RunDecisions.read(logs, run_id)
-        offer = await Offer.read(logs, run.state, run.wait(item.wait.id))
-        form = await form_of(logs, run_id, Draft(item.merged, ()), offer.output)
-        form = await runtime_threads.run(_with_candidates, form, item, offer)
-    decided = tuple(field_of(Draft(one.value, ())) for one in item.decided)
-    return FormItem(**vars(_as_json(item)), form=form, decided_fields=decided)
+        return await form_of(logs, run_id, Draft(item.merged, item.disputes, offer.shape))
+    form = await form_of(logs, run_id, Draft(item.merged, (), offer.shape), offer.output)
+    return await runtime_threads.run(_with_candidates, form, item, offer)
 
 
 def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
@@ -222,7 +224,11 @@ def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
     if not offer.is_disagreement and (item.original or len(item.candidates) < 2):
         return form
     choices = tuple(
-        FormChoice(one.voters, field_of(Draft(one.output, ()), offer.candidates[one.id]), one.id)
+        FormChoice(
+            one.voters,
+            field_of(Draft(one.output, (), offer.shape), offer.candidates[one.id]),
+            one.id,
+        )
         for one in item.candidates
     )
     value = replace(form.value, choices=choices, is_disputed=offer.is_disagreement)

@@ -103,15 +103,17 @@ class ListenAddress:
     """The URL of a running server.
 
     `token` is the token that was generated at startup, or "" if tokens are configured.
+    `route` is the fragment of the monitor's first page.
     """
 
     url: str
     token: str = ""
+    route: str = ""
 
     @property
     def link(self) -> str:
         """The monitor's URL, with the token in the fragment so that no proxy logs it."""
-        return f"{self.url}/#token={self.token}" if self.token else self.url
+        return f"{self.url}/#token={self.token}{self.route}" if self.token else self.url
 
 
 def run(settings: ServeSettings, opening: Opening, ready: Callable[[ListenAddress], None]) -> None:

@@ -71,7 +71,9 @@ async def run(start: int, count: int) -> bool:
         print(f"The batch is paused: {status.reason}")
     print("The code is in examples/addresses/job.py.")
     print(f"List the rows:    {CLI} batch rows {name}")
-    print(f"Review held rows: {CLI} review --web --batch {name}")
+    # The monitor imports the job to apply decisions. It calls no model.
+    model = shlex.quote(os.environ["MODEL"])
+    print(f"Review held rows: MODEL={model} {CLI} review --web --batch {name}")
     return not report.outcomes["unfinished"] and report.outcomes["failed"] < report.rows
 
 

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import csv
+import datetime as dt
+import enum
 from collections.abc import Callable
+from decimal import Decimal
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import pytest
+from pydantic import BaseModel
 
 pytest.importorskip("selenium")
 
@@ -18,7 +22,7 @@ from agentraft_ray import Step, StepContext, Task, Vote, wrap
 from agentraft_ray._cli.continuing import DecidedRuns
 from agentraft_ray.cluster._pipeline_references import keep, load_pipeline
 from tests.browser.conftest import WAIT_S, Page, Threaded
-from tests.browser.receipts import read, true_receipt, write_receipts
+from tests.browser.receipts import Line, read, true_receipt, write_receipts
 from tests.browser.test_inbox import SUBMIT, open_inbox, press, shown
 
 pytestmark = pytest.mark.slow
@@ -150,4 +154,72 @@ def test_earlier_value_is_kept_with_one_key(
     page.wait_for_text("Nothing needs review")
     assert threaded.run(batch.run()).succeeded == 1
     assert threaded.run(batch.rows())[0].output == true_receipt(1)
+    threaded.run(coordinator.close())
+
+
+class Payment(enum.Enum):
+    CASH = "cash"
+    CARD = "card"
+
+
+class Invoice(BaseModel):
+    payment: Payment = Payment.CASH
+    rate: Literal[7, 19] | None = None
+    is_paid: bool | None = None
+    tip: Decimal | None = None
+    due: dt.date | None = None
+    remark: str | None = None
+    fee: Line | None = None
+    discount: Line | None = None
+    lines: list[Line] = []
+    pages: list[int] | None = None
+
+
+def invoice(ctx: StepContext) -> Invoice:
+    return Invoice(remark="Invented", discount=Line("Invented", Decimal(1)))
+
+
+def test_empty_fields_have_inputs_of_their_types(
+    page: Page, serve: Callable[..., Threaded]
+) -> None:
+    threaded = serve(drives=False, undo_s=0)
+    step = Step("read", invoice, needs_approval=True)
+    coordinator = wrap(step, store=threaded.server.services.client.store)
+    threaded.run(coordinator.run(Task("Read the invoice", {"file": b"Tea 2.50"}, id="r")))
+    open_inbox(page, threaded)
+    shown(page)
+    page.js("document.querySelectorAll(`[data-key='Add a row']`).forEach((one) => one.click())")
+    enter = """const input = document.querySelector(`[data-field='${arguments[0]}']`);
+        input.value = arguments[1];
+        input.dispatchEvent(new Event("input"));
+        return input.inputMode || input.type"""
+    for name, text, kind in [
+        ("payment", "card", "select-one"),
+        ("rate", "19", "select-one"),
+        ("is_paid", "false", "select-one"),
+        ("tip", "0.10", "decimal"),
+        ("due", "2026-10-25", "date"),
+        ("remark", "", "textarea"),
+        ("fee.item", "Bag", "textarea"),
+        ("fee.price", "1", "decimal"),
+        ("discount.item", "", "textarea"),
+        ("discount.price", "", "decimal"),
+        ("lines[0].item", "Tea", "textarea"),
+        ("lines[0].price", "2.50", "decimal"),
+        ("pages[0]", "3", "decimal"),
+    ]:
+        assert page.js(enter, name, text) == kind, name
+    page.screenshot("typed-inputs")
+    press(page, SUBMIT)
+    page.wait_for_text("Nothing needs review")
+    assert threaded.run(coordinator.resume("r")).output == Invoice(
+        payment=Payment.CARD,
+        rate=19,
+        is_paid=False,
+        tip=Decimal("0.10"),
+        due=dt.date(2026, 10, 25),
+        fee=Line("Bag", Decimal(1)),
+        lines=[Line("Tea", Decimal("2.50"))],
+        pages=[3],
+    )
     threaded.run(coordinator.close())

@@ -112,10 +112,14 @@ def test_monitor_applies_its_last_decision_before_it_stops(
 ) -> None:
     monkeypatch.setenv("AGENTRAFT_SERVE_UNDO_S", "1")
     command = [sys.executable, "-m", "agentraft_ray", "review", "--web", "--no-open"]
+    command += ["--batch", name]
     wait = agentraft("review", "--batch", name, "--json").document["entries"][0]["wait"]
     with subprocess.Popen(command, cwd=project, stdout=subprocess.PIPE, text=True) as monitor:
         try:
-            url, token = monitor.stdout.readline().split()[1].split("/#token=")
+            link = monitor.stdout.readline().split()[1]
+            route = f"#/review?batch={name}"
+            assert link.endswith(route)
+            url, token = link.removesuffix(route).split("/#token=")
             done = httpx.post(
                 f"{url}/v1/review/{wait['run_id']}/{wait['id']}",
                 json={"kind": "accept", "value": "Better", "undoable": True},

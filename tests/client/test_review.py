@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel
 
-from agentraft_ray import Coordinator, File, Pipeline, Step, StepContext, Task, Vote, wrap
+from agentraft_ray import Coordinator, File, Pipeline, Step, StepContext, Task, Vote, llm, wrap
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.instances import json_value
@@ -26,9 +26,10 @@ from agentraft_ray.checkpoint.encryption import EncryptingCipher
 from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem
 from agentraft_ray.client._decisions import send_held
 from agentraft_ray.client._held import HeldDecisions
-from agentraft_ray.errors import AgentRaftError, ErrorType, WaitEnded
+from agentraft_ray.errors import AgentRaftError, ErrorType, InvalidConfig, WaitEnded
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.taxonomy import VerificationResult
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier
 
 
@@ -521,3 +522,36 @@ async def test_held_decision_outlives_its_server(then: str, on_undecided: str) -
         await {"run": batch.run, "retry": batch.retry, "continue": batch.continue_decided}[then]()
         assert [row.output for row in await batch.rows()] == [Refund(1, "Hi")]
     assert await HeldDecisions(client.logs).read() == {}
+
+
+async def test_run_leaves_the_held_decision_of_a_run_with_a_longer_id() -> None:
+    coordinator = shop()
+    await coordinator.run(Task("t", id="r10"))
+    client, wait = coordinator.client, (await only_item(coordinator)).wait
+    await client.decide(Decision("r10", wait.id, "accept", undo_s=1e-9))
+    await coordinator.run(Task("t", id="r1"))
+    assert await send_held(client.logs) == ["r10"]
+
+
+@pytest.mark.slow
+async def test_fields_are_read_in_the_types_of_a_json_schema() -> None:
+    line = {
+        "type": "object",
+        "properties": {"count": {"type": "integer"}, "note": {"type": "string"}},
+    }
+    fields = {
+        "tip": {"type": "number"},
+        "tax": {"type": "number"},
+        "unit": {"enum": ["kg", "g", None]},
+        "lines": {"type": "array", "items": line},
+    }
+    async with ModelServer(lambda _: Reply(text='{"tax": 1, "lines": []}')) as server:
+        schema, url = {"type": "object", "properties": fields}, server.base_url("openai")
+        read = llm("{goal}", model="openai:a", output=schema, base_url=url, api_key="key")
+        async with wrap(Step("read", read, needs_approval=True)) as coordinator:
+            await coordinator.run(Task("t", id="r"))
+            with pytest.raises(InvalidConfig, match="tip must be a number"):
+                await coordinator.accept("r", "read", fields={"tip": "1,5"})
+            answers = {"tip": "1.5", "tax": "", "lines[0].count": "2"}
+            await coordinator.accept("r", "read", fields=answers)
+            assert (await coordinator.resume("r")).output == {"tip": 1.5, "lines": [{"count": 2}]}

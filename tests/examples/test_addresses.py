@@ -54,6 +54,11 @@ async def test_served_models_vote(env: dict[str, str]) -> None:
     assert re.search("finding: .*ATLANTIS", output)
     assert right["text"] not in output
 
+    del env["MODEL"]
+    review = output.rpartition("Review held rows:")[2].replace("--web", "").strip()
+    accept = f"{review} --all accept --cause rejected:extract --note Right 2>&1"
+    assert ": succeeded" in output_of("sh", "-c", accept, env=env)
+
 
 @pytest.mark.parametrize(
     ("setting", "reason"),

@@ -11,6 +11,7 @@ from agentraft_ray._providers.base import ReplyFormat
 from agentraft_ray._providers.responses.reasoning import without_reasoning
 from agentraft_ray._values.content import data_of
 from agentraft_ray._values.quoting import quoted
+from agentraft_ray._values.shapes import shape_of_schema
 from agentraft_ray.agents._llm.schemas import (
     WRAPPER,
     RequestSchema,
@@ -29,6 +30,7 @@ class OutputFormat:
 
     Attributes:
         annotation: The step's output type.
+        shape: The shape of a JSON Schema, or None for a type.
         instructions: The description of the form for the model, or "" for text.
         request: The format that the provider enforces.
     """
@@ -41,6 +43,8 @@ class OutputFormat:
         subject = f'a JSON object whose key "{WRAPPER}"' if self._is_wrapped else "JSON that"
         text = json.dumps(schema, ensure_ascii=False)
         self.annotation = annotation_of(schema) if self._verifier else output
+        own = full.schema["properties"][WRAPPER] if full.is_wrapped else full.schema
+        self.shape = shape_of_schema(own) if self._verifier else None
         self.instructions = (
             "" if output is str else f"Reply only with {subject} matches this schema: {text}"
         )

@@ -148,7 +148,7 @@ def llm(
     vars(step).update(
         check_voters=check_voters, declared_settings=lambda: settings, prompt_output=output
     )
-    vars(step)["schema_problem"] = form.schema_problem
+    vars(step).update(schema_problem=form.schema_problem, schema_shape=form.shape)
     vars(step)["reads_goal"] = isinstance(prompt, str) and "goal" in names_in(prompt)
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.

@@ -12,6 +12,7 @@ from typing import Any, get_args
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import Draft
+from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._input import encoded_answer, text_of_id
@@ -380,7 +381,7 @@ def _encoded_value(value: Any, fields: Mapping[str, Any] | None, row: AuditRow) 
         raise InvalidConfig("A run with effects must be labelled right, wrong or unsure.")
     shown = decode_output(row.outputs[row.shown])
     if fields:
-        value = Draft(shown, ()).answered(fields)
+        value = Draft(shown, (), Shape.decode(row.shape)).answered(fields)
     elif isinstance(value, str) and isinstance(shown, dict | list):
         try:
             value = json.loads(value)

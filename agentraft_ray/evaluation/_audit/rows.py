@@ -37,6 +37,7 @@ class AuditItem:
         effects: One line for each effect of the run.
         output: The row's result as plain data, or a model's output if it has no result.
         encoded: The stored form of the output, which has the names of its classes.
+        shape: The stored form of the types that the step declares.
     """
 
     run_id: str
@@ -46,6 +47,7 @@ class AuditItem:
     effects: tuple[str, ...]
     output: Any
     encoded: bytes = field(repr=False)
+    shape: bytes = field(repr=False)
 
 
 @dataclass(frozen=True)
@@ -75,6 +77,7 @@ class AuditReader:
         if (log := await self._log(row)) is not None:
             plan, replies = log.state.plan, log.replies
             row.step = row.step or plan.name(plan.size - 1)
+            row.shape = plan.step(log.index).shape
             row.is_last_step = log.index == plan.size - 1
             output = (output if row.is_last_step else None) or log.committed
         elif sample.step:  # The table holds only the output of the last step.
@@ -106,6 +109,7 @@ class AuditReader:
             effects=row.effects,
             output=decode_output(data),
             encoded=data,
+            shape=row.shape,
         )
 
     async def cases(

@@ -137,6 +137,7 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
     Attributes:
         content: The digest of the row's input.
         sample: The id of the latest sample that has drawn the row.
+        shape: See `StepSpec.shape`.
         shown: The digest of the output to label, or b"" if there is none.
         is_result: Whether that output has shipped.
         outputs: The encoded outputs, by digest.
@@ -157,6 +158,7 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
     run_id: str = ""
     step: str = ""
     is_last_step: bool = True
+    shape: bytes = b""
     shown: bytes = b""
     is_result: bool = False
     effects: tuple[str, ...] = ()

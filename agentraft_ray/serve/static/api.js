@@ -35,10 +35,10 @@ tabs.onmessage = ({ data }) => {
 
 // Use the token in this page's link. If there is none, request one from the other tabs.
 export async function findToken() {
-  const [, brought] = location.hash.match(/^#token=(.+)$/) ?? [];
+  const [, brought, route = "#/"] = location.hash.match(/^#token=(.+?)(#\/.*)?$/) ?? [];
   if (brought) {
     session.token = decodeURIComponent(brought);
-    history.replaceState(null, "", "#/"); // Keep the token out of the history and copied links.
+    history.replaceState(null, "", route); // Keep the token out of the history and copied links.
   }
   if (sessionStorage.getItem(KEY)) return;
   tabs.postMessage("token?");

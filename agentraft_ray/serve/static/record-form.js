@@ -179,14 +179,15 @@ export class RecordForm {
   }
 
   input(field) {
-    const { name, kind, text, dispute, marks = [] } = field;
+    const { name, kind, text, options, dispute, marks = [] } = field;
     const input = {
       boolean: () => h("select", {}, Object.entries(BOOLEANS).map(([value, label]) => h("option", { value }, label))),
+      option: () => h("select", {}, [...new Set(["", ...options, text])].map((value) => h("option", { value }, value))),
       date: () => h("input", { type: "date" }),
       // A number input would silently read "1,5" as 15.
       number: () => h("input", { type: "text", inputmode: "decimal", pattern: "\\s*[+\\-]?(\\d+\\.?\\d*|\\.\\d+)([eE][+\\-]?\\d+)?\\s*|nan|-?inf", title: "A number such as 1234.50" }),
       text: () => h("textarea", { rows: 1, class: (!name || text.includes("\n")) && "long" }),
-    }[kind]();
+    }[options.length ? "option" : kind]();
     Object.assign(input, { value: text, ariaLabel: labelOf(field.label) || "Value", placeholder: dispute ? "Or type the right value" : "" });
     if (kind === "date" && input.value !== text) Object.assign(input, { type: "text", value: text });
     const unchanged = input.value;
