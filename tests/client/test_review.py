@@ -555,3 +555,10 @@ async def test_fields_are_read_in_the_types_of_a_json_schema() -> None:
             answers = {"tip": "1.5", "tax": "", "lines[0].count": "2"}
             await coordinator.accept("r", "read", fields=answers)
             assert (await coordinator.resume("r")).output == {"tip": 1.5, "lines": [{"count": 2}]}
+
+
+@pytest.mark.parametrize("total", ["60.5", "60"])
+def test_unchanged_decimal_may_be_written_as_a_number(total: str) -> None:
+    old = {"total": Decimal(total), "tip": Decimal(0)}
+    new = converted(dict[str, Decimal], old, f'{{"total": {total}, "tip": 1}}')
+    assert new == old | {"tip": 1}

@@ -108,7 +108,9 @@ def _ignored(written: object, old: object, new: object, path: str = "") -> Itera
     if isinstance(written, dict) and isinstance(new, dict):
         before = old if isinstance(old, dict) else {}
         for key, item in written.items():
-            if key not in new or (key in before and item != before[key] == new[key]):
+            # A decimal is stored as text, but may be written as a number.
+            is_edited = key in before and before[key] not in (item, str(item))
+            if key not in new or (is_edited and before[key] == new[key]):
                 yield f"{path}.{key}"
             else:
                 yield from _ignored(item, before.get(key), new[key], f"{path}.{key}")
