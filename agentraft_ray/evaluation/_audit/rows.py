@@ -77,7 +77,7 @@ class AuditReader:
         if (log := await self._log(row)) is not None:
             plan, replies = log.state.plan, log.replies
             row.step = row.step or plan.name(plan.size - 1)
-            row.shape = plan.step(log.index).shape
+            row.shape = b"" if log.index is None else plan.step(log.index).shape
             row.is_last_step = log.index == plan.size - 1
             output = (output if row.is_last_step else None) or log.committed
         elif sample.step:  # The table holds only the output of the last step.
