@@ -31,6 +31,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         edited_by: See `BatchRow.edited_by`.
         disputed_texts: The `FieldsCounted.texts` of the steps that wait for a reviewer.
         decided: The names of the steps for which decisions hold.
+        is_undecided_again: Whether only votes are undecided, and they have reused all samples.
     """
 
     log_index: int = 0
@@ -47,6 +48,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     estimated: Cost = FREE
     disputed_texts: tuple[str, ...] = ()
     decided: tuple[str, ...] = ()
+    is_undecided_again: bool = False
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -65,6 +67,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 if chosen.edited_by is not None
             ),
             decided=tuple(map(state.plan.name, filter(decisions.of, decisions.by_step))),
+            is_undecided_again=bool(state.proposed)
+            and all(_is_undecided_again(state, step) for step in state.proposed),
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,
@@ -88,3 +92,10 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             if output is None or len(output) > MAX_OUTPUT_BYTES
             else msgspec.structs.replace(self, output=output)
         )
+
+
+def _is_undecided_again(state: RunState, step: int) -> bool:
+    poll, verdict = state.polls.get(step), state.proposed[step].certificate
+    if poll is None or verdict is None or verdict.kind != "abstain":
+        return False
+    return all(sample.reused_calls is not None for sample in poll.samples)

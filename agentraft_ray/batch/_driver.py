@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.window import RunWait, undecided
 from agentraft_ray._protocol.records import TaskRecord, Wait, waits_only_for_humans
+from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._util.garbage import collecting_rarely
 from agentraft_ray.batch._concurrency import AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
@@ -747,7 +748,7 @@ def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None
     if entry.status != "running" or entry.log_index:
         return None
     new = replace(entry, status="pending", cause=cause, reason=reason)
-    note_end(head, entry, new, is_blocked=True)
+    note_end(head, entry, new, RunTotals(), is_blocked=True)
     return new
 
 

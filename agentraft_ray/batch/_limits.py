@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from agentraft_ray._engine.budgets.account import Account, batch_account, larger
 from agentraft_ray._protocol.budget import UNPRICED
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
+from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.batch._results import PauseKind
 from agentraft_ray.breaker._start_order import WINDOW, Mark
 from agentraft_ray.checkpoint._batches.counters import NOTHING, RATE_ROWS, Amount
@@ -151,24 +152,13 @@ def _budget_reason(head: Head, needed: Amount) -> str:
     )
 
 
-def note_end(
-    head: Head,
-    old: Entry,
-    new: Entry,
-    verdicts: Collection[str] = (),
-    texts: Collection[str] = (),
-    *,
-    is_blocked: bool,
-) -> None:
-    """Update the counters for a row that has stopped running, and pause the batch if needed.
-
-    `texts` has the text fields on which the row's voters did not agree.
-    """
+def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocked: bool) -> None:
+    """Update the counters for a row that has stopped running, and pause the batch if needed."""
     head.ended += old.status == "running"
     charged = new.charged - old.charged
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
     head.sampled += new.status == "succeeded" or new.charged.tokens > 0 or new.charged.nano_usd > 0
-    mark = Mark.FAILED if is_blocked else _mark_of(new, verdicts)
+    mark = Mark.FAILED if is_blocked else _mark_of(new, totals)
     # A row that continues after a human's decision is not admitted again.
     if old.is_in_review:
         _start_turn(head, new)
@@ -179,8 +169,8 @@ def note_end(
         head.blocked = head.blocked + 1 if is_blocked else 0
         if head.is_canary:
             head.canary_marks += bytes([mark])
-    if texts and old.status == "running":
-        _count_disputes(head, texts)
+    if totals.disputed_texts and old.status == "running" and not totals.is_undecided_again:
+        _count_disputes(head, totals.disputed_texts)
     if head.blocked >= _MAX_BLOCKED:
         pause(
             head,
@@ -222,10 +212,12 @@ def _disputed_field(head: Head) -> str:
     )
 
 
-def _mark_of(entry: Entry, verdicts: Collection[str]) -> Mark:
-    if entry.status == "failed" or (entry.status == "waiting" and "reject" in verdicts):
+def _mark_of(entry: Entry, totals: RunTotals) -> Mark:
+    if totals.is_undecided_again:  # Its samples were counted when they were drawn.
+        return Mark.OPEN
+    if entry.status == "failed" or (entry.status == "waiting" and "reject" in totals.verdicts):
         return Mark.FAILED
-    if entry.status == "waiting" and "abstain" in verdicts:
+    if entry.status == "waiting" and "abstain" in totals.verdicts:
         return Mark.UNDECIDED
     return Mark.PASSED if entry.status == "succeeded" or entry.needs_decision else Mark.OPEN
 

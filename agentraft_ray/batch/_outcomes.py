@@ -182,14 +182,7 @@ def applied(
     if has_ended and new.has_missed_move:
         new = replace(new, status="pending", redo=Redo(origin="move"))
     if has_ended or (entry.status == "running" and new.status == "waiting"):
-        note_end(
-            head,
-            entry,
-            new,
-            outcome.result.totals.verdicts,
-            outcome.result.totals.disputed_texts,
-            is_blocked=is_blocked and not has_ended,
-        )
+        note_end(head, entry, new, outcome.result.totals, is_blocked=is_blocked and not has_ended)
     return new
 
 

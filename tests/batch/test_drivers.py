@@ -14,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from agentraft_ray import InMemoryCheckpointStore, RedisCheckpointStore
+from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray.batch._limits import admit, note_end, pause
 from agentraft_ray.batch._results import ROW_STATUSES, RowStatus
 from agentraft_ray.batch._revisions import cancelled
@@ -82,7 +83,7 @@ def ended(status: RowStatus, head: Head, entry: Entry) -> Entry | None:
     if entry.status != "running":
         return None
     new = replace(entry, status=status, reason="secret", cost=Amount(10), charged=Amount(10))
-    note_end(head, entry, new, is_blocked=False)
+    note_end(head, entry, new, RunTotals(), is_blocked=False)
     return new
 
 

@@ -23,6 +23,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
+from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.client import Client, ReviewItem
 from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig
 from agentraft_ray.evaluation._audit.step_log import read_step
@@ -305,6 +306,22 @@ async def test_reused_samples_do_not_open_the_breaker(desk: Desk) -> None:
         for _ in range(4):
             fork = await coordinator.fork("r", "read")
             assert (await coordinator.resume(fork)).status == "waiting"
+
+
+@pytest.mark.parametrize("on_undecided", ["ask", "fail"])
+async def test_reused_samples_do_not_pause_a_batch(desk: Desk, on_undecided: str) -> None:
+    async def read(ctx: StepContext) -> Receipt:
+        return Receipt("Acme", next(totals) if ctx.task.inputs["is_hard"] else 60.0)
+
+    totals, status = map(float, range(999)), "waiting" if on_undecided == "ask" else "failed"
+    rows = [{"id": f"{at}", "is_hard": at % 4 > 0} for at in range(100)]
+    async with desk.wrap(Step("read", read, vote=VOTE), on_undecided=on_undecided) as coordinator:
+        batch = batch_of(coordinator, rows)
+        await batch.run()
+        await batch.retry(status=status)
+        assert (await BatchTable(desk.client.logs, "b").head()).pause is None
+        assert next(totals) == 150
+        assert len(await batch.rows(status=status)) == 75
 
 
 async def test_vote_draws_again_if_any_earlier_output_has_changed(desk: Desk) -> None:
