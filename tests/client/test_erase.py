@@ -28,6 +28,7 @@ from agentraft_ray import (
     StepContext,
     Task,
     Vote,
+    keys,
     wrap,
 )
 from agentraft_ray._engine import forking
@@ -37,7 +38,7 @@ from agentraft_ray.checkpoint._archive.files import open_dataset
 from agentraft_ray.checkpoint._batches.table import BatchTable
 from agentraft_ray.checkpoint._tables import BATCH_TABLE_PREFIX
 from agentraft_ray.checkpoint.redis._archive_catalog import Catalog
-from agentraft_ray.client import Client
+from agentraft_ray.client import Client, Decision
 from agentraft_ray.errors import InvalidConfig, KeyMismatch, RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, evaluate
 from agentraft_ray.evaluation._faults import engine
@@ -130,6 +131,43 @@ async def test_waiting_run_is_erased_and_never_runs_again(store: Any) -> None:
             await coordinator.run(Task(GONE, id="a"))
         assert markers(store) == {KEPT}
         assert all(":b:" in wait for wait in (await store.list_waits("", "", 99))[0])
+
+
+@pytest.mark.parametrize("place", ["sample", "large sample", "value", "note", "held"])
+@pytest.mark.parametrize("is_row", [False, True], ids=["fork", "generation"])
+async def test_copied_and_held_decisions_and_samples_are_erased(
+    store: Any, place: str, is_row: bool
+) -> None:
+    async def disagree(_: StepContext) -> str:
+        padding = "." * 80_000 * (place == "large sample")
+        return f"{GONE * ('sample' in place)} reply {next(numbers)}{padding}"
+
+    numbers, step = (
+        itertools.count(),
+        Step("reply", disagree, vote=Vote(["a", "b"], key=keys.exact)),
+    )
+    async with on(store) as neighbour:
+        await neighbour.run(Task(KEPT))
+    async with on(store, Pipeline([step])) as coordinator:
+        client = coordinator.client
+        batch = coordinator.batch([{"id": "a", "goal": "Reply"}], name="rows", id_column="id").aio
+        await (batch.run() if is_row else coordinator.run(Task("Reply", id="a")))
+        origin = (await batch.rows())[0].run_id if is_row else "a"
+        [wait] = await client.waits(origin)
+        if "sample" not in place:
+            value, note = ("Hello", GONE) if place == "note" else (GONE, "")
+            undo_s = 0.05 * (place == "held")  # It stays held until something sends it.
+            await client.decide(
+                Decision(origin, wait.id, "accept", value, note=note, undo_s=undo_s)
+            )
+        if place != "held":
+            await (batch.fork("reply") if is_row else coordinator.fork(origin, "reply"))
+            if not is_row:
+                await client.cancel(origin)
+            await store.delete_run(origin)  # Only the copies remain.
+        assert (markers(store), next(numbers)) == ({GONE, KEPT}, 2)
+        await (client.erase(batch="rows", row="a") if is_row else client.erase(origin))
+        assert markers(store) == {KEPT}
 
 
 async def test_executing_work_is_rejected(store: Any) -> None:
