@@ -6,19 +6,22 @@ verdict, and the versions in `vllm/_prompts.py`.
 
 from __future__ import annotations
 
+import itertools
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.untrusted_text import Fence, visible
-from agentraft_ray._values.content import leaves, render
+from agentraft_ray._values.content import leaves, render, texts_in
 from agentraft_ray._values.file import FILE_TYPES, File
 from agentraft_ray.errors import ErrorType
+from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._files import binary_files
 from agentraft_ray.verifier._selection import SelectedTexts, select_evidence
-from agentraft_ray.verifier._trace_sources import sources_in
+from agentraft_ray.verifier._trace_sources import messages_of, sources_in
 from agentraft_ray.verifier._trace_text import trace_text
 from agentraft_ray.verifier.base import VerifyInput
 
@@ -41,6 +44,9 @@ PROMPT_VERSION = "4"
 
 _MAX_HISTORY_CHARS = 1_000_000  # Older outputs are not loaded.
 _MAX_GOAL_CHARS = 1_000  # The rest of a longer goal is a source, and not part of the question.
+_MAX_QUESTION_CHARS = 300  # The same limit for an input.
+_REPEATED = "[an input or earlier output, shown above]"
+_TOP_LEVEL_KEY = re.compile(r'(?=\n ")')  # in the JSON of `render`
 
 MAX_CONTEXT_CHARS = 24_000
 """The default limit on the context in a prompt, in characters.
@@ -150,6 +156,7 @@ class JudgeSources:
             self._earlier.insert(0, (step, text := render(output)))
             if (chars_left := chars_left - len(text)) <= 0:
                 break
+        self._given = [_inputs_of(request), *outputs.values()]
         self.files = _named_files(
             {
                 "inputs": _inputs_of(request),
@@ -163,14 +170,21 @@ class JudgeSources:
         """Return the context of a part of the output, with about `max_chars` characters at most.
 
         Up to half of the limit is reserved for the step's calls, which also get any space left.
+        A text that a prompt repeats is shown once if the inputs and earlier outputs then fit.
         """
         request, query = self._request, self._query(window)
         outputs = [text for _, text in self._earlier]
-        groups = [[request.task.goal], [self._inputs], *_latest_apart(outputs)]
-        others = sum(len(text) for group in groups for text in group)
+        groups = [[request.task.goal], self._inputs, *_latest_apart(outputs)]
+        others = _size(groups)
         trace = trace_text(request.calls, max(max_chars // 2, max_chars - others), query)
+        if others < max_chars and (trace.left_out or others + len(trace.text) > max_chars):
+            shorter = trace_text(
+                self._shorter_calls, max(max_chars // 2, max_chars - others), query
+            )
+            trace = shorter if others + len(shorter.text) <= max_chars else trace
         selection = select_evidence(groups, query, max_chars - len(trace.text))
-        task_goal, inputs, *texts = map(visible, selection.texts)
+        task_goal, *texts = map(visible, selection.texts)
+        inputs, texts = "".join(texts[: len(self._inputs)]), texts[len(self._inputs) :]
         earlier = tuple(
             (visible(step), text)
             for (step, whole), text in zip(self._earlier, texts, strict=True)
@@ -189,38 +203,57 @@ class JudgeSources:
         self, window: str = "", max_chars: int = MAX_CONTEXT_CHARS, *, with_prompts: bool = True
     ) -> SourceText:
         """Return the context as one text, for judges whose prompt has no sections."""
-        request, inputs = self._request, self._plain_inputs
         traced = [
             pair for pair in self._traced if with_prompts or pair[0] not in ("system", "user")
         ]
-        is_in_prompt = any(role == "user" and inputs in text for role, text in traced)
-        groups = [
-            list(dict.fromkeys([request.task.goal, request.step.goal or ""])),
-            *_latest_apart([f"{step}: {text}" for step, text in self._earlier]),
-            [] if is_in_prompt else [inputs],
-            [f"{label}: {text}" for label, text in traced],
-        ]
+        groups = self._groups(traced)
+        if with_prompts and _size(groups[:-1]) < max_chars < _size(groups):
+            shorter = self._groups(self._shorter_traced)
+            groups = shorter if _size(shorter) <= max_chars else groups
         selection = select_evidence(groups, self._query(window), max_chars)
         return SourceText(
-            "\n".join(filter(None, map(str.strip, selection.texts))),
+            render("\n".join(filter(None, map(str.strip, selection.texts)))),
             self._left_out(selection, "the step's own prompts" * (traced != self._traced)),
         )
 
-    @cached_property
-    def _inputs(self) -> str:
-        return render(_inputs_of(self._request))
+    def _groups(self, traced: list[tuple[str, str]]) -> list[list[str]]:
+        request, inputs = self._request, "\n".join(self._plain_inputs)
+        is_in_prompt = any(role == "user" and inputs in text for role, text in traced)
+        return [
+            list(dict.fromkeys([request.task.goal, request.step.goal or ""])),
+            *_latest_apart([f"{step}: {text}" for step, text in self._earlier]),
+            [] if is_in_prompt else self._plain_inputs,
+            [f"{label}: {text}" for label, text in traced],
+        ]
 
     @cached_property
-    def _plain_inputs(self) -> str:
-        return _inputs_text(_inputs_of(self._request))
+    def _inputs(self) -> list[str]:
+        return _TOP_LEVEL_KEY.split(render(_inputs_of(self._request)))
+
+    @cached_property
+    def _plain_inputs(self) -> list[str]:
+        return _input_texts(_inputs_of(self._request))
 
     @cached_property
     def _traced(self) -> list[tuple[str, str]]:
-        return [(label, compact(value)) for label, value in sources_in(self._request.calls)]
+        return _source_texts(self._request.calls)
+
+    @cached_property
+    def _shorter_traced(self) -> list[tuple[str, str]]:
+        return _source_texts(self._shorter_calls)
+
+    @cached_property
+    def _shorter_calls(self) -> list[TracedCall]:
+        """The calls, whose prompts do not repeat the long texts of inputs and earlier outputs."""
+        texts = (text for text in texts_in(self._given) if len(text) > _MAX_QUESTION_CHARS)
+        longest_first = sorted(texts, key=lambda text: (-len(text), text))
+        return [_without_repeats(call, longest_first) for call in self._request.calls]
 
     def _query(self, window: str) -> str:
         goals = f"{self._request.step.goal or ''} {self._request.task.goal[:_MAX_GOAL_CHARS]}"
-        return f"{goals} {window}"
+        # An answer such as "No" shares no words with its evidence, but the question does.
+        short = " ".join(text for text in self._plain_inputs if len(text) <= _MAX_QUESTION_CHARS)
+        return f"{goals} {short[:_MAX_GOAL_CHARS]} {window}"
 
     def _left_out(self, selection: SelectedTexts, of_calls: str) -> str:
         counts = {
@@ -229,6 +262,21 @@ class JudgeSources:
         }
         parts = [f"{count} {noun}" for noun, count in counts.items() if count]
         return " and ".join(filter(None, [*parts, of_calls]))
+
+
+def _size(groups: list[list[str]]) -> int:
+    return sum(len(text) for group in groups for text in group)
+
+
+def _source_texts(calls: Sequence[TracedCall]) -> list[tuple[str, str]]:
+    return [(label, compact(value)) for label, value in sources_in(calls)]
+
+
+def _without_repeats(call: TracedCall, texts: Sequence[str]) -> TracedCall:
+    messages = [{"role": role, "content": content} for role, content in messages_of(call)]
+    for message, text in itertools.product(messages, texts):
+        message["content"] = message["content"].replace(text, _REPEATED)
+    return replace(call, arguments={"messages": messages}) if messages else call
 
 
 def _latest_apart(texts: list[str]) -> list[list[str]]:
@@ -315,13 +363,13 @@ LABELS: tuple[str, ...] = (PASS, *(kind.value for kind in ErrorType if kind is n
 """The labels of a classifier's ``id2label``: ``PASS``, then each `ErrorType` in order."""
 
 
-def _inputs_text(inputs: Any) -> str:
+def _input_texts(inputs: Any) -> list[str]:
     found = list(leaves(inputs))
     if len(found) == 1 and isinstance(found[0][1], str):
-        return found[0][1]  # omit the key, which is specific to one data set
+        return [found[0][1]]  # omit the key, which is specific to one data set
     if isinstance(inputs, Mapping):
-        return "\n".join(f"{key}: {compact(value)}" for key, value in inputs.items())
-    return compact(inputs) if found else ""
+        return [f"{key}: {compact(value)}" for key, value in inputs.items()]
+    return [compact(inputs)] if found else []
 
 
 def compact(value: Any) -> str:
@@ -330,6 +378,7 @@ def compact(value: Any) -> str:
         return render(value)
     try:
         # A class and the dict that a log holds for it must give the same text.
-        return json.dumps(json.loads(render(value)), ensure_ascii=False)
+        data = json.loads(render(value))
+        return render(data if isinstance(data, str) else json.dumps(data, ensure_ascii=False))
     except (TypeError, ValueError, RecursionError):
         return " ".join(render(value).split())

@@ -76,10 +76,12 @@ class SearchIndex:
             for term in shared[best]:
                 weights[term] *= _COVERED_WEIGHT
 
-    def choose(self, query: str, max_chars: int, gap_chars: int) -> list[int]:
+    def choose(
+        self, query: str, max_chars: int, gap_chars: int, first: Iterable[int] = ()
+    ) -> list[int]:
         """Return the sorted positions of the lines that are most relevant to `query`.
 
-        The best matches come first, then their neighbours, and then the first, the last and the
+        After the lines in `first` come the best matches, their neighbours, both ends and then the
         other lines. Each line takes its length plus `gap_chars`. One line is always chosen.
         """
         count = max(_MIN_MATCHES, max_chars // _CHARS_PER_MATCH)
@@ -88,7 +90,7 @@ class SearchIndex:
         positions = range(len(self.lines))
         chosen: list[int] = []
         for at in dict.fromkeys(
-            [*ranked, *neighbours, 0, len(positions) - 1, *positions[:max_chars]]
+            [*first, *ranked, *neighbours, 0, len(positions) - 1, *positions[:max_chars]]
         ):
             if at in positions and (len(self.lines[at]) + gap_chars <= max_chars or not chosen):
                 chosen.append(at)
@@ -131,7 +133,10 @@ def _select_passages(texts: tuple[str, ...], query: str, max_chars: int) -> Sele
     fitting = (size for size in _PASSAGE_CHARS if size * _MIN_PASSAGES <= max_chars)
     index, spans = _passages(texts, next(fitting, _PASSAGE_CHARS[-1]))
     parts, ends, kept = [""] * len(texts), [0] * len(texts), 0
-    for at in index.choose(query, max_chars, len(_GAP)) if max_chars else ():
+    # Short texts stay whole, and take half of the space at most.
+    short_chars = max_chars // (2 * len(texts)) - len(_GAP)
+    short = [at for at, (number, _, _) in enumerate(spans) if 0 < len(texts[number]) <= short_chars]
+    for at in index.choose(query, max_chars, len(_GAP), short) if max_chars else ():
         number, start, end = spans[at]
         parts[number] += _GAP * (start > ends[number]) + index.lines[at]
         ends[number], kept = end, kept + end - start

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, replace
 from datetime import date
+from enum import Enum
 from typing import Any
 
 import pytest
@@ -18,7 +19,7 @@ from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier._selection import select_evidence
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from agentraft_ray.verifier.vllm._published import FORMS
-from tests.verifier.test_traces import tool
+from tests.verifier.test_traces import model, tool
 from tests.verifier.vllm.test_vllm_http import answered, serving
 
 FACT = "The ferry to Bergen leaves at noon."
@@ -70,6 +71,60 @@ def test_long_retrieval_does_not_displace_a_policy() -> None:
     policy = "Never promise compensation. " * 100
     request = replace(PLACES["retrieval"], task=Task("Answer", {"policy": policy}))
     assert policy in JudgeSources(request).context("The route follows the coast.").inputs
+
+
+def first_text(judge: str, request: VerifyInput) -> str:
+    return next(PROMPTERS[judge].questions(request.output, JudgeSources(request))).texts[0]
+
+
+@pytest.mark.parametrize("judge", ["head", "instruct", "minicheck-1"])
+@pytest.mark.parametrize("place", ["inputs", "history", "calls"])
+def test_short_text_is_kept_between_long_ones(judge: str, place: str) -> None:
+    policy = " ".join(["Never promise compensation."] * (1 if judge == "head" else 12))
+    texts = {"guide": FILLER, "policy": policy, "a": FILLER, "b": FILLER}
+    request = replace(ASKED, output="The route follows the coast.")
+    request = {
+        "inputs": replace(request, task=Task("Answer", texts)),
+        "history": replace(request, history=list(texts.items())),
+        "calls": replace(request, calls=list(map(tool, texts.values()))),
+    }[place]
+    assert policy in first_text(judge, request)
+
+
+@pytest.mark.parametrize("judge", PROMPTERS)
+def test_question_in_the_inputs_finds_the_evidence_of_a_short_answer(judge: str) -> None:
+    task = Task("Answer", {"guide": LONG, "question": "Is there a ferry to Bergen?"})
+    assert FACT in first_text(judge, replace(ASKED, task=task, output="No"))
+
+
+@pytest.mark.parametrize("place", ["inputs", "history"])
+def test_source_that_fits_once_is_not_cut_because_a_prompt_repeats_it(place: str) -> None:
+    text = FILLER[:20_000]
+    request = replace(ASKED, calls=[model("Dawn.", user=f"Read this: {text}")])
+    sources = JudgeSources(
+        replace(request, task=Task("Answer", {"guide": text, "language": "en"}))
+        if place == "inputs"
+        else replace(request, history=[("search", text)])
+    )
+    for shown in (sources.context(), sources.document()):
+        assert (repr(shown).count(text), "Read this" in repr(shown)) == (1, True)
+        assert not shown.left_out
+
+
+def test_russian_source_that_fits_is_shown_whole() -> None:
+    text = "Паром в Берген отправляется в полдень. " * 70
+    assert text in first_text("instruct", replace(ASKED, task=Task("Answer", {"guide": text})))
+
+
+@pytest.mark.parametrize("judge", PROMPTERS)
+def test_half_of_an_emoji_is_escaped(judge: str) -> None:
+    request = replace(ASKED, task=Task("Answer", {"post": "Nice \ud83d"}), output=["Nice \ud83d"])
+    assert b"Nice" in first_text(judge, request).encode()
+
+
+def test_enum_and_its_logged_value_give_the_same_text() -> None:
+    outputs = Enum("Topic", {"BILLING": "billing"}).BILLING, "billing"
+    assert len({first_text("instruct", replace(ASKED, output=one)) for one in outputs}) == 1
 
 
 async def test_evidence_shrinks_to_the_context_of_the_server() -> None:

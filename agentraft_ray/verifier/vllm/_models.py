@@ -144,7 +144,13 @@ def _adapted(path: Path, kind: Kind | None, revision: str) -> ModelFiles:
         )
     rank = max([int(config.get("r", 8)), *(config.get("rank_pattern") or {}).values()])
     adapter = Adapter(str(path), _adapter_digest(path), rank)
-    if flaw := _adapter_flaw(path, config, _directory(base, "")):
+    try:
+        base_path = _directory(base, "")
+    except InvalidConfig as error:
+        raise InvalidConfig(
+            f"The adapter needs the base_model_name_or_path in {path / _ADAPTER_CONFIG}: {error}"
+        ) from None
+    if flaw := _adapter_flaw(path, config, base_path):
         raise InvalidConfig(
             f"vLLM cannot apply the adapter {path}, because {flaw}. Train a plain LoRA adapter on "
             "the whole model, or merge this one with merge_and_unload() in float32."

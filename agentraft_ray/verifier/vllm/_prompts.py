@@ -30,12 +30,13 @@ _VERSIONS = {"classify": "classifier-7", "generate": "label-3", "head": "head-1"
 
 MAX_WINDOWS = 64
 
-_CONTEXT_SHARES = (1.0, 0.8, 0.5, 0.25)
+_CONTEXT_SHARES = (1.0, 0.8, 0.5, 0.25, 0.125)
 _CHAT_TOKENS = 250  # for the system prompt, the chat template and the reply
 _MIN_TOKENS = 64
 _MIN_SOURCE_CHARS = 120
 _MAX_CHARS_PER_TOKEN = 7
-_TOKEN = re.compile(r"[A-Za-z]{1,6}|\d{1,2}|[^ A-Za-z\d]")
+# The second range has the alphabets from Greek to Arabic.
+_TOKEN = re.compile(r"[A-Za-z]{1,6}|[\u0370-\u06ff]{1,3}|\d{1,2}|[^ A-Za-z\d]")
 _SECTION = re.compile(r"(?i)(request|answer):+")
 _BRACKETS = str.maketrans("[]<>|", "()()/")
 
@@ -178,7 +179,7 @@ def _tokens(text: str) -> int:
 
 def _fields_text(output: Any) -> str:
     """Return a record without JSON's punctuation, whose tokens would dilute the average."""
-    fields = (f"{path}: " * bool(path) + compact(leaf).strip('"') for path, leaf in leaves(output))
+    fields = (f"{path}: " * bool(path) + compact(leaf) for path, leaf in leaves(output))
     return ", ".join(fields) or compact(output)
 
 

@@ -323,7 +323,7 @@ def test_lora_adapters_share_a_server_but_not_an_identity(tmp_path: Path) -> Non
     [
         ({"r": 128}, "max_lora_rank must be at least 128"),
         ({"peft_type": "IA3"}, "must be a LoRA adapter"),
-        ({"base_model_name_or_path": "/nowhere"}, "must be a directory .* got /nowhere"),
+        ({"base_model_name_or_path": "/nowhere"}, "base_model_name_or_path.* got /nowhere"),
     ],
 )
 def test_invalid_lora_adapter_is_rejected(
