@@ -163,7 +163,7 @@ def train_command(
         outputs += asyncio.run(
             in_store(partial(stored_outputs, load=importable_coordinator), batches)
         )
-    select = partial(usable, step=step, trust_verifiers=trust_verifiers)
+    select = partial(usable, step=step, trust_verifiers=trust_verifiers, method=settings.method)
     outputs, tested = select(outputs), select(read_outputs(test)) if test else None
 
     def before_saving() -> None:

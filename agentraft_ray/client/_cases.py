@@ -25,7 +25,7 @@ from agentraft_ray._protocol.records import (
     StepCommitted,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace
+from agentraft_ray._protocol.trace import EMPTY_TRACE, Trace, select
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader
@@ -112,6 +112,8 @@ class _Reader:
         self._traces: dict[int, Trace] = {}  # The trace of each step's latest output.
         self._decisions: dict[int, CommandTaken] = {}  # The latest one of each open attempt.
         self._corrected: dict[int, tuple[int, bytes]] = {}  # The output that an edit has replaced.
+        # The candidates of each vote without a winner, with the outputs that agree with them.
+        self._disputed: dict[int, dict[tuple[int, bytes], set[bytes]]] = {}
         self._denied_in_bulk: set[tuple[int, bytes]] = set()
 
     def note_trace(self, state: RunState, record: Record) -> None:
@@ -139,6 +141,8 @@ class _Reader:
             self.copied = dict(self._labels)
         match record:
             case OutputProposed(certificate=verdict):
+                if verdict is not None and verdict.is_disagreement:
+                    await self._keep_candidates(state, record)
                 await self._keep(state, record.step, record.attempt, record.output)
                 if verdict is not None and verdict.kind == "reject":
                     key = self._key(record.step, record.output.digest)
@@ -152,7 +156,32 @@ class _Reader:
             case CommandTaken(applied=True) if record.output:
                 self._command(record)
 
+    async def _keep_candidates(self, state: RunState, shown: OutputProposed) -> None:
+        """Keep each candidate with its own calls. The calls of the shown output stay current."""
+        step, poll = shown.step, state.polls[shown.step]
+        effects = state.step_effects.get(step, {}).values()
+        disputed = self._disputed[step] = {}
+        for one in sorted(
+            poll.candidates(), key=lambda it: it.output.digest == shown.output.digest
+        ):
+            self._traces[step] = select(one.calls, effects, None)
+            await self._keep(state, step, one.first.attempt, one.output)
+            agreeing = {sample.output.digest for sample in poll.supporters(one) if sample.output}
+            disputed[self._key(step, one.output.digest)] = agreeing
+
+    def _deny_candidates(self, step: int, accepted: bytes = b"") -> None:
+        """Label the candidates that differ from the accepted output as wrong."""
+        for key, agreeing in self._disputed.get(step, {}).items():
+            if accepted not in agreeing:
+                self._deny(key)
+
+    def _deny(self, key: tuple[int, bytes]) -> None:
+        """Label an output as wrong, with the type of error that a verifier has found, if any."""
+        error, _ = self._labels.get(key, _DENIED)
+        self._labels[key] = _DENIED if error is ErrorType.NONE else (error, "log:denied")
+
     async def _reject(self, state: RunState, verdict: Certificate) -> None:
+        self._disputed.pop(verdict.step, None)
         key = self._key(verdict.step, verdict.output)
         if key not in self._candidates:
             await self._keep(state, verdict.step, verdict.attempt, Payload(verdict.output, 0, None))
@@ -171,6 +200,7 @@ class _Reader:
         if record.kind == "approve":
             self._labels[key] = (ErrorType.NONE, "log:approved")
         elif record.kind == "deny":
+            self._deny_candidates(record.step)
             self._labels[key] = _DENIED
 
     async def _commit(self, state: RunState, record: StepCommitted) -> None:
@@ -185,21 +215,21 @@ class _Reader:
         decision = self._decisions.pop(step, None)
         if decision and not decision.is_bulk and decision.output == record.output.digest:
             if (corrected := self._corrected.pop(step, None)) is not None:
-                error, _ = self._labels.get(corrected, _DENIED)
-                self._labels[corrected] = (
-                    _DENIED if error is ErrorType.NONE else (error, "log:denied")
-                )
-            origin = "log:corrected" if corrected or decision.kind == "pick" else "log:approved"
+                self._deny(corrected)
+            self._deny_candidates(step, record.output.digest)
+            origin = "log:corrected" if corrected else "log:approved"
         elif record.certificate.verifier.startswith(HUMAN):  # A corrected result.
             self._labels[self._key(step, previous[1])] = _DENIED
             origin = "log:corrected"
         elif (origin := self._origin(key)) not in _ACCEPTED:
             origin = "log:committed" if record.certificate.passed else ""
+        self._disputed.pop(step, None)
         self._labels.pop(key, None)  # The committed output is its step's last case.
         if origin:  # Otherwise a bulk decision has overruled the verifier.
             self._labels[key] = (ErrorType.NONE, origin)
 
     def _roll_back(self, record: RolledBack) -> None:
+        self._disputed.clear()  # Their inputs may change.
         for step, position in record.removed:
             key = self._positions.get(position)
             self._outputs.pop(step, None)

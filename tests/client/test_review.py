@@ -233,7 +233,8 @@ async def test_disagreement_marks_differences_and_can_be_edited(text: str) -> No
     assert (await edit(coordinator, "A voucher")).status == "waiting"
     assert (await edit(coordinator, text)).output == text
     cases = await coordinator.client.labelled_cases()
-    assert [case.request.output for case in cases if case.origin == "log:corrected"] == [text]
+    origin = "log:approved" if text == "Pay 12 EUR" else "log:corrected"  # A voter wrote that text.
+    assert [case.request.output for case in cases if case.origin == origin] == [text]
 
 
 async def test_protocol_ignores_stale_decisions_and_implicit_overruling() -> None:

@@ -119,7 +119,11 @@ def _spans(spans: Any, case: LabelledCase) -> tuple[tuple[int, int], ...]:
 
 
 def usable(
-    outputs: Sequence[LabelledOutput], *, step: str | None = None, trust_verifiers: bool = False
+    outputs: Sequence[LabelledOutput],
+    *,
+    step: str | None = None,
+    trust_verifiers: bool = False,
+    method: str = "head",
 ) -> list[LabelledOutput]:
     """Return the outputs that a model can learn from, and print why others are skipped."""
     found, skipped = [], Counter[str]()
@@ -131,13 +135,34 @@ def usable(
             skipped["that only a verifier has labelled. --trust-verifiers includes them"] += 1
         elif request.is_unexpectedly_empty:
             skipped["that are empty, and are rejected without a model"] += 1
+        elif method == "lora" and _is_rewritten(output.case):
+            skipped["that a reviewer wrote, because the prompt would show the model's reply"] += 1
         elif JudgeSources(request).files:
             skipped["with a PDF, an image or another file that these models cannot read"] += 1
         else:
             found.append(output)
     for reason, count in skipped.items():
         print(f"Skipped {count} outputs {reason}.")
+    _report_contradictions(found)
     return found
+
+
+def _is_rewritten(case: LabelledCase) -> bool:
+    """Return True if a judge could learn that outputs are right if they differ from the calls."""
+    return case.origin == "log:corrected" and any(call.is_generated for call in case.request.calls)
+
+
+def _report_contradictions(outputs: Sequence[LabelledOutput]) -> None:
+    equal = defaultdict(list)
+    for output in outputs:
+        request = output.case.request
+        equal[_digest([request.step.name, request.output, given_to(request)])].append(output)
+    mixed = (same for same in equal.values() if len({one.case.is_right for one in same}) > 1)
+    if places := [output.place for same in mixed for output in same]:
+        print(
+            f"{len(places)} outputs are labelled as both correct and wrong. Check "
+            f"{'; '.join(places):.500}"
+        )
 
 
 def grouped(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:

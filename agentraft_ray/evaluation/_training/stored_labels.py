@@ -14,7 +14,7 @@ from agentraft_ray.errors import BatchNotFound
 from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._training.dataset import LabelledOutput
 from agentraft_ray.verifier._prompt import compact
-from agentraft_ray.verifier.calibration import LabelledCase
+from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
 
 async def stored_outputs(
@@ -24,8 +24,9 @@ async def stored_outputs(
 ) -> list[LabelledOutput]:
     """Return the labelled outputs of batches, or else of all finished runs.
 
-    An audit's label or a known answer replaces the label that a log gives the same output.
-    `load` returns a batch's pipeline, whose key decides the labels of further outputs.
+    An audit's label or a known answer replaces the label that a log gives the same output, unless
+    a reviewer has rejected or corrected it. `load` returns a batch's pipeline, whose key decides
+    the labels of further outputs.
     """
     cases = [] if batches else await client.labelled_cases(trust_verifiers=True)
     for name in batches:
@@ -33,10 +34,12 @@ async def stored_outputs(
         cases += (
             await _logged_cases(client, name) + await Audit(coordinator or client, name).cases()
         )
-    distinct = {
-        (case.request.task.id, case.request.step.name, compact(case.request.output)): case
-        for case in cases
-    }
+    distinct: dict[tuple[str, str, str], LabelledCase] = {}
+    for case in cases:
+        key = case.request.task.id, case.request.step.name, compact(case.request.output)
+        is_denied = key in distinct and distinct[key].origin == "log:denied"
+        if not (is_denied and case.origin == AUDIT and case.is_right):
+            distinct[key] = case
     return [LabelledOutput(case, place=f"run {key[0]}") for key, case in distinct.items()]
 
 

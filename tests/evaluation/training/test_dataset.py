@@ -32,6 +32,10 @@ from tests.evaluation.training.command import verifier_command
 SOURCE = "The shop is in Oslo. It sold 120 lamps."
 OUTPUT = "The shop is in Oslo. It gives discounts."
 ROW = {"sources": SOURCE, "output": OUTPUT, "label": "unsupported"}
+EDITED = {
+    "origin": "log:corrected",
+    "calls": [{"kind": "model", "name": "gpt", "result": "It is in Rome.", "is_generated": True}],
+}
 
 
 def write(folder: Path, rows: list[Any]) -> Path:
@@ -169,6 +173,8 @@ def test_corrupted_sentence_contradicts_its_evidence(
         ({"label": "supported"}, [], "got 40 correct and 0 wrong outputs in 40 groups"),
         ({"group": "same"}, [], "Training data must have at least 10"),
         ({"origin": "log:committed"}, [], "Skipped 40 outputs that only a verifier has labelled"),
+        ({"sources": "Same \ud83d"}, [], "40 outputs are labelled as both correct and wrong"),
+        (EDITED, ["--method=lora"], "Skipped 40 outputs that a reviewer wrote"),
         ({"output": ""}, [], "Skipped 40 outputs that are empty"),
         ({}, ["--step", "reply"], "Skipped 40 outputs of the step 'step'"),
         ({}, ["--test", "outputs.jsonl"], "--test must have other groups"),

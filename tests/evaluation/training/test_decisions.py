@@ -22,6 +22,7 @@ from agentraft_ray.verifier import CallableVerifier, LabelledCase, VerifyInput
 from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from tests.batch.shop import batch_of, coordinator_of, tickets
+from tests.engine.test_lasting_decisions import VOTE, Desk, Receipt
 from tests.verifier.calibration.files import write_cases
 
 WRONG, RIGHT = "The parcel is in Rome.", "The parcel is in Oslo."
@@ -115,3 +116,38 @@ async def test_batch_gives_the_texts_that_its_verifier_saw(has_vote: bool) -> No
     labels = sorted((one.case.request.task.inputs["n"], one.case.is_right) for one in outputs)
     assert labels == [(0, True), (1, False), (2, False)]
     assert [output.label for output in usable(outputs)] == ["HALLUCINATION"]
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (70.0, {70: True, 80: False}),
+        (80.0, {70: False, 80: True}),
+        (60.0, {70: False, 80: False, 60: True}),
+        (None, {70: False, 80: False}),
+    ],
+)
+async def test_review_of_a_vote_labels_each_candidate_with_its_calls(
+    value: float | None, expected: dict[int, bool]
+) -> None:
+    desk = Desk()
+    step = desk.step(Receipt("Acme", 70.0), Receipt("Acme", 80.0), vote=VOTE)
+    async with desk.wrap(step) as shop:
+        await shop.run(Task("Read", id="r"))
+        await (
+            shop.accept("r", "read", Receipt("Acme", value)) if value else shop.reject("r", "read")
+        )
+        await shop.resume("r")
+    cases = await desk.client.labelled_cases()
+    assert {case.request.output.total: case.is_right for case in cases} == expected
+    assert [len(case.request.calls) for case in cases] == [1] * len(expected)
+
+
+async def test_correction_overrides_an_earlier_label_of_the_audit() -> None:
+    async with coordinator_of(Step("reply", lambda _: WRONG)) as shop:
+        await batch_of(shop, tickets(1)).run()
+        await (audit := Audit(shop.client, "tickets")).draw()
+        await audit.label(run_id := (await audit.unlabelled())[0].run_id, "right")
+        await shop.correct(run_id, RIGHT)
+        outputs = await stored_outputs(shop.client, ["tickets"])
+    assert [one.case.request.output for one in outputs if one.case.is_right] == [RIGHT]
