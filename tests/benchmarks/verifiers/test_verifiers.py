@@ -152,7 +152,7 @@ def test_training_documents_are_never_reported(tmp_path: Path) -> None:
     assert {output.spans for output in outputs} == {((3, 7),)}
 
     (tmp_path / "training.json").write_text(
-        json.dumps({"trained_on": [output.document for output in outputs]})
+        json.dumps({"trained_on": [output.case.group for output in outputs]})
     )
     selected = command._selected_rows(tmp_path / "data", "all", ["*"], [], None, str(tmp_path))
     reported = [task["source_id"] for task in tasks if not is_tuning(task["source_id"])]
