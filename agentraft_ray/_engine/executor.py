@@ -134,10 +134,11 @@ class LocalRecorder:
         run_id: str,
         budget: BudgetSpec | None,
         mode: ChildMode,
+        replaced: tuple[str, ...],
     ) -> RunResult:
         """Run a child run until it finishes or waits."""
         return await self._run.hosted.children.run(
-            pipeline, task, run_id, budget, self._run.run_id, mode
+            pipeline, task, run_id, budget, self._run.run_id, mode, replaced
         )
 
     async def find_effect(self, request: FindEffect) -> EffectStatus | None:

@@ -41,6 +41,7 @@ from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray.checkpoint._holds import join_lineage
+from agentraft_ray.checkpoint._log.child_decisions import decisions_of_children
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
 from agentraft_ray.checkpoint._log.inherited_decisions import (
     Discard,
@@ -375,6 +376,8 @@ async def fork(
     decisions = await lineage_decisions(logs, origin, plan, index)
     if new_keys:  # An approval does not cover a repetition of the effects that follow it.
         decisions = tuple(replace(decision, is_approved=False) for decision in decisions)
+        # The fork's children will not know the children that they replace.
+        decisions = await decisions_of_children(logs, origin, plan) + decisions
     spans = tracing()
     span = (
         spans.admission(plan, new_id, current_trace(), forked_from=origin.trace)

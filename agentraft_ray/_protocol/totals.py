@@ -32,6 +32,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         disputed_texts: The `FieldsCounted.texts` of the steps that wait for a reviewer.
         decided: The names of the steps for which decisions hold.
         is_undecided_again: Whether only votes are undecided, and they have reused all samples.
+        may_have_decisions: Whether the run, its inbox or its children may hold a decision.
     """
 
     log_index: int = 0
@@ -49,6 +50,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     disputed_texts: tuple[str, ...] = ()
     decided: tuple[str, ...] = ()
     is_undecided_again: bool = False
+    may_have_decisions: bool = False
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -69,6 +71,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             decided=tuple(map(state.plan.name, filter(decisions.of, decisions.by_step))),
             is_undecided_again=bool(state.proposed)
             and all(_is_undecided_again(state, step) for step in state.proposed),
+            may_have_decisions=bool(decisions.by_step or state.proposed or state.started_children),
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,

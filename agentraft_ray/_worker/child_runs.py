@@ -18,10 +18,12 @@ from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
-from agentraft_ray.checkpoint._log.commands import add_parent, cancel_if_abandoned
+from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
+from agentraft_ray.checkpoint._log.commands import add_parent, budget_spec, cancel_if_abandoned
 from agentraft_ray.checkpoint._log.outputs import output_types
-from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
 from agentraft_ray.limits import Budget
 from agentraft_ray.pipeline import Pipeline, Task
@@ -73,6 +75,9 @@ class _Client(Protocol):
 
 class _Coordinator(Protocol):
     """The members of `Coordinator` that child runs need."""
+
+    @property
+    def compiled(self) -> CompiledPipeline: ...
 
     @property
     def connection(self) -> _Connection: ...
@@ -145,6 +150,7 @@ class ChildRuns:
         budget: BudgetSpec | None,
         parent: str,
         mode: ChildMode,
+        replaced: tuple[str, ...],
     ) -> RunResult:
         """Start or resume a child run, and return its result when it finishes or waits.
 
@@ -157,10 +163,15 @@ class ChildRuns:
             budget: The limits on further spending, if the child is started or retried.
             parent: The id of the parent run.
             mode: See `ChildMode`.
+            replaced: The earlier children whose decisions hold for a new child.
         """
         task = replace(task, parent=parent)
         with self._wrapped(pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
+            if replaced:
+                await coordinator.connection.call(
+                    _admit_with_decisions(coordinator, task, run_id, budget, replaced)
+                )
             result = await self._follow(wrapped, task, run_id, budget, mode)
             if result.is_parked and await coordinator.connection.call(
                 add_parent(coordinator.client.logs, run_id, parent)
@@ -232,6 +243,22 @@ class ChildRuns:
         if not work.cancelled():
             # Mark the exception as retrieved, because the caller may have been cancelled.
             work.exception()
+
+
+async def _admit_with_decisions(
+    coordinator: _Coordinator,
+    task: Task,
+    run_id: str,
+    budget: BudgetSpec | None,
+    replaced: tuple[str, ...],
+) -> None:
+    """Create a child that does not exist yet, if the children that it replaces have decisions."""
+    logs, compiled, limits = coordinator.client.logs, coordinator.compiled, _limits(budget, FREE)
+    if await logs.store.meta(run_id) is not None:
+        return
+    plan = compiled.plan if limits is None else compiled.plan.within(budget_spec(limits))
+    if decisions := await decisions_for_child(logs, task.parent, replaced, plan):
+        await logs.admit(run_id, task_record(task, compiled.limits), plan, decisions=decisions)
 
 
 async def _drive(

@@ -384,3 +384,69 @@ async def test_correction_reaches_the_table_of_its_batch(desk: Desk) -> None:
             await coordinator.correct(row.run_id, WRONG)
         with pytest.raises(AgentRaftError, match="has no result"):
             await coordinator.correct((await batch.rows())[0].run_id, WRONG)
+
+
+def parent_of(step: Step, depth: int = 1) -> Step:
+    child = Pipeline([parent_of(step, depth - 1) if depth > 1 else step], name=f"child{depth}")
+
+    async def delegate(ctx: StepContext) -> Receipt:
+        return await ctx.run(child, Task("Read", ctx.task.inputs))
+
+    return Step("delegate", delegate, max_retries=0)
+
+
+async def reject_in_child(desk: Desk, run_id: str) -> None:
+    [wait] = await desk.client.waits(run_id)
+    await desk.client.reject(wait.run_id, "read", by="ann")
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("how", ["retry", "fork", "new_keys", "discard"])
+async def test_decision_reaches_an_edited_child(desk: Desk, how: str, depth: int) -> None:
+    step = desk.step(WRONG, needs_approval=True, max_retries=0)
+    async with desk.wrap(parent_of(step, depth)) as coordinator:
+        await coordinator.run(TASK)
+        await reject_in_child(desk, "r")
+        assert (await coordinator.resume("r")).status == "failed"
+    edited = parent_of(desk.step(WRONG, WRONG, version="2"))
+    if how == "discard":
+        assert (await desk.fork(edited, discard="decisions")).output == WRONG
+        return
+    if how == "retry":
+        async with desk.wrap(edited) as coordinator:
+            result = await coordinator.retry("r")
+    else:
+        result = await desk.fork(edited, new_keys=how == "new_keys")
+    assert result.status == "waiting"
+    [wait] = await desk.client.waits(result.run_id)
+    [earlier] = (await desk.client.reviews.item(wait.run_id, wait.id)).decided
+    assert (earlier.kind, earlier.by) == ("reject", "ann")
+    await desk.client.accept(wait.run_id, wait.step, RIGHT)
+    async with desk.wrap(edited) as coordinator:
+        assert (await coordinator.resume(result.run_id)).output == RIGHT
+
+
+@pytest.mark.parametrize("is_decided", [True, False])
+async def test_decision_reaches_the_child_of_a_corrected_row(desk: Desk, is_decided: bool) -> None:
+    step = desk.step(WRONG, OTHER, WRONG, WRONG, vote=VOTE)
+    async with desk.wrap(parent_of(step)) as coordinator:
+        await (batch := batch_of(coordinator)).run()
+        if is_decided:
+            await reject_in_child(desk, (await batch.rows())[0].run_id)
+        await (batch := batch_of(coordinator, [{"id": "a", "text": "total: 60"}])).run()
+        [row] = await batch.rows()
+    assert not desk.replies
+    assert row.status == ("waiting" if is_decided else "succeeded")
+
+
+async def test_decision_does_not_reach_the_sibling_of_a_child(desk: Desk) -> None:
+    child = Pipeline([desk.step(WRONG, OTHER, OTHER, OTHER, vote=VOTE)])
+
+    async def both(ctx: StepContext) -> list[Receipt]:
+        return [await ctx.run(child, Task(page)) for page in ("first", "second")]
+
+    async with desk.wrap(Step("both", both)) as coordinator:
+        await coordinator.run(TASK)
+        [wait] = await desk.client.waits("r")
+        await coordinator.accept(wait.run_id, "read", RIGHT)
+        assert (await coordinator.resume("r")).output == [RIGHT, OTHER]

@@ -126,9 +126,12 @@ class ChildCall(StepCall):
         """Return the child's result and report its cost, or suspend the step if the child waits."""
         execution, run_id, interceptor = self.execution, self.spec.name, self.execution.interceptor
         pipeline = self._pipeline if interceptor is None else interceptor.child(self._pipeline)
+        replaced = await self._history.replaced_children(self.id, self._pipeline.name)
         # The calling thread may lack the step's context.
         with assigned(agent_step, None), assigned(current_interceptor, interceptor):
-            result = await execution.recorder.run(pipeline, self._task, run_id, status.budget, mode)
+            result = await execution.recorder.run(
+                pipeline, self._task, run_id, status.budget, mode, replaced
+            )
         execution.budget.note_child(result, "waiting" if result.is_parked else "ended")
         if result.is_parked:
             await execution.request(ReportCost())

@@ -7,8 +7,9 @@ human about each earlier effect that no current step has performed, received or 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray._protocol.journal import enclosing_paths
 from agentraft_ray._protocol.messages import (
@@ -30,6 +31,13 @@ MAX_LIST_CHARS = 1_000
 _UNNAMED = "an earlier effect"
 POLL_S = 0.1
 """The interval between checks on the effects of other steps and calls, in seconds."""
+
+
+class _Child(NamedTuple):
+    run_id: str
+    pipeline: str
+    exists: bool
+    may_have_decisions: bool
 
 
 class EffectHistory:
@@ -58,6 +66,8 @@ class EffectHistory:
         self._lost: dict[bytes, tuple[str, str]] = {}
         self._ledger: LedgerView | None = None
         self._texts: dict[bytes, str] = {}  # the results of `_describe`
+        self._children: dict[bytes, _Child] = {}
+        self._has_diverged = False  # whether the step has left out a child of its journal
         self._entering, self._describing = asyncio.Lock(), asyncio.Lock()
         self._update(effects)
 
@@ -69,6 +79,7 @@ class EffectHistory:
         self.known = {effect.id: effect for effect in effects}
         self.ids.update(effects)
         self._within = within
+        self._own_children = [it for it in self.known.values() if it.is_child and it.is_own]
         self._open = [effect for effect in self.known.values() if not effect.is_accounted_for]
         self._succeeded |= {it.id for it in effects if it.is_over and not it.has_failed}
         self._unfinished = {
@@ -270,6 +281,46 @@ class EffectHistory:
         if names := dict.fromkeys(effect.name for effect in result.effects):
             return f"{', '.join(map(repr, names))} in the child run {child.name}"
         return f"those of the running child run {child.name}" * (result.status == "running")
+
+    # --- decisions in child runs ---
+
+    async def replaced_children(self, child_id: bytes, pipeline: str) -> tuple[str, ...]:
+        """Return the earlier children whose decisions may hold for a new child.
+
+        These are the children that the step has not requested again. If some of them have the
+        same pipeline name, the others do not count.
+        """
+        self._own_children = [it for it in self._own_children if it.id not in self._requested]
+        if not self._own_children:
+            return ()
+        if child_id in self.known and (await self._child(self.known[child_id])).exists:
+            return ()
+        earlier = {it.id: await self._child(it) for it in self._own_children}
+
+        def replaced() -> tuple[str, ...]:
+            left = [child for key, child in earlier.items() if key not in self._requested]
+            same = [child for child in left if child.pipeline == pipeline]
+            return tuple(child.run_id for child in same or left if child.may_have_decisions)
+
+        # A replay may still request the children in its journal.
+        if not self._has_diverged and any(it.path for it in self._own_children):
+            await self._execution.wait_while_active(lambda: bool(replaced()))
+            self._has_diverged |= bool(replaced())
+        return replaced()
+
+    async def _child(self, effect: KnownEffect) -> _Child:
+        async with self._describing:
+            if effect.id not in self._children:
+                record, result = await self._execution.read(effect.position), None
+                with contextlib.suppress(RunNotFound, RunExpired):
+                    result = await self._execution.recorder.child_result(record.name)
+                self._children[effect.id] = _Child(
+                    record.name,
+                    record.details.name if record.details else "",
+                    result is not None,
+                    result is not None and result.totals.may_have_decisions,
+                )
+        return self._children[effect.id]
 
     # --- unknown outcomes ---
 

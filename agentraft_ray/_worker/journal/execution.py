@@ -96,6 +96,7 @@ class Recorder(Protocol):
         run_id: str,
         budget: BudgetSpec | None,
         mode: ChildMode,
+        replaced: tuple[str, ...],
     ) -> RunResult:
         """Run a child until it finishes or waits; see `ChildRuns.run`."""
 

@@ -15,6 +15,7 @@ from agentraft_ray._protocol.plan import Plan, StepSpec, identifying_part, plan_
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
+    HumanDecision,
     OwnerClaimed,
     OwnerCode,
     Payload,
@@ -222,7 +223,12 @@ class RunLogs:
         )
 
     async def admit(
-        self, run_id: str, task: TaskRecord, plan: Plan, owner: str = ""
+        self,
+        run_id: str,
+        task: TaskRecord,
+        plan: Plan,
+        owner: str = "",
+        decisions: tuple[HumanDecision, ...] = (),
     ) -> PendingSubmission:
         """Durably create a run, and make `owner` its owner if one is given.
 
@@ -231,16 +237,25 @@ class RunLogs:
                 pipeline.
             RunExpired: The run existed, but its log has expired.
         """
-        admission = PendingSubmission(self, run_id, task, plan, owner, current_trace(), tracing())
+        admission = PendingSubmission(
+            self, run_id, task, plan, owner, current_trace(), tracing(), decisions=decisions
+        )
         [answer] = await self.admit_many([admission])
         await admission.settle(answer)
         return admission
 
     def admission(
-        self, run_id: str, task: TaskRecord, plan: Plan, trace: str = ""
+        self,
+        run_id: str,
+        task: TaskRecord,
+        plan: Plan,
+        trace: str = "",
+        decisions: tuple[HumanDecision, ...] = (),
     ) -> tuple[bytes, bytes, RunState]:
         """Return a new run's task digest, its stored first record, and its initial state."""
-        record = RunAdmitted(run_id, task, plan.spec, plan.fingerprint, time.time(), trace=trace)
+        record = RunAdmitted(
+            run_id, task, plan.spec, plan.fingerprint, time.time(), trace=trace, decisions=decisions
+        )
         stored = self._stored(run_id, 0, record, GENESIS)
         state = RunState(run_id)
         state.apply(record, stored)
@@ -491,6 +506,7 @@ class PendingSubmission:
         parent: str,
         spans: Tracing | None,
         code: OwnerCode | None = None,
+        decisions: tuple[HumanDecision, ...] = (),
     ) -> None:
         self._logs = logs
         self.created = self.is_claimed = False
@@ -500,6 +516,7 @@ class PendingSubmission:
             task,
             plan,
             parent if self._span is None else trace_text(self._span.get_span_context()),
+            decisions,
         )
         self.trace = (
             spans.run(plan, run_id, self.state.trace) if owner and spans is not None else None

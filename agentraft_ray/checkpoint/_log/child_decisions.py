@@ -1,0 +1,59 @@
+"""The decisions in child runs, for the runs that replace those children."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from operator import attrgetter
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import CallRecorded, HumanDecision, RunAdmitted, RunReopened
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray.checkpoint._log.inherited_decisions import discarded, heirs, lineage_decisions
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.errors import RunExpired, RunNotFound
+
+
+async def decisions_for_child(
+    logs: RunLogs, parent: str, replaced: Iterable[str], plan: Plan
+) -> tuple[HumanDecision, ...]:
+    """Return the decisions of the `replaced` children, for a new child of `parent`."""
+    found = await _decisions_in(logs, replaced, plan)
+    for record, _ in await logs.records(parent) if found else ():
+        if isinstance(record, RunAdmitted | RunReopened) and "decisions" in record.discards:
+            later = [item for item in found if item.at > record.at]
+            found = (*discarded((item for item in found if item.at <= record.at), ()), *later)
+    return found
+
+
+async def decisions_of_children(
+    logs: RunLogs, parent: RunState, plan: Plan
+) -> tuple[HumanDecision, ...]:
+    """Return the decisions in a run's descendants, for the steps of `plan` that start them."""
+    found: list[HumanDecision] = []
+    for child in parent.started_children.values():
+        record = await logs.record(parent.run_id, child.position)
+        assert isinstance(record, CallRecorded)
+        steps = heirs(parent.plan, record.step, plan, plan.size - 1)
+        for decision in await _decisions_in(logs, [record.name], plan):
+            found += [replace(decision, step=step) for step in steps]
+    return tuple(dict.fromkeys(found))
+
+
+async def _decisions_in(
+    logs: RunLogs, run_ids: Iterable[str], plan: Plan
+) -> tuple[HumanDecision, ...]:
+    """Return the newest copy of each decision. Without its inputs, it makes any output wait."""
+    states = []
+    for run_id in run_ids:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            states.append(await logs.fold(run_id))
+    found: list[HumanDecision] = []
+    for state in sorted(states, key=attrgetter("admitted_at"), reverse=True):
+        made = await lineage_decisions(logs, state, plan, plan.size - 1)
+        made += await decisions_of_children(logs, state, plan)
+        known = {decision.id for decision in found}
+        found[:0] = [replace(item, inputs=b"") for item in made if item.id not in known]
+    return tuple(found)
