@@ -53,11 +53,11 @@ def take_command(run: Run, command: CommandReceived) -> None:
 
 def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
     attempt = run.attempts.get(wait.step)
-    if command.kind == "answer":
+    if command.kind == "answer" and not command.is_deferred:
         _take(run, command, True, wait)
         if attempt is not None:
             dispatch.answered(run, attempt)
-    elif attempt is None or attempt.phase is not _PHASES.get(wait.about):
+    elif command.is_deferred or attempt is None or attempt.phase is not _PHASES.get(wait.about):
         _take(run, command, False, wait)
         # A batch that runs a row again cancels its waiting run without resuming it.
         for made in unapplied_decisions(run.state, command, run.state.decisions.all(), run.now):

@@ -456,6 +456,7 @@ class CommandReceived(_Event, frozen=True):
         needs_approval: Whether an edit that passes must still be approved.
         data: For an edit, the encoded output. The sender passes the waiting output, and the run's
             owner, which has the output type, replaces it with the new output or sets `problem`.
+        is_deferred: Whether a decision only holds for later outputs, because the run is ending.
     """
 
     id: str
@@ -470,6 +471,7 @@ class CommandReceived(_Event, frozen=True):
     needs_approval: bool = False
     data: bytes = b""
     problem: str = ""
+    is_deferred: bool = False
 
 
 class Tick(_Event, frozen=True):

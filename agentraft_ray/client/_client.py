@@ -51,7 +51,13 @@ from agentraft_ray.client import _log_check as auditing
 from agentraft_ray.client._batch_rows import with_rows
 from agentraft_ray.client._cases import cases_of_runs
 from agentraft_ray.client._change_feed import ChangeFeed
-from agentraft_ray.client._decisions import Decision, RunDecisions, send_decision, send_held
+from agentraft_ray.client._decisions import (
+    Decision,
+    RunDecisions,
+    defer_held,
+    send_decision,
+    send_held,
+)
 from agentraft_ray.client._erasure.eraser import erase
 from agentraft_ray.client._erasure.report import EraseReport
 from agentraft_ray.client._erasure.scope import ErasureTarget, evaluations_with
@@ -607,6 +613,7 @@ class Client(DecisionVerbs):
         meta = await require_run(self.logs, check_run_id(run_id))
         if meta.status == "finished":
             return True
+        await defer_held(self.logs, run_id)
         await push(self.logs, run_id, _with_id(cancel_command(by, by_parent=by_parent), command_id))
         if meta.status == "open" and await self.store.lease_alive(meta.token.owner):
             return False

@@ -258,6 +258,17 @@ async def send_held(logs: RunLogs, within: str = "", *, waits: bool = True) -> l
     return sent
 
 
+async def defer_held(logs: RunLogs, run_id: str) -> None:
+    """End the undo periods in a run and its children, without letting the decisions continue it."""
+    store = HeldDecisions(logs)
+    for held in (await store.read()).values():
+        is_inside = any(first.run == run_id for first in await logs.ancestors(held.run_id))
+        if is_inside and held.command.kind != "release" and (final := await store.finalize(held)):
+            command = stored_command(replace(final.command, is_deferred=True))
+            if await push(logs, held.run_id, command, wakes_parent=False):
+                await store.remove(final)
+
+
 async def _send_final(logs: RunLogs, held: Held) -> None:
     try:
         run = await RunDecisions.read(logs, held.run_id)

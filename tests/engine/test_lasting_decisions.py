@@ -24,7 +24,8 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.checkpoint._batches.table import BatchTable
-from agentraft_ray.client import Client, ReviewItem
+from agentraft_ray.client import Client, Decision, ReviewItem
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.errors import ErrorType, FingerprintMismatch, InvalidConfig
 from agentraft_ray.evaluation._audit.step_log import read_step
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -450,3 +451,23 @@ async def test_decision_does_not_reach_the_sibling_of_a_child(desk: Desk) -> Non
         [wait] = await desk.client.waits("r")
         await coordinator.accept(wait.run_id, "read", RIGHT)
         assert (await coordinator.resume("r")).output == [RIGHT, OTHER]
+
+
+@pytest.mark.parametrize("in_child", [False, True])
+@pytest.mark.parametrize("kind", ["accept", "reject"])
+async def test_cancellation_keeps_an_undoable_decision(
+    desk: Desk, kind: Any, in_child: bool
+) -> None:
+    nest = parent_of if in_child else lambda step: step
+    async with desk.wrap(nest(desk.step(WRONG, needs_approval=True))) as coordinator:
+        await coordinator.run(TASK)
+        handle = await coordinator.recover("r")  # A live owner must not continue with the decision.
+        [wait] = await desk.client.waits("r")
+        await desk.client.decide(Decision(wait.run_id, wait.id, kind, by="ann", undo_s=3600))
+        await handle.cancel()
+        assert (await handle.result()).status == "cancelled"
+    assert not await HeldDecisions(desk.client.logs).read()
+    again = await desk.fork(nest(desk.step(OTHER, version="2")))
+    [wait] = await desk.client.waits(again.run_id)
+    [earlier] = (await desk.client.reviews.item(wait.run_id, wait.id)).decided
+    assert (earlier.kind, earlier.by) == (kind, "ann")

@@ -81,6 +81,7 @@ class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
     is_bulk: bool = False
     needs_approval: bool = False
     data: bytes = b""
+    is_deferred: bool = False
 
 
 async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
