@@ -6,9 +6,13 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from agentraft_ray._engine.scheduler import ActiveRun
+from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
+    DecisionDeferred,
     OwnerCode,
     Payload,
     Record,
@@ -18,13 +22,15 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._log.inherited_decisions import lineage_decisions
 from agentraft_ray.checkpoint._log.run_log import (
     Acknowledged,
     AcknowledgedLogs,
     RunLogs,
+    append_entry,
     changed_between,
 )
-from agentraft_ray.checkpoint._run_store import Answer, Command, RunMeta
+from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, Command, RunMeta
 from agentraft_ray.errors import FingerprintMismatch, OutputMismatch, OwnershipLost
 from agentraft_ray.telemetry._tracing import RunTrace
 
@@ -103,7 +109,24 @@ class Recovery:
                 run_id=run_id,
                 owner=state.token.owner,
             )
+        if state.keys_of:
+            await self._copy_later_decisions(state)
         return Recovered(state, await self._logs.store.inbox(run_id), other)
+
+    async def _copy_later_decisions(self, fork: RunState) -> None:
+        """Append the decisions that other runs of a fork's lineage have received since it ran."""
+        logs, run_id = self._logs, fork.run_id
+        known = {decision.id for decision in fork.decisions.all()}
+        machine = RunMachine(fork, encrypt=logs.cipher.encrypt, listening=False)
+        for made in await lineage_decisions(logs, fork, fork.plan, fork.plan.size - 1):
+            if made.id not in known and made.run != run_id and made.kind in ("accept", "reject"):
+                decision = replace(made, output=machine.stored(made.output))
+                machine.persist(DecisionDeferred(made.step, decision, time.time()))
+        if (ready := machine.take_ready()) is not None:
+            answer = await logs.store.append(append_entry(run_id, ready, logs.cipher))
+            if answer.kind is not AnswerKind.APPENDED:
+                message = f"run {run_id} has changed while it was being restored"
+                raise OwnershipLost(message, run_id=run_id, owner=answer.token.owner)
 
     def remember(self, run: ActiveRun) -> None:
         """Remember how much of a run's log the store has confirmed, to detect lost records."""

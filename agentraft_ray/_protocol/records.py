@@ -397,7 +397,7 @@ class DecisionApplied(_DecisionRecord, frozen=True, tag="applied.1"):
 
 
 class DecisionDeferred(_DecisionRecord, frozen=True, tag="deferred.1"):
-    """The record of a decision that a stopped run could not apply. It holds for later outputs."""
+    """The record of a decision that this run has not applied. It holds for later outputs."""
 
 
 class FieldsCounted(_Record, frozen=True, tag="counted.1"):

@@ -471,3 +471,21 @@ async def test_cancellation_keeps_an_undoable_decision(
     [wait] = await desk.client.waits(again.run_id)
     [earlier] = (await desk.client.reviews.item(wait.run_id, wait.id)).decided
     assert (earlier.kind, earlier.by) == (kind, "ann")
+
+
+@pytest.mark.parametrize("shop", ["Acme", "Acme" * 20_000], ids=["inline", "blob"])
+@pytest.mark.parametrize("is_applied", [False, True])
+async def test_resumed_fork_sees_a_later_decision(desk: Desk, is_applied: bool, shop: str) -> None:
+    async with desk.wrap(desk.step(Receipt(shop, 1), needs_approval=True)) as first:
+        await first.run(TASK)
+        async with desk.wrap(desk.step(WRONG)) as second:
+            fork = await second.fork("r", "read")
+            await first.accept("r", "read", by="ann")
+            if is_applied:
+                await first.resume("r")
+            for _ in range(2):
+                assert (await second.resume(fork)).status == "waiting"
+            [earlier] = (await desk.item(fork)).decided
+            await second.accept(fork, "read", earlier.value)
+            assert (await second.resume(fork)).output == Receipt(shop, 1)
+    assert not (await desk.client.audit(fork)).problems
