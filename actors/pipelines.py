@@ -11,7 +11,7 @@ from itertools import chain
 from typing import Protocol, TypeVar
 from weakref import WeakValueDictionary
 
-from agentraft_ray._engine.definitions import definition_in, document_name
+from agentraft_ray._engine.definitions import definition_in, store_definition
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.retries import retry
@@ -198,7 +198,7 @@ class LoadedPipelines:
             hosted.identity not in self._known
             and not decode(hosted.definition, PickledDefinition).value
         ):
-            await self._store.put_document(document_name(hosted.fingerprint), hosted.definition)
+            await store_definition(self._store, hosted.fingerprint, hosted.definition)
         self._add(hosted)
 
     async def find(self, admitted: Plan) -> LoadedPipeline:

@@ -12,7 +12,7 @@ from typing import Any
 from agentraft_ray._engine.definitions import (
     Definition,
     definition_in,
-    document_name,
+    store_definition,
     importable_part,
 )
 from agentraft_ray._providers.prices import checked_prices
@@ -57,9 +57,7 @@ def load_pipeline(
 
 async def keep(store: RunStore, known: CompiledPipeline) -> None:
     """Record a pipeline's import path in the store, so that others can resume its runs."""
-    name = document_name(known.plan.fingerprint)
-    if await store.document(name) != known.definition:
-        await store.put_document(name, known.definition)
+    await store_definition(store, known.plan.fingerprint, known.definition)
 
 
 async def pipeline_of_run(

@@ -6,7 +6,7 @@ import asyncio
 import logging
 
 from agentraft_ray._cli.batch_definition import last_definition, last_prompt
-from agentraft_ray._engine.definitions import Definition, definition_in
+from agentraft_ray._engine.definitions import Definition, definition_in, is_ambiguous
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._batches.table import BatchTable
@@ -85,11 +85,16 @@ class DecidedRuns:
         """Load the pipeline of a run without a parent, or return None if it is not importable.
 
         Raises:
-            InvalidConfig: The pipeline has changed, or the run's batch is paused.
+            InvalidConfig: The pipeline has changed or is ambiguous, or the run's batch is paused.
         """
         client = self._client
         if not (name := batch_of(run_id)):
             fingerprint = (await client.logs.admitted_plan(run_id)).fingerprint
+            if await is_ambiguous(client.store, fingerprint):
+                raise InvalidConfig(
+                    "Several pipelines have its name and steps. Use the run's own program, or "
+                    "`agentraft resume --pipeline`."
+                )
             compiled = await self._load(await definition_in(client.store, fingerprint))
             if compiled and compiled.plan.fingerprint != fingerprint:
                 raise InvalidConfig("Its pipeline has changed.")

@@ -24,8 +24,12 @@ __all__ = [
     "definition_in",
     "document_name",
     "importable_part",
+    "is_ambiguous",
     "step_modules",
+    "store_definition",
 ]
+
+_AMBIGUOUS = ":ambiguous"
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):
@@ -65,11 +69,33 @@ async def definition_in(store: RunStore, fingerprint: bytes) -> Definition | Non
     Raises:
         StoreError: The store cannot be read.
     """
-    data = await store.document(document_name(fingerprint))
+    return _decoded(await store.document(document_name(fingerprint)))
+
+
+def _decoded(data: bytes | None) -> Definition | None:
     try:
         return None if data is None else msgspec.msgpack.decode(data, type=Definition)
     except msgspec.DecodeError:
         return None
+
+
+async def store_definition(
+    store: RunStore, fingerprint: bytes, data: bytes, *, replaces: bool = True
+) -> None:
+    """Store an encoded definition, and note if its fingerprint has had another import path."""
+    name = document_name(fingerprint)
+    if (stored := await store.document(name)) == data:
+        return
+    old, new = _decoded(stored), _decoded(data)
+    if old and new and old.pipeline != new.pipeline:
+        await store.put_document(name + _AMBIGUOUS, b"1")
+    if replaces or old is None:
+        await store.put_document(name, data)
+
+
+async def is_ambiguous(store: RunStore, fingerprint: bytes) -> bool:
+    """Return True if pipelines with different import paths have had this fingerprint."""
+    return await store.document(document_name(fingerprint) + _AMBIGUOUS) is not None
 
 
 def step_modules(pipeline: Pipeline) -> list[str]:
@@ -114,12 +140,11 @@ class DefinitionRecorder:
         if self._is_done:
             return
         definition = self._definition()
-        if definition is not None and await definition_in(store, self._plan.fingerprint) is None:
+        if definition is not None:
             # Ignore a full store, so that its runs can still be read.
             with contextlib.suppress(StoreFull):
-                await store.put_document(
-                    document_name(self._plan.fingerprint), msgspec.msgpack.encode(definition)
-                )
+                data = msgspec.msgpack.encode(definition)
+                await store_definition(store, self._plan.fingerprint, data, replaces=False)
         self._is_done = True
 
     def _definition(self) -> Definition | None:

@@ -132,3 +132,20 @@ def test_monitor_applies_its_last_decision_before_it_stops(
     assert results(agentraft, project, name) == [("Better", "reply: local")]
     agentraft("review", wait["run_id"], "correct", "Best", "--note", "Tone", "--by", "ann")
     assert results(agentraft, project, name) == [("Best", "reply: ann")]
+
+
+def test_module_with_the_same_plan_does_not_continue_a_run(
+    agentraft: Agentraft, project: Path
+) -> None:
+    name = f"p{uuid.uuid4().hex}"
+    for module in (f"{name}_a", f"{name}_b"):
+        (project / f"{module}.py").write_text(
+            "from agentraft_ray import Pipeline, Step\n"
+            "draft = Step('draft', lambda ctx: 'Hi', needs_approval=True)\n"
+            f"pipeline = Pipeline([draft, Step('sign', lambda ctx: __name__)], name={name!r})"
+        )
+        agentraft("run", f"{module}:pipeline", "--goal", "Reply", "--id", module, code=3)
+    for module in (f"{name}_a", f"{name}_b"):
+        agentraft("review", module, "accept")
+        resumed = agentraft("resume", module, "--pipeline", f"{module}:pipeline", "--json")
+        assert resumed.document["output"] == module
