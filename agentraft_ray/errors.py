@@ -306,6 +306,7 @@ class MaxRetriesExceeded(AgentRaftError):
         step: The name of the step.
         attempts: The number of attempts that ran.
         error_type: The `ErrorType` of the last rejection, or None.
+        rejection: Who rejected the last output and why. It is set only if a reviewer did.
     """
 
     @property

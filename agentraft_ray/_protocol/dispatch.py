@@ -22,6 +22,7 @@ from agentraft_ray._protocol.messages import (
     WorkerLost,
 )
 from agentraft_ray._protocol.records import (
+    HUMAN,
     AttemptFailed,
     FieldsCounted,
     Payload,
@@ -102,12 +103,15 @@ def _fail_exhausted(run: Run, step: int) -> None:
         else f"{history.attempts_ended} attempts, the last"
     )
     message = f"step {name!r} failed {attempts} with {last}"
+    is_reviewed = not history.cause and history.rejected_by.startswith(HUMAN)
+    review = {"rejection": history.message[:_MAX_LAST_ERROR_CHARS]} if is_reviewed else {}
     run.fail(
         step,
         "MaxRetriesExceeded",
         message,
         attempts=history.attempts_ended,
         error_type=history.error_type or None,
+        **review,
     )
 
 

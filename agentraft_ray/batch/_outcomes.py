@@ -97,7 +97,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
     result, totals, waits = outcome.result, outcome.result.totals, outcome.waits
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
     inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
-    cause, reason = wait_text(waits) if waits else (_cause_of(result), result.error or "")
+    cause, reason = wait_text(waits) if waits else _result_text(result)
     return replace(
         entry,
         status=result.status,
@@ -184,6 +184,14 @@ def applied(
     if has_ended or (entry.status == "running" and new.status == "waiting"):
         note_end(head, entry, new, outcome.result.totals, is_blocked=is_blocked and not has_ended)
     return new
+
+
+def _result_text(result: RunResult) -> tuple[str, str]:
+    """Return the cause and the reason of a row that does not wait."""
+    if rejection := result.error_fields.get("rejection"):
+        step = result.error_fields["step"]
+        return f"RejectedByReviewer:{step}", f"step {step!r}: {rejection}"
+    return _cause_of(result), result.error or ""
 
 
 def _cause_of(result: RunResult) -> str:

@@ -489,3 +489,13 @@ async def test_resumed_fork_sees_a_later_decision(desk: Desk, is_applied: bool, 
             await second.accept(fork, "read", earlier.value)
             assert (await second.resume(fork)).output == Receipt(shop, 1)
     assert not (await desk.client.audit(fork)).problems
+
+
+async def test_rejected_row_names_the_reviewer_and_the_reason(desk: Desk) -> None:
+    async with desk.wrap(desk.step(WRONG, needs_approval=True, max_retries=0)) as coordinator:
+        await (batch := batch_of(coordinator)).run()
+        await coordinator.reject((await batch.rows())[0].run_id, "read", by="ann", note="Blurred")
+        await batch.run()
+        [row] = await batch.rows()
+    assert (row.status, row.cause) == ("failed", "RejectedByReviewer:read")
+    assert row.reason == "step 'read': ann denied the output: Blurred"
