@@ -155,7 +155,9 @@ class CoordinatorRecorder:
         replaced: tuple[str, ...],
     ) -> RunResult:
         """Run a pipeline as a child run and return its result."""
-        return await self._children().run(pipeline, task, run_id, budget, self._run_id, mode, replaced)
+        return await self._children().run(
+            pipeline, task, run_id, budget, self._run_id, mode, replaced
+        )
 
     async def find_effect(self, request: FindEffect) -> EffectStatus | None:
         """Return the status of an effect, or None if the attempt is over."""

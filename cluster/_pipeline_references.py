@@ -12,8 +12,8 @@ from typing import Any
 from agentraft_ray._engine.definitions import (
     Definition,
     definition_in,
-    store_definition,
     importable_part,
+    store_definition,
 )
 from agentraft_ray._providers.prices import checked_prices
 from agentraft_ray._providers.process_permits import checked_rate_limits
