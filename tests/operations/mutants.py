@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from agentraft_ray._engine import forking
+from agentraft_ray._engine import forking, recovery
 from agentraft_ray._engine.entities import table
 from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.plan import StepSpec
@@ -383,9 +383,13 @@ def in_review(rule: str, bug: tuple[Any, str, Any], *operations: Sequence) -> Mu
 NEW_PROMPT = call("edit_step", "version")
 ACCEPT, REJECT = call("accept", 30), call("reject")
 
+NO_DECISIONS = (forking, "lineage_decisions", returns_later(()))
+
 BUGS |= {
     "fork_without_decisions": in_review(
-        "decision", (forking, "lineage_decisions", returns_later(())), ACCEPT, NEW_PROMPT
+        "decision", NO_DECISIONS, ACCEPT, NEW_PROMPT
+    )._replace(  # A fork reads its lineage again when it is resumed.
+        planted=planted(NO_DECISIONS, (recovery, *NO_DECISIONS[1:]))
     ),
     "retry_without_decisions": in_review(
         "decision",
