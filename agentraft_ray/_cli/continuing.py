@@ -65,7 +65,12 @@ class DecidedRuns:
         except StoreError:
             raise
         except AgentRaftError as error:
-            _log.warning("The decision is stored, but run %s did not continue: %s", run_id, error)
+            _log.warning(
+                "The decision is stored, but run %s did not continue: %s",
+                run_id,
+                error,
+                extra={"run_id": run_id},
+            )
 
     async def correct(self, run_id: str, value: object, *, by: str, note: str) -> None:
         """Call `Coordinator.correct` with the run's pipeline."""

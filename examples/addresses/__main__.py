@@ -64,7 +64,8 @@ async def run(start: int, count: int) -> bool:
                 print(f"  finding: {one_line(finding) or 'The models did not agree.'}")
             print(f"  truth:   {row.answer}")
         for row in await batch.rows(status="failed", limit=3, with_inputs=True):
-            print(f"\nFailed: {one_line(row.inputs['text'])}\n  {one_line(row.reason)}")
+            print(f"\nFailed: {one_line(row.inputs['text'])}")
+            print(f"  {one_line(row.reason.rpartition('OutputRejected: ')[2])}")
         report = await batch.report()
     print(f"\n{report}\n")
     if status.state == "paused":
