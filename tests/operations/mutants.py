@@ -377,7 +377,7 @@ BUGS |= {
 
 
 def in_review(rule: str, bug: tuple[Any, str, Any], *operations: Sequence) -> Mutant:
-    return Mutant(rule, planted(bug), chain(call("start"), *operations), "reviews")
+    return Mutant(rule, planted(bug), chain(call("start", 2), *operations), "reviews")
 
 
 NEW_PROMPT = call("edit_step", "version")

@@ -5,6 +5,7 @@ The voters answer at random, so a vote that is drawn again soon agrees on any va
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -62,7 +63,8 @@ class Reviews:
 
     def __init__(self, store: RunStore, counts: Counts) -> None:
         self.store, self.counts, self.client = store, counts, Client(store)
-        self.release, self.rng = Release(), Random(0)
+        self.release, self.seed = Release(), 0
+        self.draws = Counter[tuple[str, str]]()
         self.texts = dict.fromkeys("abc", 0)
         self.rulings: dict[str, Ruling] = {}
         self.drawn: dict[tuple[str, str], tuple[int, str]] = {}
@@ -78,7 +80,9 @@ class Reviews:
                 self.redrawn.append(seat)
             self.drawn[seat] = source
             self.counts["outcome", "sample"] += 1
-            return self.rng.choice(VALUES)
+            self.draws[seat] += 1
+            # Rows run in any order, so they must not share a generator.
+            return Random(f"{self.seed} {seat} {self.draws[seat]}").choice(VALUES)
 
         vote = Vote(["mini", "flash"], key=by_tens if release.has_key else None)
         settings = {"version": release.version, "needs_approval": release.needs_approval}
@@ -184,7 +188,7 @@ class ReviewOperations(Machine):
 
     @operation(initialize, seed=st.integers(0, 1_000), needs_approval=st.booleans())
     async def start(self, seed: int = 0, needs_approval: bool = False) -> None:
-        self.world.rng.seed(seed)
+        self.world.seed = seed
         self.world.release = Release(needs_approval=needs_approval)
         await self.world.command("run")
 

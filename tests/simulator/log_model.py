@@ -18,6 +18,7 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     AttemptStarted,
     CallRecorded,
+    CallsEstimated,
     CallsForgotten,
     CommandTaken,
     CostBooked,
@@ -260,6 +261,7 @@ class LogModel:
         if isinstance(
             record,
             AttemptStarted
+            | CallsEstimated
             | CostBooked
             | CostReported
             | FieldsCounted
