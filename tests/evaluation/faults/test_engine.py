@@ -602,6 +602,7 @@ async def test_read_after_stubbed_write_is_inconclusive() -> None:
 
 
 async def test_trials_are_not_counted_as_runs_of_the_pipeline() -> None:
+    stop_collecting()  # An earlier test may have left the process's meter on.
     meter = collect()
     try:
         await Shop().evaluate(faults=[OUTPUT])
