@@ -1,4 +1,4 @@
-"""The archive of finished runs: Parquet files in a directory or on S3. See docs/how-to/archive.md.
+"""The archive of finished runs: Parquet files in a directory or on S3. See docs/how-to/stores.md.
 
 `Client`, the command line and the monitor read archived runs through their store. This module is
 for querying the files directly.

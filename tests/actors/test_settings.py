@@ -632,8 +632,11 @@ def test_every_setting_has_an_entry_in_the_test_table(owner: Any) -> None:
 
 @OWNERS
 def test_documentation_names_every_setting(owner: Any) -> None:
-    page = (ROOT / "docs" / "reference/settings.md").read_text()
-    assert [name for name in names_of(owner) if f"`{name}`" not in page] == []
+    if owner in (ClusterSettings, ServeSettings):
+        documented = re.findall(r"`(\w+)`", (ROOT / "docs/reference/settings.md").read_text())
+    else:  # The API reference shows the docstring.
+        documented = re.findall(r"^ +(\w+): ", owner.__doc__, re.MULTILINE)
+    assert names_of(owner) - set(documented) == set()
 
 
 @pytest.mark.server

@@ -182,11 +182,7 @@ def test_low_failure_rate_keeps_breaker_closed() -> None:
     [(0.1, 5_000, 5_000), (0.3, 100, 1_500), (0.5, 15, 60), (0.8, 5, 15)],
 )
 def test_time_to_open_depends_on_rejection_rate(share: float, least: int, most: int) -> None:
-    """Check the numbers in docs/concepts/architecture.md.
-
-    They are the median number of outcomes until a scope opens, over 21 seeded trials of up to 5,000
-    outcomes.
-    """
+    """Check the median number of outcomes until a scope opens, over 21 seeded trials."""
 
     def outcomes_until_open(seed: int) -> int:
         rng, host = random.Random(seed), Host()

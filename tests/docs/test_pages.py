@@ -88,7 +88,7 @@ def test_reference_covers_every_public_name() -> None:
 
 
 def metrics_table() -> str:
-    """Return the table of metrics for docs/how-to/telemetry.md."""
+    """Return the table of metrics for docs/reference/telemetry.md."""
     lines = ["| Series | Kind | Labels | Description |", "|---|---|---|---|"]
     for metric in METRICS:
         name = exported_names(metric)[0].removesuffix("_bucket")
@@ -97,6 +97,6 @@ def metrics_table() -> str:
 
 
 def test_telemetry_page_lists_every_metric() -> None:
-    assert metrics_table() in (DOCS / "how-to" / "telemetry.md").read_text(), (
+    assert metrics_table() in (DOCS / "reference" / "telemetry.md").read_text(), (
         f"Replace the page's table with:\n{metrics_table()}"
     )

@@ -1,4 +1,4 @@
-"""Checks the provider pages against the code: extras, credentials, models, faults and prices."""
+"""Checks the page on providers against the code: extras, credentials, models, faults and prices."""
 
 from __future__ import annotations
 
@@ -8,14 +8,12 @@ from pathlib import Path
 import pytest
 
 from agentraft_ray._providers import PROVIDERS
-from agentraft_ray._providers.endpoint import QUOTA_PAUSE_S, RATE_LIMIT_PAUSE_S
 from agentraft_ray._providers.prices import ModelUsage, usd_of
-from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind
 from agentraft_ray.verifier import DEFAULT_MODELS
 
 ROOT = Path(__file__).resolve().parents[2]
-DOCS = ROOT / "docs" / "how-to" / "providers"
+PAGE = ROOT / "docs" / "how-to" / "providers.md"
 NAMES = {
     "bedrock": "Amazon Bedrock",
     "openai": "OpenAI",
@@ -31,11 +29,10 @@ _MODEL = re.compile(
 
 @pytest.mark.parametrize("provider", sorted(PROVIDERS))
 def test_page_names_extra_credentials_and_default_model(provider: str) -> None:
-    text = (DOCS / f"{provider}.md").read_text()
+    text = PAGE.read_text()
     known = PROVIDERS[provider]
-    assert f"pip install 'agentraft-ray[{known.extra}]'" in text
-    assert f"LLMVerifier.{provider}()" in text
-    assert f"The default model is `{DEFAULT_MODELS[provider]}`" in text
+    assert f"| `{known.extra}` | `LLMVerifier.{provider}()` |" in text
+    assert f"{NAMES[provider]}: `{DEFAULT_MODELS[provider]}`" in text
     assert {name for names in known.credentials for name in names if name not in text} <= {
         # The page describes these as web identity and container roles.
         "AWS_WEB_IDENTITY_TOKEN_FILE",
@@ -43,12 +40,10 @@ def test_page_names_extra_credentials_and_default_model(provider: str) -> None:
         "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
         "AWS_CONTAINER_CREDENTIALS_FULL_URI",
     }
-    for section in ("## Limits", "## Cost"):
-        assert section in text
 
 
 def prices_table() -> str:
-    """Return the table of prices for docs/how-to/providers/index.md."""
+    """Return the table of prices for docs/how-to/providers.md."""
     lines = [
         "| Default model | USD per million tokens, input / output | USD per 1,000 verdicts |",
         "|---|---|---|",
@@ -68,25 +63,14 @@ def prices_table() -> str:
     return "\n".join(lines)
 
 
-def test_overview_lists_default_models_and_prices() -> None:
+def test_page_lists_default_models_and_prices() -> None:
     pytest.importorskip("genai_prices")
-    assert prices_table() in (DOCS / "index.md").read_text(), f"Use this table:\n{prices_table()}"
+    assert prices_table() in PAGE.read_text(), f"Use this table:\n{prices_table()}"
 
 
-def test_overview_lists_faults_and_limits() -> None:
-    text = " ".join((DOCS / "index.md").read_text().split())
+def test_page_lists_every_kind_of_fault() -> None:
+    text = PAGE.read_text()
     assert {kind.value for kind in FaultKind} - set(re.findall(r"`([a-z_]+)`", text)) == set()
-    limits = ProviderLimits()
-    assert (
-        f"{limits.max_connections} connections to each model (`ProviderLimits.max_connections`)"
-        in text
-    )
-    assert (
-        f"opens for {limits.cooldown_s:g} s after {limits.failure_threshold} consecutive failures"
-        in text
-    )
-    assert f"a rate limit is {RATE_LIMIT_PAUSE_S:g} s" in text
-    assert f"quota is {QUOTA_PAUSE_S / 60:g} minutes" in text
 
 
 def test_model_names_appear_only_in_model_table() -> None:

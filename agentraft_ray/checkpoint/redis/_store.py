@@ -287,7 +287,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         server: An embedded server to join, and to restart if it exits.
         archive: The directory or `s3://` URL to which finished runs are moved, or "off". An
             embedded store defaults to `archive` in its data directory if the `archive` extra is
-            installed. Archived runs can be read without this setting. See docs/how-to/archive.md.
+            installed. Archived runs can be read without this setting. See docs/how-to/stores.md.
         **options: Further client options, such as `pool_wait_s`.
 
     Raises:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,7 +13,7 @@ from agentraft_ray.cluster.kubernetes._resources import AgentRaftBatch, AgentRaf
 from agentraft_ray.errors import InvalidConfig
 from tests.cluster.kubernetes.crds import render_crds
 from tests.cluster.kubernetes.invalid_resources import INVALID
-from tests.cluster.kubernetes.rendered import DEPLOY, ROOT, batch_document
+from tests.cluster.kubernetes.rendered import DEPLOY, batch_document
 
 
 @pytest.mark.parametrize(("document", "message"), INVALID.values(), ids=INVALID)
@@ -40,28 +39,15 @@ def test_crds_match_the_kubernetes_schema() -> None:
         kubernetes_validate.validate(crd, "1.34", strict=True)
 
 
-def _rows(schema: dict[str, Any], path: str = "") -> Iterator[str]:
-    for name, field in schema["properties"].items():
-        default = field.get("default")
-        shown = f"`{json.dumps(default)}`" if isinstance(default, str | int | float) else ""
-        shown = "required" if name in schema.get("required", ()) else shown
-        yield f"| `{path}{name}` | {field['type']} | {shown} | {field['description']} |"
-        inner = field.get("items", field)
-        # `api` repeats the pod settings of the cluster.
-        if "properties" in inner and path != "api." and name != "conditions":
-            yield from _rows(inner, f"{path}{name}{'[]' if 'items' in field else ''}.")
+def _undescribed(schema: dict[str, Any]) -> Iterator[str]:
+    for name, field in schema.get("properties", {}).items():
+        if not field.get("description"):
+            yield name
+        if name != "conditions":
+            yield from _undescribed(field.get("items", field))
 
 
-def reference_tables() -> Iterator[str]:
-    """Yield the tables of the spec and status of each resource."""
+def test_every_field_has_a_description_for_kubectl_explain() -> None:
     for crd in render_crds():
         parts = crd["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]
-        for part in ("spec", "status"):
-            header = ["| Field | Type | Default | Description |", "|---|---|---|---|"]
-            yield "\n".join([*header, *_rows(parts[part])])
-
-
-def test_reference_lists_every_field() -> None:
-    page = (ROOT / "docs/reference/kubernetes.md").read_text()
-    for table in reference_tables():
-        assert table in page, f"Put this table in the reference:\n{table}"
+        assert [*_undescribed(parts["spec"]), *_undescribed(parts["status"])] == []
