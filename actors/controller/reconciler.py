@@ -289,8 +289,10 @@ class PoolReconciler:
             member.is_reported = True
             _log.log(
                 logging.INFO if len(pool.ready) >= max(1, pool.spec.min_size) else logging.WARNING,
-                "%s is waiting for a node. `ray status` shows the resources that are missing.",
+                "%s has not started after %.0f s. If this continues, `ray status` shows whether it "
+                "is waiting for resources.",
                 member.name,
+                silent_s,
             )
 
     async def _restart(self, member: Member, why: str) -> None:

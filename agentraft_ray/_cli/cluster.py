@@ -10,7 +10,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +18,7 @@ import click
 
 from agentraft_ray._cli.options import json_option, store_options
 from agentraft_ray._cli.output import FAILED, OK, Printer, count
+from agentraft_ray._util.display import duration_text
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.private_files import open_private, private_folder
@@ -34,6 +35,25 @@ _STARTUP_TIMEOUT_S = 180.0
 _DEFAULT = "default"
 _POLL_S = 0.1
 _LOG_TAIL_CHARS = 2_000
+_BLOCKED_S = 5.0
+# The statistics that `cluster status` shows for each role, with their labels.
+_WORK = {
+    "breaker": {"scopes_open": "open breakers"},
+    "controller": {"pending": "actors not yet started"},
+    "coordinator": {
+        "active": "active runs",
+        "waiting": "waiting runs",
+        "stuck": "runs that cannot be resumed",
+        "commits": "commits",
+    },
+    "verifier": {"running": "running", "queued": "queued", "done": "completed"},
+    "worker": {
+        "running": "running",
+        "queued": "queued",
+        "done": "completed",
+        "overdue_threads": "hung threads",
+    },
+}
 
 
 @click.group()
@@ -193,6 +213,8 @@ def status(
 ) -> None:
     """Show the actors of a running deployment, its model servers and its verifier versions.
 
+    --json includes every counter of each actor.
+
     \b
     Examples:
       agentraft cluster status
@@ -201,24 +223,38 @@ def status(
     name = name or deployment.name
     if address is None:
         use_local_ray(deployment, name)
-    from agentraft_ray.cluster import Cluster  # noqa: PLC0415 - slow import
+    require_extra("A cluster", "cluster")
+    from agentraft_ray.actors.controller.ray_platform import actor_names  # noqa: PLC0415 - slow import
+    from agentraft_ray.cluster import Cluster  # noqa: PLC0415
 
     with Cluster.connect(address, name) as found:
         name, stats, fleet = found.name, found.stats(), found.fleet.status()
+        actors, store = actor_names(name), found.new_store().location
     if printer.as_json:
         printer.document({"name": name, "actors": stats, "fleet": fleet})
         return
-    printer.line(f"cluster {name!r}: {count(len(stats), 'actor')}")
-    rows = []
-    for actor, metrics in sorted(stats.items()):
-        text = ", ".join(
-            f"{key} {value}"
-            for key, value in metrics.items()
-            if isinstance(value, int | float) and value
-        )
-        rows.append((actor, text))
-    printer.table(("actor", "metrics"), rows)
+    printer.line(f"cluster {name!r}: {count(len(actors), 'actor')}\nstore: {store}")
+    printer.table(
+        ("actor", "state", "uptime", "CPU time", "work"),
+        [actor_row(actor, stats.get(actor)) for actor in actors],
+    )
     printer.line(str(fleet))
+
+
+def actor_row(name: str, statistics: Mapping[str, float] | None) -> tuple[str, ...]:
+    """Return the cells that describe an actor, which has no statistics if it did not respond."""
+    name = name.partition("/")[2].replace("//", "/")
+    if statistics is None:
+        return name, "starting or unresponsive", "", "", ""
+    state = "draining" if statistics["draining"] else "ready"
+    if statistics["lag_s"] >= _BLOCKED_S:
+        state = f"blocked for {duration_text(statistics['lag_s'])}"
+    work = ", ".join(
+        f"{label}: {statistics[key]:,.0f}"
+        for key, label in _WORK.get(name.partition("/")[0], {}).items()
+        if statistics.get(key)
+    )
+    return name, state, duration_text(statistics["age_s"]), duration_text(statistics["cpu_s"]), work
 
 
 def use_local_ray(deployment: ClusterSettings, name: str | None = None) -> ClusterSettings:

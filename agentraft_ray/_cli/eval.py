@@ -41,6 +41,7 @@ from agentraft_ray._cli.output import (
 from agentraft_ray._util.display import price_text
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
+from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray.client import RunFilter
 from agentraft_ray.client._summaries import listed_runs
 from agentraft_ray.cluster._pipeline_references import budget_of, load_pipeline
@@ -291,6 +292,7 @@ def _check_reports(paths: Sequence[Path]) -> None:
             )
         if path.suffix.lower() == ".html":
             require_extra("An HTML report", "report")
+        warn_if_temporary(path)
         try:
             with path.open("ab") if path.exists() else tempfile.TemporaryFile(dir=path.parent):
                 pass

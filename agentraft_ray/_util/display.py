@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["cost_text", "html_facts", "html_table", "in_notebook", "price_text"]
+__all__ = ["cost_text", "duration_text", "html_facts", "html_table", "in_notebook", "price_text"]
 
 _MAX_CELL_CHARS = 500
 _STYLE = 'style="text-align: left; vertical-align: top; white-space: pre-wrap"'
@@ -43,6 +43,18 @@ def cost_text(cost: CostView) -> str:
     ['$0.0031, 1,200 tokens', 'unknown price, 5 tokens', '$12.50']
     """
     return price_text(cost) + (f", {cost.tokens:,} tokens" if cost.tokens else "")
+
+
+def duration_text(seconds: float) -> str:
+    """Format a duration, such as "45s", "2m05s" or "3h20m"."""
+    minutes, rest = divmod(round(seconds), 60)
+    return (
+        f"{minutes // 60}h{minutes % 60:02}m"
+        if minutes >= 60
+        else f"{minutes}m{rest:02}s"
+        if minutes
+        else f"{rest}s"
+    )
 
 
 def html_table(columns: Sequence[str], rows: Iterable[Iterable[object]], caption: str = "") -> str:

@@ -48,7 +48,7 @@ from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
-from agentraft_ray.batch._display import batch_html, leftovers, notebook_progress
+from agentraft_ray.batch._display import batch_html, default_progress, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, Origin, check_destination, input_urls
@@ -249,7 +249,8 @@ class AsyncBatch:
             allow: The risks to accept; see `BatchPlan.stops`.
             on_plan: Called with an accepted plan, before any row changes.
             progress: Called twice a second and at the end, on the event loop that runs the batch.
-                In a notebook, the default shows a progress bar with the cost.
+                By default, the progress and cost appear in a notebook, on a terminal and in the
+                log of a Ray job.
 
         Returns:
             The status. Check `state`: a paused batch is returned, not raised.
@@ -405,10 +406,10 @@ class AsyncBatch:
         on_plan: Callable[[BatchPlan], None] | None,
         progress: Callable[[BatchStatus], None] | None,
     ) -> BatchStatus:
-        progress = progress or notebook_progress()
-        return await self._call_for(
-            command, lambda table: self._execute(table, command, on_plan, progress)
-        )
+        with contextlib.nullcontext(progress) if progress else default_progress() as show:
+            return await self._call_for(
+                command, lambda table: self._execute(table, command, on_plan, show)
+            )
 
     async def _execute(
         self,

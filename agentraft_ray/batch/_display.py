@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import html
 import importlib
+import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from agentraft_ray._util.display import cost_text, html_table, in_notebook
+from agentraft_ray._util.display import cost_text, duration_text, html_table, in_notebook
+from agentraft_ray._util.ray_jobs import in_ray_job
+from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.batch._results import BatchRow, BatchStatus
 
-__all__ = ["batch_html", "leftovers", "notebook_progress", "progress_text"]
+__all__ = ["batch_html", "default_progress", "leftovers", "progress_text"]
 
 _MAX_CAUSES = 10
 
@@ -19,7 +23,7 @@ def progress_text(status: BatchStatus) -> str:
     total = "" if status.total is None else f"/{status.total:,}"
     parts = [f"{status.done:,}{total} rows"]
     if status.eta_s is not None:
-        parts.append(f"ETA {_duration_text(status.eta_s)}")
+        parts.append(f"ETA {duration_text(status.eta_s)}")
     parts += [
         f"{number:,} {name}" for name in ("failed", "waiting") if (number := getattr(status, name))
     ]
@@ -31,10 +35,34 @@ def progress_text(status: BatchStatus) -> str:
     return ", ".join(parts)
 
 
-def notebook_progress() -> Callable[[BatchStatus], None] | None:
-    """Return a function that updates a progress bar in the current cell, or None without one."""
-    if not in_notebook():
-        return None
+@contextlib.contextmanager
+def default_progress() -> Iterator[Callable[[BatchStatus], None] | None]:
+    """Yield a function that shows progress in a notebook, a terminal or a Ray job, or else None."""
+    if in_notebook():
+        yield _notebook_progress()
+    elif in_ray_job() or sys.stderr.isatty():
+        yield from _line_progress()
+    else:
+        yield None
+
+
+def _line_progress() -> Iterator[Callable[[BatchStatus], None]]:
+    line = ProgressLine()
+    last: BatchStatus | None = None
+
+    def show(status: BatchStatus) -> None:
+        nonlocal last
+        last = status
+        line.update(progress_text(status), status.done, status.total)
+
+    try:
+        yield show
+    finally:
+        if last is not None:
+            line.end(progress_text(last), last.done, last.total)
+
+
+def _notebook_progress() -> Callable[[BatchStatus], None]:
     # Create the output here, because a kernel may assign that of another thread to another cell.
     display = importlib.import_module("IPython.display").display
     output = display({"text/plain": ""}, raw=True, display_id=True)
@@ -91,15 +119,4 @@ def batch_html(status: BatchStatus, causes: Mapping[str, int], rows: Sequence[Ba
             cells,
             "First rows; to_pandas() returns all",
         )
-    )
-
-
-def _duration_text(seconds: float) -> str:
-    minutes, rest = divmod(round(seconds), 60)
-    return (
-        f"{minutes // 60}h{minutes % 60:02}m"
-        if minutes >= 60
-        else f"{minutes}m{rest:02}s"
-        if minutes
-        else f"{rest}s"
     )

@@ -21,6 +21,7 @@ from typing import IO, Any, NamedTuple
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.object_stores import remote_url
+from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray._values.instances import json_value
 from agentraft_ray.batch._input_files import matches_glob
 from agentraft_ray.batch._result_table import ResultTable
@@ -98,6 +99,7 @@ def check_destination(
         _suffix(destination)
         require_extra("Exporting a batch to Parquet or S3", "batch")
     _earlier_export(*_split(destination), batch)
+    warn_if_temporary(open_location(destination).url)
 
 
 def _split(destination: str | os.PathLike[str]) -> tuple[Location, str]:

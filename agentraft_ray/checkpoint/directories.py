@@ -6,19 +6,17 @@ It is in the project or in `AGENTRAFT_HOME`, but never in a directory that Ray d
 from __future__ import annotations
 
 import os
-from itertools import pairwise
 from pathlib import Path
 
+from agentraft_ray._util.ray_jobs import in_ray_job, path_in_ray_cache
 from agentraft_ray._util.settings_files import project_directory, read_settings
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["data_directory", "default_directory", "is_in_ray_cache"]
+__all__ = ["data_directory", "default_directory"]
 
 
 _NAME = ".agentraft"
-# Ray keeps a temporary copy of each job's code under this path.
-_RAY_CACHE = ("runtime_resources", "working_dir_files")
 
 
 def default_directory() -> Path:
@@ -52,21 +50,14 @@ def data_directory(wanted: Path | str | None = None) -> Path:
     return _outside_ray_cache(Path(wanted if wanted is not None else default_directory())).resolve()
 
 
-def is_in_ray_cache(path: Path) -> bool:
-    """Return whether a path is in Ray's temporary copy of a job's working directory."""
-    return _RAY_CACHE in pairwise(path.resolve().parts)
-
-
 def _outside_ray_cache(path: Path) -> Path:
-    if not is_in_ray_cache(path):
+    if (inside := path_in_ray_cache(path)) is None:
         return path
-    parts = path.resolve().parts
-    at = list(pairwise(parts)).index(_RAY_CACHE)
-    inside = parts[at + 3 :]  # The path relative to the copy.
-    found = Path.home().joinpath(_NAME, *(inside[1:] if inside[:1] == (_NAME,) else inside))
-    warn_once(
-        "Runs are stored in %s, because the job's working directory is a temporary copy that "
-        "Ray deletes. Set AGENTRAFT_HOME to choose another directory.",
-        str(found),
-    )
+    found = Path.home() / (inside if inside.is_relative_to(_NAME) else _NAME / inside)
+    if not in_ray_job():  # A job logs the location of the store that it really uses.
+        warn_once(
+            "Runs are stored in %s, because the working directory is a temporary copy that Ray "
+            "deletes. Set AGENTRAFT_HOME to choose another directory.",
+            str(found),
+        )
     return found

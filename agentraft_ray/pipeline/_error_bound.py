@@ -12,6 +12,7 @@ from typing import Self
 import msgspec
 
 from agentraft_ray._util.intervals import Proportion
+from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = ["ErrorBound", "fleet_versions"]
@@ -71,6 +72,7 @@ class ErrorBound:
 
     def save(self, path: os.PathLike[str] | str) -> None:
         """Write the bound to a JSON file, atomically. The file contains no outputs."""
+        warn_if_temporary(path)
         target = Path(path).resolve()
         partial = target.with_name(f"{target.name}.partial")
         contents = {"version": self.version, **msgspec.to_builtins(self)}

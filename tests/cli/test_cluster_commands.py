@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -173,6 +174,14 @@ def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) 
             )["succeeded"]
             == 2
         )
+        table = subprocess.check_output(
+            [sys.executable, "-m", "agentraft_ray", "cluster", "status"],
+            cwd=directory,
+            env=environment_of(directory),
+            text=True,
+        )
+        assert f"store: {directory}/.agentraft" in table
+        assert re.search(r"coordinator/0 .* commits: 3$", table, re.MULTILINE), table
         run_prompt(directory)
         assert call(directory, "cluster", "up", code=2) is None, "the cluster is already running"
         if find_spec("uvicorn") is not None:

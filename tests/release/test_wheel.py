@@ -140,6 +140,9 @@ def test_batch_of_a_ray_job_outlives_the_submitting_shell(
         (tmp_path / "gate").touch()
         logs = shell(f"{ray_job} logs --address {dashboard} --follow refunds")
         assert "Job 'refunds' succeeded" in logs
+        assert logs.count("This job's store is") == 1
+        assert "200/200 rows" in logs
+        assert "Runs are stored in" not in logs
         status = json.loads(shell(f"{batch} status refunds --wait --json").splitlines()[-1])
     assert (status["state"], status["succeeded"]) == ("finished", len(rows))
     assert sorted(map(int, paid.read_text().split())) == [row["id"] for row in rows]

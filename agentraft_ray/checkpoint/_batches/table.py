@@ -715,7 +715,8 @@ class BatchTable:
         if head is None:
             raise BatchNotFound(
                 f"The store has no batch {self.name!r}. A batch is created when it first runs. "
-                "`agentraft batch status` shows the batches of this store.",
+                "`agentraft batch status` shows the batches of this store. A Ray job may use "
+                "another store, which its log names.",
                 batch=self.name,
             )
         if self._view is not None and self._view.precedes(version, journal or b""):

@@ -15,6 +15,7 @@ from typing import ParamSpec, TypeVar
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import missing_modules, require_extra
 from agentraft_ray._util.locations import Location, open_location
+from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray.checkpoint._archive.files import ArchiveFiles, FileIndex, IndexRow
 from agentraft_ray.checkpoint._archive.parquet import LogGroup
@@ -68,7 +69,9 @@ def archive_settings(
     if archive and archive != "off":
         require_extra("An archive of finished runs", "archive")
         retention_s = limits.archive_retention_s or max(_NAMED_RETENTION_S, limits.retention_s)
-        return ArchiveSettings(open_location(archive), True, True, retention_s)
+        location = open_location(archive)
+        require_permanent("archive", location.url)
+        return ArchiveSettings(location, True, True, retention_s)
     location = _default_location(data_directory)
     if archive != "off" and limits.archive_retention_s:
         if location is None:

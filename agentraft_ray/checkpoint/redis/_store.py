@@ -10,6 +10,8 @@ import asyncio
 import contextlib
 import os
 import secrets
+import shlex
+import socket
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -26,6 +28,8 @@ from typing import Any, Self, TypeVar
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.identity import check_run_id, check_run_ids
+from agentraft_ray._util.ray_jobs import in_ray_job
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray.checkpoint._holds import sweep
 from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint._logged import LoggedCheckpointStore
@@ -340,6 +344,13 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             self.limits.retention_s,
             lambda: sweep(self, max_pages=10),
         )
+        if in_ray_job():
+            warn_once(
+                "This job's store is %s. To follow the job, add %s to `agentraft batch status`, "
+                "`agentraft show` or `agentraft review --web`.",
+                self.location,
+                self._command_options(),
+            )
 
     @classmethod
     def embedded(cls, directory: Path | str | None = None, **options: Any) -> Self:
@@ -354,6 +365,22 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         """
         server = EmbeddedServer(directory)
         return cls(server.url, server=server, **options)
+
+    @property
+    def location(self) -> str:
+        """The embedded server's directory and host, or the server's URL without its password."""
+        if self.directory is None:
+            return self._calls.shown_url
+        return f"{self.directory} on {socket.gethostname()}"
+
+    def _command_options(self) -> str:
+        """Return the options that select this store on the command line."""
+        words = ["--store", self.location]
+        if self.directory is not None:
+            words = ["--directory", str(self.directory)]
+        if self.keys.prefix != "agentraft":
+            words += ["--prefix", self.keys.prefix]
+        return shlex.join(words)
 
     @property
     def tally(self) -> CommitTally:

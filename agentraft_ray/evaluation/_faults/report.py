@@ -9,6 +9,7 @@ import msgspec
 
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
+from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.report_html import render_html
 from agentraft_ray.evaluation._faults.report_text import (
@@ -138,6 +139,7 @@ class EvaluationReport:
             raise InvalidConfig(
                 f"the name of a report must end in .json or .html, got {os.fspath(path)!r}."
             )
+        warn_if_temporary(path)
         content = render().encode()
         with open_private(Path(path), "wb") as file:
             file.write(content)

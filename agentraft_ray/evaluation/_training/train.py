@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray.checkpoint.directories import is_in_ray_cache
+from agentraft_ray._util.ray_jobs import require_permanent
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
     MIN_TEST_GROUPS,
@@ -51,11 +51,7 @@ class Settings:
             raise InvalidConfig(
                 f"--out must be a new or empty folder, got {out}. Remove it or choose another name."
             )
-        if is_in_ray_cache(out):
-            raise InvalidConfig(
-                f"--out must be outside the job's working directory, which Ray deletes, got {out}. "
-                "Pass an absolute path on shared storage."
-            )
+        require_permanent("--out", out)
         if self.method == "head" and self.trainer_options:
             raise InvalidConfig("--trainer-options requires --method lora or sentences.")
         if self.method == "sentences" and self.max_prompt_tokens:

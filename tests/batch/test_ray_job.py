@@ -1,0 +1,71 @@
+"""The messages of a program that runs in Ray's temporary copy of its working directory."""
+
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray import Step, wrap
+from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray.checkpoint import RedisCheckpointStore
+from agentraft_ray.checkpoint.directories import data_directory
+from agentraft_ray.errors import InvalidConfig
+
+JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"
+
+
+@pytest.fixture(autouse=True)
+def job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    copy = tmp_path / "runtime_resources" / "working_dir_files" / "_ray_pkg_1"
+    copy.mkdir(parents=True)
+    monkeypatch.chdir(copy)
+    monkeypatch.setenv(JOB, "{}")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.delenv("AGENTRAFT_HOME", raising=False)
+
+
+def run_batch(output: str | None = None) -> None:
+    with wrap(Step("greet", lambda ctx: f"Hello {ctx.task.goal}"), store="memory") as coordinator:
+        coordinator.batch([{"goal": "Ada"}, {"goal": "Bo"}], name="names").run(output=output)
+
+
+def test_job_logs_its_progress(capsys: pytest.CaptureFixture[str]) -> None:
+    run_batch()
+    assert "2/2 rows" in capsys.readouterr().err
+
+
+def test_other_programs_write_no_progress_to_a_pipe(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv(JOB)
+    run_batch()
+    assert "2/2 rows" not in capsys.readouterr().err
+
+
+def test_export_into_the_copy_warns_once(caplog: pytest.LogCaptureFixture) -> None:
+    run_batch("out.csv")
+    assert caplog.text.count("out.csv is in Ray's temporary copy") == 1
+
+
+def test_other_destinations_do_not_warn(caplog: pytest.LogCaptureFixture) -> None:
+    run_batch("~/out.csv")
+    warn_if_temporary("s3://bucket/out.csv")
+    assert "temporary copy" not in caplog.text
+
+
+def test_archive_in_the_copy_is_rejected() -> None:
+    with pytest.raises(InvalidConfig, match="archive must be outside the job's working directory"):
+        RedisCheckpointStore(archive="archive")
+
+
+def test_job_names_its_embedded_store(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    RedisCheckpointStore.embedded()
+    assert f"add --directory {tmp_path}/.agentraft to" in caplog.text
+
+
+def test_job_names_only_its_server(caplog: pytest.LogCaptureFixture) -> None:
+    data_directory()  # Commands look there for a local cluster.
+    RedisCheckpointStore("redis://:hunter2@db:6379/0", prefix="refunds")
+    (message,) = caplog.messages
+    assert "db:6379/0" in message
+    assert "--prefix refunds" in message
+    assert "hunter2" not in message
