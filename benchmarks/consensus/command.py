@@ -78,14 +78,17 @@ def _records(folder: Path, tasks: int | None) -> tuple[dict[str, object], list[s
     rows = [
         (
             f"{name} ({one.records}; {one.fields})",
-            str(one.alone),
-            str(one.wrong),
+            f"{one.alone} ({one.alone / one.fields:.1%})",
+            f"{one.wrong} ({one.wrong / one.fields:.1%})",
             f"{one.read / one.fields:.1%}",
             f"{one.reviews / one.records:.1%}",
+            f"{one.missed} of {one.records - one.reviews}",
+            f"{one.usd / one.usd_alone:.1f}" if one.usd_alone else "-",
         )
         for name, one in totals.items()
     ]
-    print(table(("set", "wrong alone", "wrong", "fields to read", "records in review"), rows))
+    columns = ("wrong alone", "wrong", "fields to read", "records in review", "unreviewed wrong")
+    print(table(("set", *columns, "cost"), rows))
     sizes = _LIST_SIZES if tasks is None else (100,)
     scales = [asyncio.run(scaling(size, share)) for share in (0.01, 1) for size in sizes]
     times = [

@@ -22,6 +22,7 @@ _TICK_S = 0.001
 
 class _Sample(msgspec.Struct):
     output: Any
+    usd: float
 
 
 class _Recorded(msgspec.Struct):
@@ -39,6 +40,9 @@ class FieldTotals:
         read: The number of fields that the reviewer was asked about.
         alone: The wrong fields of the first voter.
         wrong: The wrong fields after the review.
+        missed: The records that shipped without a review, and have a wrong field.
+        usd_alone: The cost of the first voter, in US dollars.
+        usd: The cost of the samples that the vote drew.
     """
 
     records: int = 0
@@ -47,6 +51,9 @@ class FieldTotals:
     read: int = 0
     alone: int = 0
     wrong: int = 0
+    missed: int = 0
+    usd_alone: float = 0.0
+    usd: float = 0.0
 
 
 class Labels:
@@ -84,7 +91,9 @@ async def replay(folder: Path, name: str, limit: int | None) -> FieldTotals:
     labels, totals = Labels(folder), FieldTotals(len(tasks))
 
     async def read(ctx: StepContext) -> dict[str, Any] | list[Any] | str | None:
-        return tasks[int(ctx.task.id)].samples[int(ctx.voter or "")].output  # type: ignore[no-any-return]
+        sample = tasks[int(ctx.task.id)].samples[int(ctx.voter or "")]
+        totals.usd += sample.usd
+        return sample.output  # type: ignore[no-any-return]
 
     vote = Vote(["0", "2" if name == "documents" else "1"])
     async with _wrap(Step(_STEP, read, vote=vote)) as coordinator:
@@ -97,7 +106,10 @@ async def replay(folder: Path, name: str, limit: int | None) -> FieldTotals:
                 totals.read += size
             totals.fields += task.fields
             totals.alone += labels.wrong(task.gold, task.samples[0].output)
-            totals.wrong += labels.wrong(task.gold, output)
+            totals.usd_alone += task.samples[0].usd
+            wrong = labels.wrong(task.gold, output)
+            totals.wrong += wrong
+            totals.missed += result.success and wrong > 0
     return totals
 
 

@@ -45,7 +45,7 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         return list(csv.DictReader((tmp_path / name).read_text().splitlines()))
 
     follow_tutorial(BLOCKS, tmp_path)
-    _, read, export, command = (block for block in BLOCKS if block.skip_reason)
+    _, read, export, audit, command = (block for block in BLOCKS if block.skip_reason)
     async with ModelServer(reply) as server:
         environment = dict(ENVIRONMENT)
         for provider in ("openai", "anthropic"):
@@ -61,6 +61,8 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         rows = await table_after(export, "receipts.csv", decide)
         assert [row["total"] for row in rows] == ["60.5"] * 2 + ["90.95"] + ["60.5"] * 9
         assert len(server.requests) == 24
+
+        assert await table_after(audit, "receipts.csv") == rows
 
         misread = ""
         rows = await table_after(command, "table.csv")

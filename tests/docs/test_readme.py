@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import csv
 import re
 import sys
 from pathlib import Path
 
 import pytest
+from PIL import Image
 
 from agentraft_ray.testing.model_server import ModelServer, Reply
 
 README = Path(__file__).resolve().parents[2] / "README.md"
-VOTE, GUARD = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)
+DOCUMENTS, GUARD = re.findall(
+    r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL
+)
 
 pytestmark = pytest.mark.smoke
 
@@ -24,6 +28,7 @@ async def output_of(code: str, replies: list[Reply], folder: Path) -> str:
         environment = {
             "OPENAI_API_KEY": "test",
             "OPENAI_BASE_URL": server.base_url("openai"),
+            "ANTHROPIC_BASE_URL": server.base_url("anthropic"),
             "PYTHONPATH": str(README.parent),
         }
         process = await asyncio.create_subprocess_exec(
@@ -34,9 +39,14 @@ async def output_of(code: str, replies: list[Reply], folder: Path) -> str:
     return output.decode()
 
 
-async def test_vote_escalates_after_a_disagreement(tmp_path: Path) -> None:
-    replies = [*(Reply(text=f"{total} EUR") for total in (10, 18, 18, 18))]
-    assert await output_of(VOTE, replies, tmp_path) == "succeeded 18 EUR\n"
+@pytest.mark.parametrize(("total", "status"), [(18.0, "succeeded"), (13.0, "waiting")])
+async def test_receipt_ships_if_the_models_agree(total: float, status: str, tmp_path: Path) -> None:
+    (tmp_path / "receipts").mkdir()
+    Image.new("L", (40, 50)).save(tmp_path / "receipts" / "01.pdf")
+    replies = [Reply(verdict={"shop": "Kiosk", "total": value}) for value in (18, total)]
+    await output_of(DOCUMENTS, replies, tmp_path)
+    (row,) = csv.DictReader((tmp_path / "receipts.csv").read_text().splitlines())
+    assert row["status"] == status
 
 
 async def test_guard_blocks_refunds_beyond_the_total(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Check the size of the core install, and run the quickstart's first example on it."""
+"""Check the size of the core install, and run the documentation's first example on it."""
 
 import compileall
 import re
@@ -11,7 +11,7 @@ from pathlib import Path
 
 MAX_PACKAGES = 20
 MAX_MEGABYTES = 56  # See decision 0070.
-QUICKSTART = Path(__file__).resolve().parents[2] / "docs" / "tutorials" / "quickstart.md"
+HOME_PAGE = Path(__file__).resolve().parents[2] / "docs" / "index.md"
 
 
 def installed_bytes(package: Distribution) -> int:
@@ -38,7 +38,7 @@ def check_size() -> None:
 
 
 def check_first_example() -> None:
-    code = re.findall(r"^```python\n(.*?)^```", QUICKSTART.read_text(), re.MULTILINE | re.DOTALL)[0]
+    code = re.findall(r"^```python\n(.*?)^```", HOME_PAGE.read_text(), re.MULTILINE | re.DOTALL)[0]
     expected = [
         line.rpartition("  # ")[2] for line in code.splitlines() if line.startswith("print(")
     ]
@@ -49,7 +49,7 @@ def check_first_example() -> None:
             [sys.executable, example], cwd=directory, env={}, text=True
         )
     assert printed.splitlines() == expected, printed
-    print("the quickstart's first example prints:", expected)
+    print("the documentation's first example prints:", expected)
 
 
 if __name__ == "__main__":

@@ -45,14 +45,16 @@ score = lambda gold, output: sum(gold[name] != output[name] for name in gold)
 
 @pytest.mark.slow
 def test_reviewer_corrects_only_disputed_fields(tmp_path: Path) -> None:
-    samples = [{"output": {"shared": 0, "disputed": number}} for number in (2, 3)]
+    samples = [{"output": {"shared": 0, "disputed": number}, "usd": number} for number in (2, 3)]
     task = {"gold": {"shared": 1, "disputed": 1}, "fields": 2, "samples": samples}
-    (tmp_path / "pages.jsonl.gz").write_bytes(gzip.compress(json.dumps(task).encode()))
+    lines = "\n".join(map(json.dumps, [task, {**task, "samples": [samples[0]] * 2}]))
+    (tmp_path / "pages.jsonl.gz").write_bytes(gzip.compress(lines.encode()))
     (tmp_path / "labels.py").write_text(LABELS)
     paths = [f"--records={tmp_path}", f"--json={tmp_path}/out.json", f"--plot={tmp_path}/out.svg"]
-    assert main(["consensus", "--tasks=1", *paths]) == 0
+    assert main(["consensus", "--tasks=2", *paths]) == 0
     found = json.loads((tmp_path / "out.json").read_text())["records"]["pages"]
-    assert (found["alone"], found["wrong"], found["read"]) == (2, 1, 1)
+    assert (found["alone"], found["wrong"], found["read"]) == (4, 3, 1)
+    assert (found["missed"], found["usd_alone"], found["usd"]) == (1, 4, 9)
 
 
 def test_code_requires_the_sandbox(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
