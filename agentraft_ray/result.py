@@ -544,7 +544,7 @@ def status_result_of(state: RunState) -> RunResult:
             "since": state.waits_since,
         }
         since = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(state.waits_since))
-        more = "" if state.parked == REOPENED else ". Resume it when that is resolved."
+        more = "" if state.parked == REOPENED else " (resume it when that is resolved)"
         result.error = (
             f"{result.error_kind}: the run has been waiting since {since} for "
             f"{describe_waits(result.waiting_for)}{more}"
