@@ -36,7 +36,6 @@ __all__ = ["BreakerActor", "statuses_in"]
 
 
 _log = logging.getLogger("agentraft_ray")
-_SNAPSHOT_VERSION = 2
 
 
 class Documents(Protocol):
@@ -286,11 +285,7 @@ class BreakerActor(ControlledActor):
                 (policy, _snapshot(breakers, lean=lean))
                 for policy, breakers in self._by_policy.items()
             ]
-            plain = {
-                "version": _SNAPSHOT_VERSION,
-                "after_generation": self._after_generation,
-                "policies": policies,
-            }
+            plain = {"after_generation": self._after_generation, "policies": policies}
             # Attempt ids share long prefixes, so they compress to about a tenth.
             data = zlib.compress(encode(plain), level=1)
             if len(data) <= self._settings.max_document_bytes:
@@ -364,9 +359,6 @@ def statuses_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, i
     """Return the status of each circuit breaker in a stored snapshot, by breaker name.
 
     Each value holds the status, the recent failure count and the recent outcome count.
-
-    Raises:
-        InvalidConfig: The snapshot has an unsupported version.
     """
     found: dict[str, tuple[ScopeStatus, int, int]] = {}
     for policy, stored in _opened_document(document)["policies"]:
@@ -377,10 +369,4 @@ def statuses_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, i
 
 
 def _opened_document(data: bytes) -> dict[str, Any]:
-    plain: dict[str, Any] = msgspec.msgpack.decode(zlib.decompress(data))
-    if plain.get("version") != _SNAPSHOT_VERSION:
-        raise InvalidConfig(
-            f"The breaker snapshot must have version {_SNAPSHOT_VERSION}, got version "
-            f"{plain.get('version')!r}. Use the AgentRaft release that wrote it."
-        )
-    return plain
+    return msgspec.msgpack.decode(zlib.decompress(data), type=dict[str, Any])

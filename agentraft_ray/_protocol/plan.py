@@ -31,7 +31,6 @@ __all__ = [
     "plan_of",
 ]
 
-_PLAN_FORMAT = b"plan.2"
 _MAX_LISTED_STEPS = 10
 # Step names can come from models, and `int` rejects some Unicode digits and very long numbers.
 _END_OF_REPEAT = re.compile(r"[0-9]{1,18}]")
@@ -182,7 +181,7 @@ class PlanSpec(msgspec.Struct, frozen=True, cache_hash=True):
     """The stored form of a plan: a block of steps, its number of repeats, and the policies.
 
     The hash is cached because every submission looks the spec up twice, in `plan_of` and
-    `fingerprint_of`.
+    `fingerprint_of`. A new field would change every fingerprint, so add settings to `Policies`.
     """
 
     name: str
@@ -365,7 +364,8 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
 @lru_cache(maxsize=256)
 def fingerprint_of(spec: PlanSpec) -> bytes:
     """Return the fingerprint of `spec` without validating the plan."""
-    return digest(_PLAN_FORMAT + msgspec.json.encode(identifying_part(spec)))
+    # Logs store the result, so the prefix must never change.
+    return digest(b"plan.2" + msgspec.json.encode(identifying_part(spec)))
 
 
 @lru_cache(maxsize=256)

@@ -161,15 +161,18 @@ def _parse(source: bytes | str) -> tuple[str, list[ast.AST]]:
     """Return the digest of source code, and its nodes. Code that does not parse has none."""
     try:
         with warnings.catch_warnings(action="ignore"):  # The import has already shown them.
-            nodes = list(ast.walk(parse(source)))
+            tree = parse(source)
     except (SyntaxError, ValueError):
         return hashlib.sha256(ascii(source).encode()).hexdigest()[:32], []
-    # Unlike `ast.dump`, this omits the empty fields that new versions of Python add.
-    parts: list[object] = []
-    for node in nodes:
+    for node in ast.walk(tree):
         match node:
             case ast.Expr(value=ast.Constant(value=str(text)) as docstring):
                 docstring.value = " ".join(text.split())
+            case ast.JoinedStr():  # Python 3.12.3 adds empty strings to a nested format.
+                node.values = [part for part in node.values if getattr(part, "value", None) != ""]
+    # Unlike `ast.dump`, this omits the empty fields that new versions of Python add.
+    parts: list[object] = []
+    for node in (nodes := list(ast.walk(tree))):
         parts.append(type(node).__name__)
         parts += [
             (name, [*map(_leaf, value)] if isinstance(value, list) else _leaf(value))

@@ -150,7 +150,7 @@ class OutputType:
     @property
     def schema(self) -> str:
         """The type's name in a plan's fingerprint, or "" if it contains no data class."""
-        return _fingerprint_text(self.annotation)
+        return _fingerprint_text(self.annotation) if _contains_data_class(self.annotation) else ""
 
     @property
     def shape(self) -> Shape:
@@ -422,13 +422,14 @@ def format_annotation(annotation: Any) -> str:
     )
 
 
-def _fingerprint_text(annotation: Any) -> str:
+def _fingerprint_text(annotation: Any, *, in_union: bool = False) -> str:
     """Format a type for a plan's fingerprint. Stored logs depend on this text never changing."""
-    return (
-        getattr(annotation, "__qualname__", str(annotation))
-        if _contains_data_class(annotation)
-        else ""
-    )
+    origin = typing.get_origin(annotation)
+    parts = (_fingerprint_text(part, in_union=True) for part in typing.get_args(annotation))
+    if origin in UNIONS:  # Its own text depends on the Python version and on the module's name.
+        return " | ".join(sorted(parts))
+    name = getattr(annotation, "__qualname__", str(annotation))
+    return f"{name}[{', '.join(parts)}]" if in_union and origin in _CONTAINERS else name
 
 
 def _contains_data_class(annotation: Any) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import re
 from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass, replace
@@ -49,7 +48,6 @@ _MAX_DEFINITIONS = 10_000
 # The cache is limited, because a step that builds its child's pipeline needs a new coordinator each
 # time.
 _MAX_IDLE_COORDINATORS = 16
-_MODULE = re.compile(r"\w+\.")  # A module has a different name when it is run as a script.
 
 ChildMode = Literal["start", "resume", "retry"]
 """How to start a child run, given what its parent's log records about it.
@@ -323,7 +321,7 @@ def fingerprint_of_child(pipeline: Pipeline) -> bytes:
             pipeline.parents(index),
             step.goal,
             step.version,
-            _MODULE.sub("", output.schema),
+            output.schema,
         )
         for index, (step, output) in enumerate(
             zip(pipeline.block, output_types(pipeline), strict=True)

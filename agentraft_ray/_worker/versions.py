@@ -101,7 +101,9 @@ def bound_digests(
 
 def changed_parts(measured: Mapping[str, str], present: Mapping[str, str]) -> str:
     """Return the names of the parts that differ between two results of `bound_digests`, or ""."""
-    return ", ".join(name for name in present if present[name] != measured.get(name))
+    return ", ".join(
+        name for name in {**present, **measured} if present.get(name, "") != measured.get(name, "")
+    )
 
 
 def short_digest(*parts: object) -> str:
@@ -219,7 +221,8 @@ class _Survey:
             else:
                 self.code.append(layer)
                 self.names.append(_name_of(layer))
-        return self.describe(settings)
+        # An option that a later release adds must not change the version until it is set.
+        return self.describe({name: value for name, value in settings.items() if value is not None})
 
     def _verifier(self, value: object, depth: int) -> None:
         """Note the user's verifiers, and the functions in built-in ones."""

@@ -228,7 +228,6 @@ class Window:
         return self.failures_by_run.total() >= policy.failure_share * samples
 
 
-_SNAPSHOT_VERSION = 2
 _UNCOUNTED_OUTCOMES = frozenset({"error", "released"})
 _Counted = tuple[str, int, str]  # scope, generation, attempt
 
@@ -465,7 +464,6 @@ class ScopedBreakers:
     def snapshot(self) -> dict[str, Any]:
         """Return the state as plain data for `restore`. The policy is not included."""
         return {
-            "version": _SNAPSHOT_VERSION,
             "generations": self._generations,
             "first_generation": self._first_generation,
             "counted": [list(entry) for entry in self._counted_in_order],
@@ -473,16 +471,7 @@ class ScopedBreakers:
         }
 
     def restore(self, data: dict[str, Any]) -> None:
-        """Replace the state with a snapshot.
-
-        Raises:
-            InvalidConfig: The snapshot has an unsupported version.
-        """
-        if data.get("version") != _SNAPSHOT_VERSION:
-            raise InvalidConfig(
-                f"A breaker snapshot must have version {_SNAPSHOT_VERSION}, got "
-                f"{data.get('version')!r}."
-            )
+        """Replace the state with a snapshot."""
         self._generations = data["generations"]
         self._first_generation = data["first_generation"]
         self._counted_in_order = deque(

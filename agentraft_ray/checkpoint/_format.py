@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from agentraft_ray.errors import StoreError
 
-__all__ = ["FORMAT", "other_format"]
+__all__ = ["FORMAT", "MARK", "RELEASE", "other_format"]
 
 FORMAT = "4"
-"""The only format that this release reads. Releases up to 0.3 wrote no mark."""
+"""The only format that this release reads. A new field or counter does not change it.
+
+Releases up to 0.3 wrote no mark. See decision 0129.
+"""
+
+RELEASE = (0, 4)  # The first two numbers of `__version__`.
+MARK = f"{FORMAT} {RELEASE[0]}.{RELEASE[1]}"  # A store's format, and its newest writer.
 
 
 def other_format(place: str, found: str | None, instead: str) -> StoreError:

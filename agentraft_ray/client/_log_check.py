@@ -32,6 +32,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest
+from agentraft_ray.checkpoint._format import FORMAT
 from agentraft_ray.checkpoint._log.run_log import RunLogs, blobs_of, payloads_of
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.checkpoint.encryption import Cipher, NoCipher
@@ -40,7 +41,6 @@ from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted
 
 __all__ = ["AuditReport", "audit", "audit_file", "export"]
 
-_FORMAT = "agentraft-log.2"
 _MAX_PROBLEMS = 100
 
 Blob = Callable[[Payload], Awaitable[bytes | None]]
@@ -124,7 +124,7 @@ async def export(logs: RunLogs, run_id: str) -> str:
     lines = [
         json.dumps(
             {
-                "format": _FORMAT,
+                "format": FORMAT,
                 "run_id": run_id,
                 "records": meta.index,
                 "head": meta.head.hex(),
@@ -155,7 +155,7 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
     """
     try:
         head, *rest = [json.loads(line) for line in text.splitlines()]
-        is_supported = head["format"] == _FORMAT
+        is_supported = head["format"] == FORMAT
         run_id, expected = (
             str(head["run_id"]),
             (int(head["records"]), str(head["head"]), str(head["outcome"])),
@@ -175,7 +175,7 @@ async def audit_file(text: str, cipher: Cipher | None = None) -> AuditReport:
         ) from None
     if not is_supported:
         raise InvalidConfig(
-            f"An exported log must have the format {_FORMAT!r}, got {head['format']!r:.100}."
+            f"An exported log must have the format {FORMAT!r}, got {head['format']!r:.100}."
         )
     opened = cipher or NoCipher()
 

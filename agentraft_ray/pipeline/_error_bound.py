@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Self
 
@@ -67,8 +67,13 @@ class ErrorBound:
 
     @property
     def version(self) -> str:
-        """A digest of the bound."""
-        return hashlib.sha256(msgspec.json.encode(self, order="sorted")).hexdigest()[:12]
+        """A digest of the bound. It omits defaults, so that a new field does not change it."""
+        given = {
+            field.name: value
+            for field in fields(self)
+            if (value := getattr(self, field.name)) != field.default
+        }
+        return hashlib.sha256(msgspec.json.encode(given, order="sorted")).hexdigest()[:12]
 
     def save(self, path: os.PathLike[str] | str) -> None:
         """Write the bound to a JSON file, atomically. The file contains no outputs."""
@@ -96,7 +101,7 @@ class ErrorBound:
             ) from error
         if contents.get("version") != found.version:
             raise InvalidConfig(
-                f"{path} was edited, or is from another release: its contents do not match its "
+                f"{path} was edited, or is from a newer release: its contents do not match its "
                 "version. Run `agentraft verifier calibrate` again."
             )
         return found

@@ -356,11 +356,6 @@ def test_number_of_remembered_attempts_is_bounded() -> None:
     assert len(host.breakers.snapshot()["counted"]) == 10
 
 
-def test_snapshot_with_unknown_version_is_rejected() -> None:
-    with pytest.raises(InvalidConfig, match="must have version 2, got 99"):
-        ScopedBreakers().restore({"version": 99})
-
-
 @pytest.mark.parametrize(
     "bad",
     [

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Checkpoint, Pipeline, RedisCheckpointStore, Step, Task, wrap
+from agentraft_ray import Checkpoint, Pipeline, RedisCheckpointStore, Step, Task, __version__, wrap
 from agentraft_ray.archive import open_dataset
 from agentraft_ray.client import Client
 from agentraft_ray.errors import StoreError
@@ -51,7 +51,10 @@ def files_in(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
-@pytest.mark.parametrize(("mark", "message"), [(None, OLD), ("5", "got format 5")])
+@pytest.mark.parametrize(
+    ("mark", "message"),
+    [(None, OLD), ("5 1.0", "got format 5"), ("4 10.0", "Install AgentRaft 10.0 or newer")],
+)
 async def test_other_format_is_rejected(server: TestServer, mark: str | None, message: str) -> None:
     await greet(RedisCheckpointStore(server.url))
     with server.client() as client:
@@ -70,6 +73,17 @@ async def test_other_format_is_rejected(server: TestServer, mark: str | None, me
     await store.close()
     assert dump(server) == before
     await greet(RedisCheckpointStore(server.url, prefix="agentraft-new"))
+
+
+async def test_only_a_writer_records_its_release(server: TestServer) -> None:
+    await greet(RedisCheckpointStore(server.url))
+    with server.client() as client:
+        client.set(MARK, "4 0.0")
+        store = RedisCheckpointStore(server.url)
+        assert len(await store.history("run")) == 1
+        assert client.get(MARK) == b"4 0.0"
+        await greet(store, "other")
+        assert client.get(MARK) == f"4 {'.'.join(__version__.split('.')[:2])}".encode()
 
 
 async def test_fresh_store_is_opened_by_many_beside_other_data(server: TestServer) -> None:

@@ -139,12 +139,8 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
         failures: How often a row was marked as failed or undecided.
     """
 
-    counts: dict[RowStatus, int] = msgspec.field(
-        default_factory=lambda: dict.fromkeys(ROW_STATUSES, 0)
-    )
-    outcomes: dict[RowOutcome, int] = msgspec.field(
-        default_factory=lambda: dict.fromkeys(ROW_OUTCOMES, 0)
-    )
+    counts: dict[RowStatus, int] = {}
+    outcomes: dict[RowOutcome, int] = {}
     blocked_actions: int = 0
     blocked_rows: int = 0
     changed: int = 0
@@ -162,6 +158,11 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
     turns: dict[int, int] = {}
     claims: int = 0
     failures: int = 0
+
+    def __post_init__(self) -> None:
+        # A head of an earlier release lacks the statuses and outcomes that were added since.
+        self.counts = dict.fromkeys(ROW_STATUSES, 0) | self.counts
+        self.outcomes = dict.fromkeys(ROW_OUTCOMES, 0) | self.outcomes
 
     @cached_property
     def draft(self) -> _Draft:

@@ -2,7 +2,7 @@
 
 | field | value |
 |---|---|
-| `head` | the format, the settings and counters |
+| `head` | the settings and counters |
 | `r<position>` | the entry of a row |
 | `k<key>` | the position of the row with this key |
 | `i<page>` | with encryption, the keys of 256 rows; see `key_list` |

@@ -1,4 +1,4 @@
-"""The key that marks a prefix with the format of its data. See decision 0103."""
+"""The key that marks a prefix with the format of its data. See decisions 0103 and 0129."""
 
 from __future__ import annotations
 
@@ -7,9 +7,10 @@ from typing import Any
 
 from redis.exceptions import NoPermissionError
 
-from agentraft_ray.checkpoint._format import FORMAT, other_format
+from agentraft_ray.checkpoint._format import FORMAT, MARK, RELEASE, other_format
 from agentraft_ray.checkpoint._key_record import KEY_TABLE
 from agentraft_ray.checkpoint.redis._scripts import Keys
+from agentraft_ray.errors import StoreError
 
 __all__ = ["FormatMark"]
 
@@ -22,26 +23,31 @@ class FormatMark:
         self._is_marked = False
 
     async def check(self, client: Any, *, writes: bool) -> None:
-        """Raise StoreError if another release wrote the store. A writer marks an empty store."""
+        """Raise StoreError if this release cannot use the store. A writer updates the mark."""
         if self._is_marked:
             return
         key = self._keys.format
         mark = await client.get(key)
-        if mark is None:
-            if await self._has_data(client):
-                mark = await client.get(key)  # Another process may have just created the store.
-            elif not writes:
-                return
-            else:
-                with suppress(NoPermissionError):  # Some reads use the write connection.
-                    await client.set(key, FORMAT, nx=True)
-                    self._is_marked = True
-                return
-        if mark != FORMAT.encode():
-            place = f"The store with the prefix {self._keys.prefix!r} at {self._url}"
-            found = None if mark is None else mark.decode(errors="replace")
-            raise other_format(place, found, "prefix or server")
-        self._is_marked = True
+        if mark is not None or await self._has_data(client):
+            # Another process may have just created the store.
+            self._require_usable(mark := mark or await client.get(key))
+        if mark == MARK.encode():
+            self._is_marked = True
+        elif writes:
+            with suppress(NoPermissionError):  # Some reads use the write connection.
+                await client.set(key, MARK, nx=mark is None)
+                self._is_marked = True
+
+    def _require_usable(self, mark: bytes | None) -> None:
+        place = f"The store with the prefix {self._keys.prefix!r} at {self._url}"
+        found, _, writer = (mark or b"").decode(errors="replace").partition(" ")
+        if found != FORMAT:
+            raise other_format(place, found or None, "prefix or server")
+        if tuple(int(part) for part in writer.split(".") if part.isdecimal()) > RELEASE:
+            raise StoreError(
+                f"{place} was written by AgentRaft {writer:.20}, whose new fields this release "
+                f"would lose. It was left unchanged. Install AgentRaft {writer:.20} or newer."
+            )
 
     async def _has_data(self, client: Any) -> bool:
         """Look for the keys with fixed names, because a scan is slow and often forbidden."""

@@ -14,7 +14,7 @@ from importlib.resources import files
 from typing import Any, NamedTuple
 
 from agentraft_ray._util.identity import GENESIS, NO_OWNER, OwnerToken
-from agentraft_ray.checkpoint._format import FORMAT
+from agentraft_ray.checkpoint._format import MARK
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint._run_store import (
     Admission,
@@ -104,7 +104,7 @@ def frame_list(elements: Sequence[bytes]) -> list[bytes]:
 POINTER = lua("pointer")
 DUE_SWEEPS = lua("due_sweeps")
 FIELDS = lua("fields")
-_FORMAT = f"local FORMAT = '{FORMAT}'\n"
+_FORMAT = f"local FORMAT = '{MARK}'\n"
 INDEX = _FORMAT + lua("index_functions", "index")
 TRANSITION = _FORMAT + lua("index_functions", "transition")
 
