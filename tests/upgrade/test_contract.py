@@ -1,0 +1,68 @@
+"""Tests that new fields, counters and options leave stored data and identities valid."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import pytest
+from msgspec import msgpack
+
+from agentraft_ray import RulesVerifier, Step, llm, wrap
+from agentraft_ray.checkpoint._batches.table import Entry, Head
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline import ErrorBound
+from tests.upgrade import contract
+from tests.upgrade.v0_4 import shop
+
+RELEASED = Path(shop.__file__).parent
+
+
+def test_stored_types_only_gain_fields_with_defaults() -> None:
+    present = contract.layouts()
+    for name, fields in json.loads((RELEASED / "layouts.json").read_text()).items():
+        assert not {*fields} - {*present[name]}, f"a field of {name} was moved or changed"
+        assert all("=" in field for field in {*present[name]} - {*fields}), name
+
+
+def test_identities_are_unchanged() -> None:
+    assert contract.identities() == json.loads((RELEASED / "identities.json").read_text())
+
+
+def test_new_counters_start_at_zero() -> None:
+    older = {"salt": b"", "created_at": 0, "counts": {"failed": 2}, "outcomes": {"failed": 2}}
+    head = msgpack.decode(msgpack.encode(older), type=Head)
+    head.count(Entry(0, None, "", b"", status="cancelled", blocked=1), 1)
+    assert (head.counts["cancelled"], head.outcomes["cancelled"], head.blocked_rows) == (1, 1, 1)
+    assert head.counts["failed"] == head.outcomes["failed"] == 2
+
+
+def test_new_option_changes_the_version_only_if_it_is_set() -> None:
+    def version(**options: object) -> str:
+        prompt = llm("Read {text}", model="openai:small")
+        vars(prompt)["declared_settings"]().update(options)
+        return wrap(Step("read", prompt), verifier=RulesVerifier(), store="memory").compiled.version
+
+    assert version() == version(seed=None) != version(seed=0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class LaterBound(ErrorBound):
+    languages: tuple[str, ...] = ()
+
+
+def test_bound_with_a_new_field_is_read_exactly_or_rejected(tmp_path: Path) -> None:
+    later, file = LaterBound.load(RELEASED / "bound.json"), tmp_path / "bound.json"
+    later.save(file)
+    assert ErrorBound.load(file) == ErrorBound.load(RELEASED / "bound.json")
+    replace(later, languages=("de",)).save(file)
+    with pytest.raises(InvalidConfig, match="newer release"):
+        ErrorBound.load(file)
+
+
+def test_bound_that_depends_on_an_unknown_setting_is_void() -> None:
+    bound = ErrorBound.load(RELEASED / "bound.json")
+    shop.coordinator("memory", replace(bound, digests=bound.digests | {"seed": ""}))
+    with pytest.raises(InvalidConfig, match="have changed: seed"):
+        shop.coordinator("memory", replace(bound, digests=bound.digests | {"seed": "1a"}))

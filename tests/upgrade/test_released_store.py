@@ -1,0 +1,104 @@
+"""A test that finishes the batch which release 0.4.0 left behind. See `v0_4/write.py`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.testing.model_server import ModelServer
+from tests.checkpoint.servers import binaries, running
+from tests.upgrade import dumps, models
+from tests.upgrade.v0_4 import shop
+
+RELEASED = Path(shop.__file__).parent
+BOUND = RELEASED / "bound.json"
+
+
+@pytest.fixture
+def url() -> Iterator[str]:
+    with running(binaries()["bundled"]) as server, server.client() as client:
+        dumps.restore(client, (RELEASED / "store.txt").read_text())
+        yield server.url
+
+
+@pytest.fixture
+async def provider(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[ModelServer]:
+    async with ModelServer(models.reply) as server:
+        monkeypatch.setenv("OPENAI_BASE_URL", server.base_url("openai"))
+        monkeypatch.setenv("OPENAI_API_KEY", "test")
+        yield server
+
+
+@pytest.fixture
+def effects(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    happened: list[str] = []
+    monkeypatch.setattr(shop, "listeners", [happened.append])
+    return happened
+
+
+@pytest.mark.smoke
+@pytest.mark.server
+async def test_batch_finishes(url: str, provider: ModelServer, effects: list[str]) -> None:
+    async with shop.coordinator(url, BOUND) as coordinator:
+        client, batch = coordinator.client, coordinator.batch(shop.ROWS, name="claims").aio
+        assert not (await client.prune()).run_ids  # The batch keeps its runs, however old.
+        status = await batch.status(refresh=False)
+        assert (status.succeeded, status.waiting, status.running, status.pending) == (2, 2, 1, 1)
+        assert (status.cost.tokens, status.budget_tokens) == (8_000, 16_000)
+
+        # The queued decision applies. The unknown refund needs a human, and holds its account.
+        status = await batch.run()
+        assert (status.total, status.stale, status.input_changed) == (6, 0, 0)
+        runs = {row.id: row.run_id for row in await batch.rows()}
+        assert {
+            claim: (wait.cause, wait.about)
+            for claim, run_id in runs.items()
+            for wait in await client.waits(run_id)
+        } == {
+            "disputed-open": ("disagreement", "output"),
+            "killed": ("unknown_effect", "question"),
+            "same-account": ("unknown_effect", "entity"),
+        }
+        assert sorted(effects) == [
+            "notify disputed-queued",
+            "notify same-account",
+            "refund 88 to cy",
+        ]
+
+        effects.clear()
+        await client.accept(runs["disputed-open"], "read", 99, by="tom")
+        await client.answer(runs["killed"], "yes", by="tom")
+        await batch.run()
+        assert (await batch.run()).succeeded == 6  # The first call may only release the account.
+        paid = [row.output.text for row in await batch.rows()]
+        assert paid == [f"paid {amount}" for amount in (10, 77, 88, 99, 10, 10)]
+        assert sorted(effects) == ["notify disputed-open", "refund 10 to eve", "refund 99 to dee"]
+
+        # Forks reuse the stored samples and effects. A dispute waits beside its earlier decision.
+        effects.clear()
+        await batch.fork("read")
+        decided = []
+        for row in await batch.rows(status="waiting"):
+            [wait] = await client.waits(row.run_id)
+            [earlier] = (await client.reviews.item(row.run_id, wait.id)).decided
+            decided.append((earlier.by, earlier.value))
+            await client.accept(row.run_id, "read", earlier.value)
+        assert decided == [("rita", 77), ("sam", 88), ("tom", 99)]
+        status = await batch.run()
+        assert (status.succeeded, status.cost.tokens, effects) == (6, 12_000, [])
+        assert {row.run_id for row in await batch.rows()}.isdisjoint(runs.values())
+        assert [request.user for request in provider.requests] == ["Amount of same-account"] * 2
+
+        # The budget has room for two more rows, and the bound excludes the large model.
+        more = [{"claim": f"disputed-{number}", "account": "fay"} for number in range(4)]
+        status = await coordinator.batch([*shop.ROWS, *more], name="claims").aio.run()
+        assert (status.pause_kind, status.cost.tokens, effects) == ("budget", 16_000, [])
+        assert sorted(it.model for it in provider.requests) == ["medium"] * 3 + ["small"] * 3
+
+
+def test_bound_is_void_after_an_edit() -> None:
+    with pytest.raises(InvalidConfig, match="have changed: prompt or model settings"):
+        shop.coordinator("memory", BOUND, prompt="Total of {claim}")
