@@ -205,7 +205,7 @@ class BreakerActor(ControlledActor):
 
     def _recall(self, data: bytes) -> None:
         try:
-            plain = _opened_document(data)
+            plain = msgspec.msgpack.decode(zlib.decompress(data))
             self._after_generation = max(self._after_generation, plain["after_generation"])
             for policy, stored in plain["policies"]:
                 # The policy was used while the store was unavailable.
@@ -361,12 +361,8 @@ def statuses_in(document: bytes, now_s: float) -> dict[str, tuple[ScopeStatus, i
     Each value holds the status, the recent failure count and the recent outcome count.
     """
     found: dict[str, tuple[ScopeStatus, int, int]] = {}
-    for policy, stored in _opened_document(document)["policies"]:
+    for policy, stored in msgspec.msgpack.decode(zlib.decompress(document))["policies"]:
         breakers = ScopedBreakers(msgspec.msgpack.decode(policy, type=BreakerPolicy))
         breakers.restore(stored)
         found.update(breakers.statuses(now_s))
     return found
-
-
-def _opened_document(data: bytes) -> dict[str, Any]:
-    return msgspec.msgpack.decode(zlib.decompress(data), type=dict[str, Any])

@@ -169,7 +169,7 @@ async def test_snapshot_loaded_after_store_outage_is_merged_with_new_state(
         cluster.restart()
 
 
-@pytest.mark.parametrize("data", [b"", b"nonsense", encode({"version": 99})])
+@pytest.mark.parametrize("data", [b"", b"nonsense", encode({"policies": 99})])
 async def test_invalid_snapshot_is_ignored(cluster: Cluster, data: bytes) -> None:
     cluster.store.documents["breakers"] = data
     generation = (await sync(cluster)).first_generation
