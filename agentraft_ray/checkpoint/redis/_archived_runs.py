@@ -69,9 +69,9 @@ def archive_settings(
     if archive and archive != "off":
         require_extra("An archive of finished runs", "archive")
         retention_s = limits.archive_retention_s or max(_NAMED_RETENTION_S, limits.retention_s)
-        location = open_location(archive)
-        require_permanent("archive", location.url)
-        return ArchiveSettings(location, True, True, retention_s)
+        named = open_location(archive)
+        require_permanent("archive", named.url)
+        return ArchiveSettings(named, True, True, retention_s)
     location = _default_location(data_directory)
     if archive != "off" and limits.archive_retention_s:
         if location is None:
