@@ -198,7 +198,7 @@ class CoordinatorActor(ControlledActor):
         self._leave = leave
         self._tasks = BackgroundTasks(self.timings.others_poll_s)
         self._opening = asyncio.Lock()
-        self._notifying = contextlib.AsyncExitStack()
+        self._while_open = contextlib.AsyncExitStack()
         self._is_open = self._is_evacuating = False
         self._group_options: dict[str, dict[str, Any]] = {}
         self.subscriptions = Subscriptions(
@@ -467,7 +467,7 @@ class CoordinatorActor(ControlledActor):
                     task.cancel()
             for pool in (self.verifier_pool, *self.pools.values()):
                 pool.close()
-            await self._notifying.aclose()
+            await self._while_open.aclose()
         return left
 
     # --- Startup ---
@@ -485,13 +485,14 @@ class CoordinatorActor(ControlledActor):
             if is_restart:
                 await self._disown(self.settings.index)
             self._is_open = True
+            self._while_open.enter_context(self.store.without_deadline(self.manager.has_batch_runs))
             for work in (self._tick(), self.shards.watch_others()):
                 self._tasks.spawn(work)
             if is_restart:
                 self._tasks.spawn(self._recover_own())
             if self.settings.index == 0 and self.settings.notify.urls.split():
                 notifier = Notifier(self.manager.logs, self.settings.notify)
-                await self._notifying.enter_async_context(notifier.running(_LAST_NOTIFICATION_S))
+                await self._while_open.enter_async_context(notifier.running(_LAST_NOTIFICATION_S))
 
     async def _open(self) -> bool:
         """Open the store, acquire the lease, and return True if the shard had an earlier owner.

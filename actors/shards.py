@@ -134,11 +134,16 @@ class ShardWatch:
     async def watch_others(self) -> None:
         """Poll the other coordinators forever, and take over runs whose lease stays expired."""
         missing: dict[int, str] = {}
+        lapses = self._manager.owner.lapses
         for turn in itertools.count():
             await asyncio.sleep(self._poll_s)
-            if self._is_late():
+            if self._is_late() or lapses != self._manager.owner.lapses:
                 missing.clear()
                 self._gone_since.clear()
+                if not self._is_late():
+                    # An outage of the store ends every lease, so the others need time to renew.
+                    lapses = self._manager.owner.lapses
+                    await asyncio.sleep(self._lease_ttl_s)
                 continue
             try:
                 if turn % _ENDED_CHECK_ROUNDS == 0:

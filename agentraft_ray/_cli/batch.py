@@ -472,7 +472,10 @@ class _Job:
 
 
 class _FirstWarnings(logging.Handler):
-    """A log handler that prints only the first few warnings of each kind, with one traceback."""
+    """A log handler that prints only the first few warnings of each kind, with one traceback.
+
+    It always prints a warning with the attribute `is_periodic`.
+    """
 
     def __init__(self, printer: Printer, line: ProgressLine | None) -> None:
         super().__init__(logging.WARNING)
@@ -481,7 +484,7 @@ class _FirstWarnings(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         kind = (record.pathname, record.lineno)
-        self._counts[kind] += 1
+        self._counts[kind] += not getattr(record, "is_periodic", False)
         if (number := self._counts[kind]) > _MAX_SIMILAR_WARNINGS:
             return
         if self._line is not None:

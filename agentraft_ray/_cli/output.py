@@ -7,7 +7,7 @@ import os
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager, redirect_stdout
+from contextlib import contextmanager, redirect_stdout, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -130,7 +130,8 @@ class Printer:
 
     def note(self, text: str) -> None:
         """Print a message to standard error."""
-        echo(clean(text), err=True)
+        with suppress(OSError):  # A log on a full disk must not stop a waiting batch.
+            echo(clean(text), err=True)
 
     def table(self, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
         """Print rows in aligned columns. Colours appear only in a terminal."""

@@ -9,6 +9,7 @@ are written as code points.
 
 from __future__ import annotations
 
+import contextlib
 import io
 import math
 import os
@@ -100,7 +101,8 @@ class ProgressLine:
     def _show(self, text: str, done: int, total: int | None) -> None:
         self._shown_at = time.monotonic()
         if self._live is None:
-            print(one_line(text), file=sys.stderr, flush=True)
+            with contextlib.suppress(OSError):  # A log on a full disk must not stop the work.
+                print(one_line(text), file=sys.stderr, flush=True)
             return
         from rich.progress_bar import ProgressBar
         from rich.table import Table

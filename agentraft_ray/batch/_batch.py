@@ -57,7 +57,7 @@ from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
 from agentraft_ray.batch._layout import Layout
-from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
+from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, total_cost, unpause
 from agentraft_ray.batch._outcomes import FINISHED, decided_rows, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
 from agentraft_ray.batch._planner import (
@@ -258,8 +258,8 @@ class AsyncBatch:
         Raises:
             PlanRejected: The plan has a risk that is not allowed.
             InvalidConfig: The input or output is invalid, or `id_column` has changed.
-            StoreError: The store is unavailable or full. Run the batch again once the store is
-                available.
+            StoreError: The store is unavailable or full before or after the rows run. While they
+                run, the batch waits for its store without a deadline.
         """
         runner = self._require_runner()
         if output is not None:
@@ -736,6 +736,9 @@ class AsyncBatch:
         if not is_driven and not head.is_finished:
             head = await table.head()  # The driver may have finished since the first read.
         status = _status_of(self.name, head, is_driven=is_driven)
+        if head.has_budget and not is_driven:
+            cost = await total_cost(self._client.logs, self.name, head)
+            status = replace_field(status, cost=cost.view())
         if refreshes and (status.waiting or status.failed or status.state == "interrupted"):
             held = [one.run_id for one in (await HeldDecisions(self._client.logs).read()).values()]
             status = replace_field(
@@ -1103,8 +1106,7 @@ class AsyncBatch:
         async def write(table: BatchTable) -> int:
             results = await self._stored_results(table, _View(inputs, steps, bookkeeping, filters))
             origin = self._origin(await table.head())
-            exporter = Exporter(destination, origin, results, escapes=escape_formulas)
-            with contextlib.closing(exporter):
+            with Exporter(destination, origin, results, escapes=escape_formulas) as exporter:
                 while await runtime_threads.run(exporter.write_next):
                     pass
                 await runtime_threads.run(exporter.commit)

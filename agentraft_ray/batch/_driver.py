@@ -70,6 +70,9 @@ _BLOCK_FACTOR = 4  # A block has this many rows for each row that may run concur
 # The interval between reads of the batch's counters, which show progress and pauses by other
 # processes.
 _TICK_S = 0.5
+# A driver writes after this time without a change. It then reports a full store itself, even if
+# only the coordinators of a cluster have other writes pending.
+_PROBE_S = 30.0
 _ADMISSION_POLL_S = 0.1
 # A batch pauses when no row has succeeded for this many cooldowns of an open breaker.
 _BREAKER_COOLDOWNS = 3
@@ -231,6 +234,7 @@ class BatchDriver:
         try:
             with (
                 collecting_rarely(),
+                self._client.store.without_deadline(),
                 self._coordinator.connection.notices.listening(self._on_notice),
             ):
                 ends: list[asyncio.Future[Any]] = [self._error, *tasks]
@@ -650,6 +654,8 @@ class BatchDriver:
             await asyncio.sleep(_TICK_S)
             await self._poll_released(CHUNK_ROWS)
             self._head = await self._table.head(max_age_s=_TICK_S)
+            if time.time() - self._head.updated_at > _PROBE_S:
+                self._head = await self._table.change_head(_touch)
             if self._head.pause is not None:
                 await self._release_parked()
             elif self._head.counts["succeeded"] != succeeded:
@@ -726,6 +732,10 @@ async def _register(rows: Sequence[InputRow], transaction: Transaction) -> list[
 def _is_input_of(row: InputRow, entry: Entry) -> bool:
     source = (entry.redo and entry.correction) or entry
     return row.task is not None and row.content == source.content
+
+
+def _touch(head: Head) -> None:
+    head.updated_at = time.time()
 
 
 def _resumed(_: Head, entry: Entry) -> Entry | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import csv
+import errno
 import io
 import itertools
 import json
@@ -16,7 +17,7 @@ import secrets
 import tempfile
 from collections.abc import Collection, Iterable
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, Self
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
@@ -187,6 +188,7 @@ class Exporter:
         self._chunks = results.tables() if self._suffix in ("", ".parquet") else results.records()
         self._location, self._name = _split(destination)
         self._is_local = not self._location.url.startswith("s3://")
+        self._folder = Path(self._location.url if self._is_local else tempfile.gettempdir())
         self._staged: list[Path] = []
         self._file: IO[Any] | None = None
         self._parquet: Any = None
@@ -219,9 +221,8 @@ class Exporter:
         return json.dumps(value, ensure_ascii=False) if is_json else value
 
     def _start_file(self) -> IO[Any]:
-        folder = Path(self._location.url if self._is_local else tempfile.gettempdir())
-        folder.mkdir(parents=True, exist_ok=True)
-        path = folder / f".{secrets.token_hex(8)}.tmp"
+        self._folder.mkdir(parents=True, exist_ok=True)
+        path = self._folder / f".{secrets.token_hex(8)}.tmp"
         path.touch(0o600, exist_ok=False)
         self._staged.append(path)
         if self._suffix in ("", ".parquet"):
@@ -266,9 +267,20 @@ class Exporter:
         for name in set(earlier) - set(names):
             self._location.delete(name)
 
-    def close(self) -> None:
-        """Delete the temporary files."""
-        self._group = []
-        self._end_file()
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        """Delete the temporary files, and name the directory if its disk is full."""
+        # Closing writes buffered data, which fails again on a full disk.
+        for file in filter(None, (self._parquet, self._file)):
+            with contextlib.suppress(OSError):
+                file.close()
         for path in self._staged:
             path.unlink(missing_ok=True)
+        if isinstance(error, OSError) and error.errno == errno.ENOSPC:
+            message = (
+                f"The disk of {self._folder} is too full for the export. The results are still in "
+                "the store. Free space or choose another destination, and export again."
+            )
+            raise OSError(errno.ENOSPC, message) from error

@@ -11,10 +11,12 @@ is atomic.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from abc import ABC, abstractmethod
 from collections.abc import (
     AsyncIterator,
+    Callable,
     Collection,
     Container,
     Mapping,
@@ -410,6 +412,15 @@ class RunStore(ABC):
     @abstractmethod
     async def close(self) -> None:
         """Finish the calls in flight and close every connection. The store can be opened again."""
+
+    def without_deadline(
+        self, condition: Callable[[], bool] = lambda: True
+    ) -> contextlib.AbstractContextManager[None]:
+        """Return a block in which all calls wait out an outage, while `condition` is true.
+
+        A run whose append fails loses the results of its effects, which a human must then confirm.
+        """
+        return contextlib.nullcontext()
 
     async def admit(self, new: NewRun) -> Admission:
         """Create one run, and raise its error. See `admit_many`."""

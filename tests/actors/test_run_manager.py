@@ -494,6 +494,24 @@ async def test_runs_survive_store_that_stays_full(start: Start, own_server: Test
 
 
 @pytest.mark.slow
+async def test_row_of_a_batch_keeps_its_output_while_the_store_is_full(
+    start: Start, own_server: TestServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    limits, run_id = replace(LIMITS, store_wait_s=0.2), "tickets." + "0" * 24
+    cluster = await start(spec=StoreSpec.server(own_server.url, limits=limits), limits=limits)
+    client, gate = await cluster.client(), asyncio.Event()
+    follower = await client.submit(client.host([gated("a", gate)]), run_id)
+    await until(lambda: cluster.tally.count("a") == 1, "the step has started")
+    with own_server.client() as server:
+        server.config_set("maxmemory", 1)
+        gate.set()
+        await until(lambda: "The batch waits" in caplog.text, "the wait is reported")
+        server.config_set("maxmemory", 0)
+    assert (await client.result(follower)).success
+    assert cluster.tally.count("a") == 1
+
+
+@pytest.mark.slow
 async def test_coordinator_waits_for_full_store_at_startup(
     start: Start, own_server: TestServer
 ) -> None:

@@ -32,6 +32,7 @@ from agentraft_ray._engine.recovery import Recovery
 from agentraft_ray._engine.scheduler import Executor, Scheduler
 from agentraft_ray._protocol.budget import within_batch
 from agentraft_ray._protocol.messages import Announce, ComputeKeys, CountFields, RunStep, Verify
+from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint._log.command_queue import QueueReader
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
@@ -254,6 +255,10 @@ class RunManager(Generic[P]):
         for start in range(0, len(run_ids), CHUNK_RUNS):
             await self._unloader.check(run_ids[start : start + CHUNK_RUNS])
             await asyncio.sleep(0)
+
+    def has_batch_runs(self) -> bool:
+        """Return True if a run of a batch is active or being created. This is thread-safe."""
+        return any(map(is_batch_run, [*self._held.active, *self._held.admitting]))
 
     # --- calls from the scheduler and the executor ---
 

@@ -8,7 +8,7 @@ import random
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn, Protocol
 
@@ -62,6 +62,7 @@ _SUSPEND_DELAY_S = 0.02
 # While a call's function is running, the idle limit is multiplied by this factor, because that
 # function may still request the next recorded outcome.
 _BUSY_IDLE_FACTOR = 15
+_SLOW_WRITE_S = 0.5  # A longer write is waiting for the store.
 _MAX_REQUESTS = 1_000  # in one message
 _FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.05, 5.0
 
@@ -577,7 +578,8 @@ class Execution:
                 usage = self.budget.usage(for_budget, self._owner.in_flight())
                 cost = self._owner.bill()
                 try:
-                    reply = await recorder.record(tuple(requests), cost, self._sequence, usage)
+                    with self._clock_stopped_if_slow():
+                        reply = await recorder.record(tuple(requests), cost, self._sequence, usage)
                 except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
                     self.abort(error)
                     reply = None
@@ -588,6 +590,16 @@ class Execution:
                     self._acknowledge(write)
         finally:
             self._writer = None
+
+    @contextmanager
+    def _clock_stopped_if_slow(self) -> Iterator[None]:
+        """Keep an outage of the store from counting toward the step's timeout."""
+        with ExitStack() as stack:
+            timer = self.host.loop.call_later(
+                _SLOW_WRITE_S, lambda: stack.enter_context(self.clock_stopped())
+            )
+            stack.callback(timer.cancel)
+            yield
 
     def _acknowledge(self, write: _Write) -> None:
         if write.done.done():

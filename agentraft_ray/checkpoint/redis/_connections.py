@@ -1,11 +1,9 @@
-"""Connection handling and retries for a Redis store on one event loop."""
+"""Connection handling for a Redis store on one event loop."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
-import random
 import re
 import time
 from collections import defaultdict
@@ -36,34 +34,20 @@ from redis.exceptions import ConnectionError as ConnectionLost
 from redis.exceptions import TimeoutError as TimedOut
 
 from agentraft_ray.checkpoint.redis._durability import Barrier, promotable_replicas
-from agentraft_ray.errors import (
-    AgentRaftError,
-    DurabilityUnverified,
-    ForeignKey,
-    StoreError,
-    StoreFull,
-    StoreUnavailable,
-)
+from agentraft_ray.errors import DurabilityUnverified
 
 __all__ = [
     "Repair",
     "Reply",
     "ServerConnections",
-    "StoreRetries",
     "as_lost",
     "is_foreign_type",
+    "is_full",
     "pack",
     "repair_for",
-    "store_error",
 ]
 
-_FIRST_PAUSE_S = 0.02
-_LONGEST_PAUSE_S = 1.0
 _SENTINEL_CHECK_S = 1.0  # How long a writer trusts the topology that Sentinel reported.
-_SILENCE_S = 2.0  # Longer waits are logged.
-# Warnings about each store URL are suppressed until this `time.monotonic()` time.
-_quiet_until: dict[str, float] = {}
-_log = logging.getLogger("agentraft_ray")
 # Redis 6.2 wraps errors raised inside scripts, so the error code can be anywhere in the text.
 _TRANSIENT = re.compile(
     r"\b(MISCONF|NOREPLICAS|MASTERDOWN|CLUSTERDOWN|TRYAGAIN|LOADING|BUSY|UNBLOCKED)\b"
@@ -108,7 +92,7 @@ def repair_for(error: Exception) -> Repair:
     # After a failover, a new connection may reach the new primary.
     if isinstance(error, (ReadOnlyError, ConnectionLost, TimedOut, OSError)) or "READONLY" in text:
         return Repair.RECONNECT
-    if isinstance(error, _TRANSIENT_ERRORS) or _is_full(error):
+    if isinstance(error, _TRANSIENT_ERRORS) or is_full(error):
         return Repair.WAIT
     return (
         Repair.WAIT if isinstance(error, ResponseError) and _TRANSIENT.search(text) else Repair.NONE
@@ -127,7 +111,8 @@ def as_lost(error: RuntimeError) -> Exception:
     )
 
 
-def _is_full(error: Exception) -> bool:
+def is_full(error: Exception) -> bool:
+    """Return True if the error reports that the server has reached `maxmemory`."""
     return isinstance(error, OutOfMemoryError) or "-OOM" in str(error)
 
 
@@ -135,82 +120,6 @@ def is_foreign_type(error: Exception) -> bool:
     """Return True if the error reports a key with an unexpected Redis type."""
     text = str(error)
     return "WRONGTYPE" in text or "wrong kind of value" in text
-
-
-def store_error(error: Exception, url: str, waited_s: float, key: str = "") -> AgentRaftError:
-    """Convert a client error to the error raised after `waited_s` seconds of retries."""
-    if isinstance(error, AgentRaftError):
-        return error
-    text = str(error) or type(error).__name__
-    if is_foreign_type(error):
-        return ForeignKey(
-            f"Key {key!r} holds a value of a type that AgentRaft did not write. Choose another "
-            "prefix=.",
-            key=key,
-        )
-    if _is_full(error):
-        return StoreFull(
-            f"The store at {url} has been out of memory for {waited_s:.1f} s. Run `agentraft "
-            "prune` or give the server more memory, then resume the run."
-        )
-    if repair_for(error) is Repair.NONE:
-        return StoreError(
-            f"The store at {url} rejected a command: {text}. Check the server's permissions and "
-            "settings."
-        )
-    return StoreUnavailable(
-        f"The store at {url} did not respond for {waited_s:.1f} s (last error: {text}). Once it "
-        "is available, resume the run or submit it again.",
-        url=url,
-        waited_s=waited_s,
-    )
-
-
-class StoreRetries:
-    """Exponential backoff with jitter, up to a `deadline` in `time.monotonic()` seconds."""
-
-    def __init__(self, url: str, wait_s: float, since: float | None = None) -> None:
-        self.url = url
-        self.since = time.monotonic() if since is None else since
-        self.deadline = self.since + wait_s
-        self._pause_s = _FIRST_PAUSE_S
-
-    async def wait_out(self, error: Exception, key: str = "") -> Repair:
-        """Back off after an error, and return the recovery action to take.
-
-        Raises a store error if retrying cannot help or the deadline has passed.
-        """
-        repair = self._classify(error, key)
-        if repair is not Repair.LOAD_SCRIPTS:
-            await asyncio.sleep(self._next_pause_s())
-        return repair
-
-    def wait_out_blocking(self, error: Exception, key: str = "") -> None:
-        """Back off after an error like `wait_out`, but block the calling thread."""
-        self._classify(error, key)
-        time.sleep(self._next_pause_s())
-
-    def _classify(self, error: Exception, key: str) -> Repair:
-        repair, now = repair_for(error), time.monotonic()
-        if repair is Repair.NONE or now >= self.deadline:
-            raise store_error(error, self.url, now - self.since, key) from error
-        if (
-            max(self.since + _SILENCE_S, _quiet_until.get(self.url, 0.0))
-            <= now
-            <= self.deadline - _SILENCE_S
-        ):
-            _quiet_until[self.url] = self.deadline
-            _log.warning(
-                "Waiting for the store at %s for up to %.0f s more: %s",
-                self.url,
-                self.deadline - now,
-                error,
-            )
-        return repair
-
-    def _next_pause_s(self) -> float:
-        pause_s, self._pause_s = self._pause_s, min(_LONGEST_PAUSE_S, self._pause_s * 2)
-        return pause_s * random.uniform(0.5, 1.0)  # noqa: S311 - jitter
 
 
 Reply = Any

@@ -26,14 +26,13 @@ from agentraft_ray.checkpoint.redis._connections import (
     Repair,
     Reply,
     ServerConnections,
-    StoreRetries,
     pack,
     repair_for,
-    store_error,
 )
+from agentraft_ray.checkpoint.redis._retries import StoreRetries, StoreRetryPolicy
 from agentraft_ray.checkpoint.redis._scripts import INDEX, TRANSITION, Keys, Op, frame, sha1
 from agentraft_ray.errors import AgentRaftError, StoreUnavailable
-from agentraft_ray.limits import MAX_RETENTION_S, Limits
+from agentraft_ray.limits import MAX_RETENTION_S
 
 __all__ = ["INDEX_GRACE_S", "CommitTally", "GroupCommit", "Write", "one_write"]
 
@@ -207,15 +206,13 @@ class GroupCommit:
         self,
         connections: ServerConnections,
         keys: Keys,
-        limits: Limits,
-        url: str,
+        policy: StoreRetryPolicy,
         tally: CommitTally,
         wait_ms: int = 2_000,
     ) -> None:
         self._connections = connections
         self._keys = keys
-        self._limits = limits
-        self._url = url
+        self._policy = policy
         self._wait_ms = wait_ms
         self._queue: deque[Write] = deque()
         self._moves: list[str] = []
@@ -308,10 +305,10 @@ class GroupCommit:
             # This is a bug here or in the client. Fail the writes so that their callers do not
             # hang.
             message = (
-                f"A write to the store at {self._url} failed with {type(error).__name__}: "
+                f"A write to the store at {self._policy.url} failed with {type(error).__name__}: "
                 f"{error}. Check the run's log to see whether it was written."
             )
-            failure = StoreUnavailable(message, url=self._url, waited_s=0.0)
+            failure = StoreUnavailable(message, url=self._policy.url, waited_s=0.0)
             for write in (*(part.write for part in batch), *self._queue):
                 write.fail(failure)
             raise
@@ -337,7 +334,7 @@ class GroupCommit:
         return batch
 
     async def _commit(self, batch: list[BatchPart]) -> None:
-        retries = StoreRetries(self._url, self._limits.store_wait_s, batch[0].write.queued_at)
+        retries = StoreRetries(self._policy, batch[0].write.queued_at)
         slot_batches = self._slot_batches(batch)
         self._tally.batches += 1
         opens = [
@@ -418,7 +415,7 @@ class GroupCommit:
             if not isinstance(reply, Exception):
                 slot_batch.settle(reply)
             elif slot_batch.answered:
-                slot_batch.fail(store_error(reply, self._url, 0.0))
+                slot_batch.fail(self._policy.final_error(reply, 0.0))
             else:
                 temporary = reply
         return temporary

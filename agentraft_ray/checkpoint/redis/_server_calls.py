@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -16,13 +17,13 @@ from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from agentraft_ray.checkpoint.redis._client import connect
 from agentraft_ray.checkpoint.redis._connections import (
     ServerConnections,
-    StoreRetries,
     as_lost,
     pack,
 )
 from agentraft_ray.checkpoint.redis._durability import Barrier, Durability, verify_durability
 from agentraft_ray.checkpoint.redis._format_mark import FormatMark
 from agentraft_ray.checkpoint.redis._group_commit import CommitTally, GroupCommit
+from agentraft_ray.checkpoint.redis._retries import StoreRetries, StoreRetryPolicy
 from agentraft_ray.checkpoint.redis._scripts import (
     INDEX,
     TRANSITION,
@@ -90,7 +91,8 @@ class ServerCalls:
         self._address = address
         self._keys = keys
         self._format = FormatMark(keys, self.shown_url)
-        self._limits = limits
+        directory = None if address.server is None else address.server.directory
+        self.policy = StoreRetryPolicy(self.shown_url, limits.store_wait_s, directory)
         self._wait_ms = int(min(2.0, address.timeout_s / 2) * 1000)
         self.tally = CommitTally()
         self._loops: dict[asyncio.AbstractEventLoop, LoopState] = {}
@@ -112,18 +114,14 @@ class ServerCalls:
             self._connect(blocking=False, max_connections=limit), self.verify, self.revive
         )
         wait_ms = self._wait_ms
-        writer = GroupCommit(
-            connections, self._keys, self._limits, self.shown_url, self.tally, wait_ms
-        )
+        writer = GroupCommit(connections, self._keys, self.policy, self.tally, wait_ms)
         queues = ServerConnections(
             self._connect(blocking=False, max_connections=_MAX_QUEUE_READERS),
             self.verify,
             self.revive,
         )
         guard = _closing(connections, queues)
-        archive_writer = GroupCommit(
-            connections, self._keys, self._limits, self.shown_url, CommitTally(), wait_ms
-        )
+        archive_writer = GroupCommit(connections, self._keys, self.policy, CommitTally(), wait_ms)
         reads, archive_reads = (
             asyncio.Semaphore(limit - _RESERVED),
             asyncio.Semaphore(_MAX_ARCHIVE_READS),
@@ -165,7 +163,14 @@ class ServerCalls:
     async def revive(self) -> None:
         """Start or join the embedded server, if the store has one."""
         if self._address.server is not None:
-            await runtime_threads.run(self._address.server.ensure)
+            await runtime_threads.run(self._ensure, self._address.server)
+
+    def _ensure(self, server: EmbeddedServer) -> None:
+        try:
+            server.ensure()
+        except StoreUnavailable:
+            if self.policy.wait_s < math.inf:  # Otherwise the next retry starts the server.
+                raise
 
     async def close(self) -> None:
         """Finish this loop's calls, close its connections, and stop using the embedded server."""
@@ -190,7 +195,7 @@ class ServerCalls:
         Concurrency is limited so that a connection is always available.
         """
         state = await self.loop_state()
-        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        retries = StoreRetries(self.policy)
 
         async def checked(client: Any) -> T:
             await self._format.check(client, writes=False)
@@ -212,7 +217,7 @@ class ServerCalls:
         queues = (await self.loop_state()).queues
         # The reply must come before the socket times out.
         block_ms = max(1, int(min(timeout_s, self._address.timeout_s / 2) * 1000))
-        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        retries = StoreRetries(self.policy)
         while True:
             try:
                 reply = await _await_cancellable(
@@ -266,7 +271,7 @@ class ServerCalls:
         This opens the connection and checks the server's durability if necessary.
         """
         state = await self.loop_state()
-        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        retries = StoreRetries(self.policy)
         while True:
             try:
                 reply = await _await_cancellable(
@@ -285,7 +290,7 @@ class ServerCalls:
                 self._blocking = self._connect(blocking=True, max_connections=4)
             client = self._blocking
             self._readers += 1
-        retries = StoreRetries(self.shown_url, self._limits.store_wait_s)
+        retries = StoreRetries(self.policy)
         try:
             while True:
                 try:
@@ -293,7 +298,7 @@ class ServerCalls:
                 except (RedisError, OSError) as error:
                     retries.wait_out_blocking(error, key)
                     if self._address.server is not None:
-                        self._address.server.ensure()
+                        self._ensure(self._address.server)
         finally:
             self._finish_read()
 

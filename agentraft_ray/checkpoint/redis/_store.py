@@ -427,6 +427,12 @@ class RedisCheckpointStore(LoggedCheckpointStore):
         self._archived.clear_caches()
         await self._calls.close()
 
+    def without_deadline(
+        self, condition: Callable[[], bool] = lambda: True
+    ) -> contextlib.AbstractContextManager[None]:
+        """Return a block in which calls ignore `store_wait_s` while `condition` is true."""
+        return self._calls.policy.without_deadline(condition)
+
     # --- Writing ---
 
     async def _check_writer(self, *, records: bool = True) -> None:

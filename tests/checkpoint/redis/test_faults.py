@@ -20,7 +20,8 @@ from agentraft_ray._util.identity import GENESIS, OwnerToken, chain, digest
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint._run_store import AnswerKind, Command, NewRun, RunStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
-from agentraft_ray.checkpoint.redis._connections import ConnectionLost, StoreRetries
+from agentraft_ray.checkpoint.redis._connections import ConnectionLost
+from agentraft_ray.checkpoint.redis._retries import StoreRetries, StoreRetryPolicy
 from agentraft_ray.checkpoint.redis._scripts import TRANSITION, sha1
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreFull, StoreUnavailable
 from agentraft_ray.limits import Limits
@@ -134,10 +135,16 @@ async def test_waiting_for_store_is_logged_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     for _ in range(2):
-        waiting = StoreRetries("redis://away:1", 30.0, since=time.monotonic() - 3.0)
+        waiting = StoreRetries(
+            StoreRetryPolicy("redis://away:1", 30.0), since=time.monotonic() - 3.0
+        )
         await waiting.wait_out(ConnectionLost("nobody listens"))
-    assert [re.sub(r"\d+ s", "N s", message) for message in caplog.messages] == [
-        "Waiting for the store at redis://away:1 for up to N s more: nobody listens"
+    assert [re.sub(r"[\d.]+ s", "N s", message) for message in caplog.messages] == [
+        (
+            "The store at redis://away:1 did not respond for N s (last error: nobody listens). "
+            "Check that the server is running, and that its disk is not full. "
+            "Waiting for up to N s more."
+        )
     ]
 
 
@@ -244,7 +251,7 @@ async def test_full_server_blocks_writers_then_raises_store_full(server: TestSer
         client.config_set(
             "maxmemory", "1mb" if client.info("memory")["used_memory"] > 2**20 else "500kb"
         )
-        with pytest.raises(StoreFull, match="prune"):
+        with pytest.raises(StoreFull, match="CONFIG SET maxmemory"):
             await writer.send(entry)
         assert len(await store.read(writer.run_id)) == 2, (
             "reads must still work, and the append must not have been written"

@@ -13,7 +13,7 @@ import pytest
 
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint._run_store import AnswerKind, NewRun
-from agentraft_ray.checkpoint.redis._connections import StoreRetries
+from agentraft_ray.checkpoint.redis._retries import StoreRetries
 from agentraft_ray.errors import DurabilityUnverified, StoreError, StoreUnavailable
 from agentraft_ray.limits import Limits
 from tests.checkpoint.servers import TestServer, binaries, running, running_cluster
