@@ -57,7 +57,7 @@ from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
 from agentraft_ray.batch._layout import Layout
-from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, total_cost, unpause
+from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, decided_rows, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
 from agentraft_ray.batch._planner import (
@@ -736,9 +736,6 @@ class AsyncBatch:
         if not is_driven and not head.is_finished:
             head = await table.head()  # The driver may have finished since the first read.
         status = _status_of(self.name, head, is_driven=is_driven)
-        if head.has_budget and not is_driven:
-            cost = await total_cost(self._client.logs, self.name, head)
-            status = replace_field(status, cost=cost.view())
         if refreshes and (status.waiting or status.failed or status.state == "interrupted"):
             held = [one.run_id for one in (await HeldDecisions(self._client.logs).read()).values()]
             status = replace_field(

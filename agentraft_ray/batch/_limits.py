@@ -35,7 +35,6 @@ __all__ = [
     "pause",
     "publish_budget",
     "run_budget",
-    "total_cost",
     "unpause",
 ]
 
@@ -74,15 +73,6 @@ async def publish_budget(logs: RunLogs, table: BatchTable, *, reconciles: bool =
             new = replace(old, limits=limits, spent=spent)
         if new == old or await stored.write(new):
             return
-
-
-async def total_cost(logs: RunLogs, name: str, head: Head) -> Cost:
-    """Return the cost of a batch's rows, plus the lost calls that only its account has."""
-    account, cost = await batch_account(logs, name).read(), head.cost.cost()
-    if account is None or account.uid != head.uid or account.spent.tokens <= head.charged.tokens:
-        return cost
-    lost_usd = max(0.0, account.spent.usd_at_least - head.charged.usd_at_least)
-    return cost + Cost(account.spent.tokens - head.charged.tokens, lost_usd)
 
 
 def run_budget(settings: BatchSettings, plan: Plan) -> Budget | None:

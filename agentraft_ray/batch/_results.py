@@ -127,8 +127,7 @@ class BatchStatus:
         stale: The number of rows whose result or unfinished run has another pipeline version.
         erased: The number of cancelled rows that were erased.
         outdated: The number of rows with `BatchRow.outdated`.
-        cost: The cost so far. A row in progress is counted when it ends or waits. Once a batch
-            with a budget stops, this includes the estimates of calls that were lost in a crash.
+        cost: The cost so far. A row in progress is counted when it ends or waits.
         budget_tokens: The budget in tokens, or None.
         budget_usd: The budget in US dollars, or None.
         rows_per_s: The rate at which rows have ended since the batch was last started.

@@ -171,7 +171,6 @@ async def test_calls_of_a_lost_process_stay_charged() -> None:
         await stored.write(account)
         batch = batch_of(coordinator, tickets(1))
         assert ((await batch.run()).pause_kind, spender.tokens) == ("budget", 700)
-        assert (await batch.status()).cost.tokens == 1_000
         await batch.delete()
         assert await stored.read() is None
 
