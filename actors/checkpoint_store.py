@@ -201,8 +201,8 @@ class ClusterStore(RedisCheckpointStore):
             name, waited_s = self._peer.name, time.monotonic() - since
             raise StoreUnavailable(
                 f"The store actor {name} could not be reached for {waited_s:.1f} s "
-                f"({str(lost) or 'it does not respond'}). Once it is available, resume the run or "
-                "submit it again.",
+                f"({str(lost) or 'it does not respond'}). Once it is available, resume the run if "
+                "it has stopped.",
                 url=name,
                 waited_s=waited_s,
             ) from None

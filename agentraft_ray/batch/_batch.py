@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import functools
 import logging
 import os
+import sqlite3
 import time
 from collections import Counter
 from collections.abc import (
@@ -205,7 +207,16 @@ class AsyncBatch:
             # Calls share one table object, so that their transactions do not conflict.
             if (shared := self._table) is None or shared[0] is not loop:
                 shared = self._table = (loop, BatchTable(self._client.logs, self.name))
-            return await work(shared[1])
+            try:
+                return await work(shared[1])
+            except sqlite3.OperationalError as error:  # Inputs and results are spooled to disk.
+                if error.sqlite_errorcode != sqlite3.SQLITE_FULL:
+                    raise
+                raise OSError(
+                    errno.ENOSPC,
+                    "The disk for temporary files (TMPDIR, or else /var/tmp) is full. Free space "
+                    "or set TMPDIR to another disk, and run the program again.",
+                ) from error
 
         return await (
             call() if self._coordinator is None else self._coordinator.connection.call(call())

@@ -139,7 +139,7 @@ class BatchStatus:
             rows only made each row slower. "input": rows are not read and started fast enough.
             Otherwise the name of a limit: "max_concurrency", "effects", "canary" or "budget".
         created_at: When the batch was created, in seconds since the epoch.
-        updated_at: When it last changed, in seconds since the epoch.
+        updated_at: When it last changed or was running, in seconds since the epoch.
     """
 
     name: str

@@ -393,6 +393,27 @@ async def test_store_actor_outage_causes_no_takeovers(
 
 
 @pytest.mark.slow
+async def test_first_coordinator_to_renew_after_an_outage_waits_for_the_others(
+    start: Start,
+) -> None:
+    cluster = await start(coordinators=2, limits=replace(LIMITS, lease_ttl_s=0.4))
+    client, gates = await cluster.client(), Gates()
+    follower = await client.submit(client.host([gates.step("a")]), "run")
+    await until(lambda: cluster.tally.count("a") == 1, "step a starts")
+    owner = cluster.coordinator_of("run")
+    other = cluster.actor(next(name for name in cluster.coordinators if name != owner))
+    other.shards._lease_ttl_s = 3_600  # The grace period must not end on a busy machine.
+    store, late = cluster.freeze(STORE), cluster.freeze(owner)
+    await asyncio.sleep(0.8)
+    cluster.thaw(store)
+    await asyncio.sleep(1.5)  # Without the grace period, the takeover happens within this time.
+    cluster.thaw(late)
+    gates.of("a").set()
+    assert (await client.result(follower)).success
+    assert cluster.tally.count("a") == 1
+
+
+@pytest.mark.slow
 async def test_adopted_runs_survive_crash_of_new_owner(
     start: Start,
 ) -> None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import io
 import shutil
+import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -156,3 +157,15 @@ async def test_export_to_a_full_disk_leaves_no_file(
         with pytest.raises(OSError, match="results is too full for the export"):
             await batch.export(tmp_path / "results" / name)
     assert not list((tmp_path / "results").iterdir())
+
+
+async def test_full_temporary_directory_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    def connect(*args: Any, **kwargs: Any) -> sqlite3.Connection:
+        database = sqlite3.Connection(*args, **kwargs)
+        database.execute("PRAGMA max_page_count = 1")
+        return database
+
+    monkeypatch.setattr(sqlite3, "connect", connect)
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        with pytest.raises(OSError, match="set TMPDIR"):
+            await batch_of(coordinator, tickets(2)).run()

@@ -78,7 +78,7 @@ class StoreRetryPolicy:
                 f"The store at {self.url} rejected a command: {str(error) or type(error).__name__}"
                 ". Check the server's permissions and settings."
             )
-        message = f"{self.describe(error, waited_s)} Then resume the run or submit it again."
+        message = f"{self.describe(error, waited_s)} Then resume the run if it has stopped."
         if is_full(error):
             return StoreFull(message)
         return StoreUnavailable(message, url=self.url, waited_s=waited_s)
