@@ -95,6 +95,34 @@ def test_receipts_are_cleared_by_keyboard(
     ]
 
 
+# Presses `e` in the first moment at which the stage is busy, and inert or not as specified.
+EARLY_EDIT = """
+const stage = document.querySelector(".stage"), isLoading = arguments[0];
+new MutationObserver((_, observer) => {
+  if (stage.ariaBusy !== "true" || stage.inert !== isLoading) return;
+  observer.disconnect();
+  document.body.dispatchEvent(new KeyboardEvent("keydown", { key: "e", bubbles: true }));
+}).observe(stage, { attributes: true });
+"""
+
+
+@pytest.mark.parametrize("is_loading", [True, False])
+def test_early_edit_key_is_not_lost(
+    page: Page, serve: Callable[..., Threaded], tmp_path: Path, is_loading: bool
+) -> None:
+    threaded = serve(drives=False)
+    write_receipts(folder := tmp_path / "receipts", 2)
+    coordinator = wrap(read, store=threaded.server.services.client.store)
+    threaded.run(coordinator.batch(folder, name="october", goal="Read the receipt").aio.run())
+    open_inbox(page, threaded)
+    first = shown(page)
+    page.driver.execute_script(EARLY_EDIT, is_loading)
+    press(page, "s")
+    shown(page, first["id"])
+    assert page.js("return document.activeElement.matches('.editor input, .editor textarea')")
+    threaded.run(coordinator.close())
+
+
 def lines_of(voter: str | None) -> list[dict[str, Any]]:
     lines = [{"id": 2**60 + at, "item": f"Item {at}", "price": float(at)} for at in range(5_000)]
     if voter == "flash":

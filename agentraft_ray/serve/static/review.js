@@ -95,11 +95,16 @@ class Inbox {
     if (event.altKey || event.isComposing || document.querySelector("dialog")) return;
     const key = event.ctrlKey || event.metaKey ? `Ctrl+${event.key}` : ARROWS[event.key] ?? event.key;
     if (key === "Escape") return this.card?.leaveField();
+    // An early `e` is never dropped, because the digits that follow it would choose candidates.
+    if (key === "e" && this.isWorking && !event.target.closest("input, textarea, select")) {
+      this.earlyEdit = event;
+      return;
+    }
     const action = this.card?.record.actionOf(event);
     if (action) {
       event.preventDefault();
       this.heldKey = event.key;
-      return this.accepts(event) && action();
+      return (key === "e" || this.accepts(event)) && action();
     }
     if (key !== "Ctrl+Enter" && event.target.closest("input, textarea, select")) return;
     const button = [...this.main.querySelectorAll("[data-press]")].find((one) => one.dataset.press === key || (key === "Ctrl+Enter" && one.matches(".accept")));
@@ -146,6 +151,9 @@ class Inbox {
     this.isWorking = this.stage.inert = false;
     if (this.signal.aborted) return this.release();
     if (!document.activeElement.matches("input[type=search]")) (this.stage.contains(focused) ? focused : this.card?.element)?.focus({ preventScroll: true });
+    const edit = this.earlyEdit && this.card?.record.actionOf(this.earlyEdit);
+    this.earlyEdit = null;
+    if (edit) edit();
     this.settle();
     this.refresh();
   }
