@@ -410,7 +410,7 @@ async def test_first_coordinator_to_renew_after_an_outage_waits_for_the_others(
     cluster.thaw(late)
     gates.of("a").set()
     assert (await client.result(follower)).success
-    assert cluster.tally.count("a") == 1
+    assert sum(isinstance(record, OwnerClaimed) for record, _ in await cluster.records("run")) == 1
 
 
 @pytest.mark.slow
