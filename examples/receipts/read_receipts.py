@@ -7,4 +7,4 @@ from agentraft_ray import wrap
 batch = wrap(read, store="embedded").batch("receipts/", name="october")
 batch.run()
 batch.export("receipts.csv")
-print(batch.to_pandas())
+print(batch.to_pandas()[["shop", "date", "total", "status"]])
