@@ -100,6 +100,12 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
         _check_logging(log_to_driver)
         _check_protection()
         return False
+    if wanted.startswith(("http://", "https://")):
+        raise InvalidConfig(
+            f"The Ray address must be HOST:PORT or 'auto', got the dashboard {wanted!r}. On a node "
+            "of the cluster, set RAY_ADDRESS=auto. From another machine, submit the command as a "
+            f"job: {_AS_JOB}"
+        )
     fix = (
         "Start one with `ray get-auth-token --generate` and `RAY_AUTH_MODE=token ray start "
         "--head`, set RAY_ADDRESS, or let Cluster.launch() start a local one."

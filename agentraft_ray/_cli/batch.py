@@ -30,6 +30,7 @@ from agentraft_ray._cli.options import (
     quiet_option,
     run_options,
     store_options,
+    store_suffix,
     verifier_option,
     with_client,
 )
@@ -410,7 +411,7 @@ class _Job:
             return "Repeat the command to continue. Rows that have ended will not run again."
         return (
             "To continue without retrying any row a second time: agentraft batch retry "
-            f"{status.name} --status pending"
+            f"{status.name} --status pending{store_suffix()}"
         )
 
     async def _run(
@@ -465,8 +466,10 @@ class _Job:
             return found, work.verifier or (last.verifier if last else ""), work.settings
         if last is None or not last.pipeline:
             raise InvalidConfig(
-                f"The store has no import path for the pipeline of batch {self._name!r}. Run its "
-                "program again, or pass MODULE:PIPELINE (--pipeline for a retry) or --prompt."
+                f"The store has no import path for the pipeline of batch {self._name!r}. Use the "
+                "program that defines it: batch.run() continues the batch, and a preceding "
+                "batch.retry() or batch.retry(stale=True) repeats rows. Or move the pipeline to a "
+                "module of its own, and pass MODULE:PIPELINE (--pipeline for a retry) or --prompt."
             )
         return last.pipeline, self._verifier or last.verifier, self._settings.over(last.settings)
 
@@ -756,11 +759,12 @@ def _print_status(
 
 
 def _advice(status: BatchStatus) -> Iterator[str]:
+    name, store = status.name, store_suffix()
     if status.state in ("paused", "interrupted"):
         yield "To continue: repeat the command or the program that started the batch."
     if status.failed:
-        yield f"To see the failed rows: agentraft batch rows {status.name} --status failed"
-        yield f"To run them again: agentraft batch retry {status.name}"
+        yield f"To see the failed rows: agentraft batch rows {name} --status failed{store}"
+        yield f"To run them again: agentraft batch retry {name}{store}"
     if status.waiting > status.decided:
-        yield f"To see the waiting rows: agentraft batch rows {status.name} --status waiting"
-        yield f"To decide them: agentraft review --batch {status.name}, or agentraft review --web"
+        yield f"To see the waiting rows: agentraft batch rows {name} --status waiting{store}"
+        yield f"To decide them: agentraft review --batch {name}{store} (add --web for a browser)"

@@ -6,6 +6,7 @@ import asyncio
 import functools
 import os
 import re
+import shlex
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import MISSING, asdict, dataclass, fields
@@ -95,6 +96,13 @@ def store_parameters(*, hidden: bool) -> list[click.Parameter]:
 def given_store_options() -> dict[str, str]:
     """Return the store's options from before and after the current command."""
     return dict(click.get_current_context().meta.get(_GIVEN, {}))
+
+
+def store_suffix() -> str:
+    """Return the given store options as text, so that a suggested command uses the same store."""
+    return "".join(
+        f" --{name} {shlex.quote(value)}" for name, value in given_store_options().items()
+    )
 
 
 def store_options(command: Command) -> Command:

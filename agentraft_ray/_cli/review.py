@@ -132,7 +132,7 @@ def review(
     add_project_to_path()
     if web:
         query = urlencode({"batch": batch or (), "cause": cause, "pipeline": pipeline}, doseq=True)
-        route = query and f"#/review?{query}"
+        route = f"#/review?{query}" if query else "#/review"
         run_monitor(printer, deployment, port or 0, route, opens=not no_open)
         return
     wanted = ReviewFilter(cast("tuple[WaitCause, ...]", cause), batch, pipeline)

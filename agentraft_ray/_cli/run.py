@@ -23,6 +23,7 @@ from agentraft_ray._cli.options import (
     quiet_option,
     run_options,
     store_options,
+    store_suffix,
     verifier_option,
     with_client,
 )
@@ -414,8 +415,9 @@ def _print_result(printer: Printer, result: RunResult) -> None:
         f"{result.run_id} {result.status}: verified {verified}, "
         f"{count(result.rollbacks, 'rollback')}, {result.elapsed_ms / 1000:.1f} s"
     )
+    name, store = result.run_id, store_suffix()
     if result.status in ("failed", "cancelled"):
-        printer.note(f"To retry from the failed step: agentraft retry {result.run_id}")
-    name = result.run_id
+        printer.note(f"To retry from the failed step: agentraft retry {name}{store}")
     for kind in sorted({wait.cause or wait.kind for wait in result.waits} & _DECISIONS.keys()):
-        printer.note(f"to resume: {_DECISIONS[kind].format(name)}; agentraft resume {name}")
+        commands = [*_DECISIONS[kind].format(name).split("; "), f"agentraft resume {name}"]
+        printer.note("to resume: " + "; ".join(command + store for command in commands))

@@ -116,7 +116,7 @@ def warn_unpriced(model: str, *, has_tokens: bool) -> None:
         warn_once(
             "The price of model %r is unknown for this endpoint and service tier, so the run's "
             "cost in dollars is unknown. Set it with wrap(prices={%r: Price(input=..., "
-            "output=...)}), or install agentraft-ray[prices] for list prices.",
+            "output=...)}). The extra agentraft-ray[prices] has only the providers' list prices.",
             model,
             model,
         )

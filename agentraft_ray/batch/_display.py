@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import html
 import importlib
+import logging
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
@@ -15,6 +16,7 @@ from agentraft_ray.batch._results import BatchRow, BatchStatus
 
 __all__ = ["batch_html", "default_progress", "leftovers", "progress_text"]
 
+_log = logging.getLogger("agentraft_ray")
 _MAX_CAUSES = 10
 
 
@@ -55,11 +57,18 @@ def _line_progress() -> Iterator[Callable[[BatchStatus], None]]:
         last = status
         line.update(progress_text(status), status.done, status.total)
 
+    def make_room(_: logging.LogRecord) -> bool:
+        line.erase()
+        return True
+
+    _log.addFilter(make_room)
     try:
         yield show
     finally:
+        _log.removeFilter(make_room)
         if last is not None:
-            line.end(progress_text(last), last.done, last.total)
+            outcome = "" if last.state == "running" else f"Batch {last.name} is {last.state}: "
+            line.end(outcome + progress_text(last), last.done, last.total)
 
 
 def _notebook_progress() -> Callable[[BatchStatus], None]:
@@ -88,7 +97,7 @@ def leftovers(status: BatchStatus) -> Iterator[str]:
     if status.stale:
         yield (
             f"{status.stale:,} rows belong to another version of the pipeline or its prompts. "
-            "Select them with stale=True (--stale)."
+            "Run them again with retry(stale=True) (batch retry --stale)."
         )
     if status.erased:
         yield f"{status.erased:,} rows were erased, and count as cancelled."

@@ -30,7 +30,7 @@ def run_batch(output: str | None = None) -> None:
 
 def test_job_logs_its_progress(capsys: pytest.CaptureFixture[str]) -> None:
     run_batch()
-    assert "2/2 rows" in capsys.readouterr().err
+    assert "Batch names is finished: 2/2 rows" in capsys.readouterr().err
 
 
 def test_other_programs_write_no_progress_to_a_pipe(

@@ -74,6 +74,8 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
     assert re.search(r"1 +NonRetryableError:ship", outcome.out)
     assert "3/3 rows, 1 failed, $0.0300" in outcome.err
     assert "agentraft batch retry a" in outcome.err
+    advice = agentraft("batch", "status", "a", "--durability", "fsync").err
+    assert "agentraft batch retry a --durability fsync" in advice
     assert len((project / "a.jsonl").read_text().splitlines()) == 3
     listed = agentraft("batch", "rows", "a", "--status", "failed").out
     assert "no address" in listed

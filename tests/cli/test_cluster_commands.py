@@ -192,3 +192,7 @@ def test_cluster_starts_reports_status_runs_pipeline_and_stops(directory: Path) 
     finally:
         assert call(directory, "cluster", "down")["is_down"]
     assert "one" in [run["run_id"] for run in call(directory, "show")["runs"]]
+
+
+def test_dashboard_address_is_explained(directory: Path) -> None:
+    assert "set RAY_ADDRESS=auto" in connect(directory, "http://127.0.0.1:8265").stderr
