@@ -164,7 +164,7 @@ async def chains(
             while result.status == "waiting" and result.verified_count not in reviewed:
                 reviewed.add(at := result.verified_count)
                 first, *_ = await coordinator.candidates(task.id, str(at))
-                await coordinator.accept(task.id, str(at), first.output)
+                await coordinator.accept(task.id, str(at), first.output, note="Checked")
                 result = await coordinator.resume(task.id)
                 if result.verified_count == at:  # The rules have rejected the candidate.
                     await coordinator.accept(task.id, str(at), note="Checked")

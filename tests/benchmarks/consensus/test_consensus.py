@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import gzip
 import json
 import shutil
@@ -13,6 +14,7 @@ from agentraft_ray import Task
 from agentraft_ray.errors import InvalidConfig
 from benchmarks.__main__ import main
 from benchmarks.consensus import answers
+from benchmarks.consensus.measure import STRONGEST, TaskSet, chains
 
 
 @pytest.mark.slow
@@ -33,6 +35,15 @@ def test_results_are_counted(tmp_path: Path) -> None:
     assert main(["bounds", "--set=math", "--draws=2", *paths[:2]]) == 0
     found = json.loads((tmp_path / "out.json").read_text())
     assert found["bounds"]["math"]["0.05"]["shipped"] == 0.75
+
+
+@pytest.mark.slow
+def test_chain_continues_after_a_rejected_output(tmp_path: Path) -> None:
+    samples = [{"output": "", "wrong": True, "usd": 1}] * 7
+    task = {"id": "empty", "goal": "Add", "inputs": {}, "samples": samples}
+    (tmp_path / "math.jsonl.gz").write_bytes(gzip.compress(json.dumps(task).encode()))
+    tasks = TaskSet("math", tmp_path, tmp_path, None)
+    assert asyncio.run(chains([tasks], STRONGEST, 1, 1)) == (0, 1)
 
 
 LABELS = """
