@@ -65,6 +65,11 @@ def table_text(rows: Iterable[Sequence[object]], styles: Mapping[str, str] | Non
     return "\n".join(line.rstrip() for line in output.getvalue().splitlines())
 
 
+def stderr_is_terminal() -> bool:
+    """Return True if standard error is a terminal. A program's own stream may lack `isatty`."""
+    return hasattr(sys.stderr, "isatty") and sys.stderr.isatty()
+
+
 class ProgressLine:
     """A progress bar and a line of text on standard error.
 
@@ -78,7 +83,7 @@ class ProgressLine:
             "dumb",
             "unknown",
         }
-        self._live = None if wants_plain or not sys.stderr.isatty() else _live_display()
+        self._live = None if wants_plain or not stderr_is_terminal() else _live_display()
         self._shown_at = time.monotonic() if self._live is None else -math.inf
 
     def update(self, text: str, done: int, total: int | None) -> None:

@@ -6,12 +6,11 @@ import contextlib
 import html
 import importlib
 import logging
-import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from agentraft_ray._util.display import cost_text, duration_text, html_table, in_notebook
 from agentraft_ray._util.ray_jobs import in_ray_job
-from agentraft_ray._util.terminal import ProgressLine
+from agentraft_ray._util.terminal import ProgressLine, stderr_is_terminal
 from agentraft_ray.batch._results import BatchRow, BatchStatus
 
 __all__ = ["batch_html", "default_progress", "leftovers", "progress_text"]
@@ -42,7 +41,7 @@ def default_progress() -> Iterator[Callable[[BatchStatus], None] | None]:
     """Yield a function that shows progress in a notebook, a terminal or a Ray job, or else None."""
     if in_notebook():
         yield _notebook_progress()
-    elif in_ray_job() or sys.stderr.isatty():
+    elif in_ray_job() or stderr_is_terminal():
         yield from _line_progress()
     else:
         yield None

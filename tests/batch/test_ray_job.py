@@ -1,6 +1,8 @@
 """The messages of a program that runs in Ray's temporary copy of its working directory."""
 
+import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -41,6 +43,17 @@ def test_other_programs_write_no_progress_to_a_pipe(
     assert "2/2 rows" not in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("is_job", [True, False])
+def test_stderr_without_isatty_is_supported(monkeypatch: pytest.MonkeyPatch, is_job: bool) -> None:
+    written: list[str] = []
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(sys, "stderr", SimpleNamespace(write=written.append, flush=lambda: None))
+    if not is_job:
+        monkeypatch.delenv(JOB)
+    run_batch()
+    assert ("2/2 rows" in "".join(written)) == is_job
+
+
 def test_export_into_the_copy_warns_once(caplog: pytest.LogCaptureFixture) -> None:
     run_batch("out.csv")
     assert caplog.text.count("out.csv is in Ray's temporary copy") == 1
@@ -69,3 +82,5 @@ def test_job_names_only_its_server(caplog: pytest.LogCaptureFixture) -> None:
     assert "db:6379/0" in message
     assert "--prefix refunds" in message
     assert "hunter2" not in message
+    assert "AGENTRAFT_STORE" in message
+    assert "--store" not in message, "the command line rejects a URL with a password"

@@ -345,12 +345,7 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             lambda: sweep(self, max_pages=10),
         )
         if in_ray_job():
-            warn_once(
-                "This job's store is %s. To follow the job, add %s to `agentraft batch status`, "
-                "`agentraft show` or `agentraft review --web`.",
-                self.location,
-                self._command_options(),
-            )
+            self._log_location()
 
     @classmethod
     def embedded(cls, directory: Path | str | None = None, **options: Any) -> Self:
@@ -373,14 +368,20 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             return self._calls.shown_url
         return f"{self.directory} on {socket.gethostname()}"
 
-    def _command_options(self) -> str:
-        """Return the options that select this store on the command line."""
-        words = ["--store", self.location]
-        if self.directory is not None:
-            words = ["--directory", str(self.directory)]
-        if self.keys.prefix != "agentraft":
-            words += ["--prefix", self.keys.prefix]
-        return shlex.join(words)
+    def _log_location(self) -> None:
+        """Log where this store is, and how to select it on the command line."""
+        if self.directory is None:  # The command line rejects a URL with a password.
+            selection = "set AGENTRAFT_STORE to the full URL, and run"
+        else:
+            selection = f"add --directory {shlex.quote(str(self.directory))} to"
+        prefix = self.keys.prefix
+        warn_once(
+            "This job's store is %s. To follow the job, %s `agentraft batch status`, "
+            "`agentraft show` or `agentraft review --web`%s.",
+            self.location,
+            selection,
+            "" if prefix == "agentraft" else f", with --prefix {shlex.quote(prefix)}",
+        )
 
     @property
     def tally(self) -> CommitTally:
