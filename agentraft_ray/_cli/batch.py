@@ -487,7 +487,8 @@ class _FirstWarnings(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         kind = (record.pathname, record.lineno)
-        self._counts[kind] += not getattr(record, "is_periodic", False)
+        if not getattr(record, "is_periodic", False):
+            self._counts[kind] += 1
         if (number := self._counts[kind]) > _MAX_SIMILAR_WARNINGS:
             return
         if self._line is not None:

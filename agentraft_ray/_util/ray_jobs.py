@@ -40,7 +40,7 @@ def warn_if_temporary(path: str | os.PathLike[str]) -> None:
 
 
 def require_permanent(name: str, path: str | os.PathLike[str]) -> None:
-    """Raise `InvalidConfig` if Ray will delete the path that the option `name` has."""
+    """Raise `InvalidConfig` if Ray will delete `path`, the value of the option `name`."""
     if path_in_ray_cache(path) is not None:
         raise InvalidConfig(
             f"{name} must be outside the job's working directory, which Ray deletes, got {path}. "
