@@ -200,6 +200,7 @@ class RunResult:
             would have blocked.
         is_generated: Whether any step has made a model call.
         totals: For internal use.
+        waits: The entries of `waiting_for` as data, each with its `kind`, `step` and `error`.
     """
 
     task_id: str
@@ -221,6 +222,7 @@ class RunResult:
     blocked: tuple[BlockedAction, ...] = ()
     is_generated: bool = field(default=False, repr=False)
     totals: RunTotals = field(default=RunTotals(), repr=False, compare=False)
+    waits: tuple[Wait, ...] = field(default=(), repr=False)
 
     @property
     def run_id(self) -> str:
@@ -234,15 +236,6 @@ class RunResult:
         This is False for a run that is waiting because its store failed.
         """
         return self.status == "waiting" and not issubclass(self._error_class, errors.StoreError)
-
-    @property
-    def waits(self) -> tuple[Wait, ...]:
-        """The entries of `waiting_for`, parsed into `Wait` objects.
-
-        >>> RunResult("tides", False, waiting_for=("approval:publish",)).waits[0].kind
-        'approval'
-        """
-        return tuple(map(Wait.of, self.waiting_for))
 
     @property
     def reliability(self) -> float:
@@ -536,7 +529,8 @@ def status_result_of(state: RunState) -> RunResult:
     elif finished is None:
         reasons = "; ".join(map(str, state.parked or ()))
         result.status = "waiting"
-        result.waiting_for = tuple(map(str, state.parked or ()))
+        result.waits = state.parked or ()
+        result.waiting_for = tuple(map(str, result.waits))
         result.error_kind = _waiting_kind({wait.kind for wait in state.parked or ()})
         result.error_fields = {
             "run_id": state.run_id,
@@ -584,6 +578,7 @@ def error_result(
         error=f"{type(error).__name__}: {error}",
         status="waiting",
         waiting_for=(type(error).__name__,),
+        waits=(Wait("store", error=type(error).__name__),),
         verified_count=len(commits.by_step or ()) if commits is not None else 0,
         steps_total=steps_total,
         error_kind=type(error).__name__,

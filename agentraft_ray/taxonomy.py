@@ -255,6 +255,7 @@ class FailureCause(str, Enum):
     TOO_LARGE = "too_large"
     WORKER_LOST = "worker_lost"
     NO_MAJORITY = "no_majority"
+    FILE_UNAVAILABLE = "file_unavailable"
 
 
 class Advice(str, Enum):

@@ -366,6 +366,7 @@ def result_of(
         error=outcome.error,
         status=outcome.status,  # type: ignore[arg-type]
         waiting_for=tuple(map(str, outcome.waits)),
+        waits=tuple(outcome.waits),
         verified_count=outcome.verified,
         steps_total=outcome.steps_total,
         cost=outcome.cost.view(),

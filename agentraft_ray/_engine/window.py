@@ -229,7 +229,7 @@ def refused(run_id: str, error: AgentRaftError) -> RunResult:
     return (
         result
         if isinstance(error, StoreUnavailable)
-        else replace(result, status="failed", waiting_for=())
+        else replace(result, status="failed", waiting_for=(), waits=())
     )
 
 

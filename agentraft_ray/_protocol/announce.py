@@ -145,7 +145,7 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                     0,
                     position,
                     0,
-                    detail="; ".join(map(abbreviated, record.reasons)),
+                    detail="; ".join(map(abbreviated, record.texts)),
                     at=record.at,
                 )
             ]

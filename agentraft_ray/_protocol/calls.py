@@ -352,9 +352,7 @@ def await_answers(run: Run, attempt: Attempt) -> None:
         default=None,
     )
     text = "; ".join(question.text for question in questions)
-    attempt.waits_for = (
-        Wait("answer", f"{run.plan.name(attempt.step)}: {text}") if questions else None
-    )
+    attempt.waits_for = Wait("answer", run.plan.name(attempt.step), text) if questions else None
 
 
 def forget_causes(run: Run, attempt: Attempt, causes: tuple[bytes, ...]) -> None:

@@ -58,6 +58,10 @@ __all__ = [
 _MAX_LAST_ERROR_CHARS = 2_000
 _MAX_PROBE_DELAY_S = 0.5
 _HALF_DELAY_ATTEMPTS = 20
+_FINAL_ERRORS = {
+    FailureCause.NON_RETRYABLE.value: "NonRetryableError",
+    FailureCause.FILE_UNAVAILABLE.value: "FileUnavailable",
+}
 
 
 # --- before dispatch ---
@@ -79,7 +83,7 @@ def open_attempt(run: Run, step: int) -> None:
         verification.resume(run, attempt, state.proposed[step])
     elif spec.approve_before and (step, history.lineage) not in state.approved_to_run:
         attempt.phase = Phase.GATE
-        attempt.waits_for = Wait("approval", f"{run.plan.name(step)} before it runs")
+        attempt.waits_for = Wait("approval", run.plan.name(step), is_start=True)
     elif state.questions.get(step):
         calls.await_answers(run, attempt)
     elif not _start_backoff(run, attempt, history):
@@ -89,10 +93,10 @@ def open_attempt(run: Run, step: int) -> None:
 def _fail_exhausted(run: Run, step: int) -> None:
     history, name = run.state.history(step), run.plan.name(step)
     last = ": ".join(filter(None, [history.error_type, history.message]))[:_MAX_LAST_ERROR_CHARS]
-    if history.cause == FailureCause.NON_RETRYABLE.value:
+    if history.cause in _FINAL_ERRORS:
         run.fail(
             step,
-            "NonRetryableError",
+            _FINAL_ERRORS[history.cause],
             f"step {name!r} failed with an error that a retry cannot fix: {last}",
             attempts=history.attempts_ended,
         )
@@ -168,7 +172,7 @@ def permit_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
     # failed probe moves its run behind the others.
     delay_s = _MAX_PROBE_DELAY_S * attempt.number / (attempt.number + _HALF_DELAY_ATTEMPTS)
     attempt.phase, attempt.due = Phase.BREAKER, event.retry_at + delay_s
-    attempt.waits_for = Wait("breaker", event.scope)
+    attempt.waits_for = Wait("breaker", message=event.scope)
 
 
 def probe_service(run: Run, attempt: Attempt) -> None:
@@ -263,9 +267,7 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     run.release(attempt, "released")
     run.release_probe(attempt, "released")
     name, questions = run.plan.name(attempt.step), run.state.questions.get(attempt.step, {})
-    attempt.children = tuple(
-        Wait(child.kind, f"{name}: {child.detail}", child.cause) for child in event.children
-    )
+    attempt.children = tuple(replace(child, step=name) for child in event.children)
     attempt.children_due = event.children_due
     if attempt.is_woken or not (questions or attempt.children):  # The wait has already ended.
         resume_step(run, attempt)

@@ -91,7 +91,8 @@ class RunMachine(Run):
         if state.claims > self.policies.max_claims:
             self.persist(
                 RunParked.on(
-                    [Wait("poisoned", f"claimed {state.claims} times without progress")], now
+                    [Wait("poisoned", message=f"claimed {state.claims} times without progress")],
+                    now,
                 )
             )
         else:

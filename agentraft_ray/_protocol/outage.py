@@ -152,7 +152,5 @@ def _with_jitter(run: Run, attempt: Attempt, delay_s: float) -> float:
 
 
 def _waits_for(run: Run, attempt: Attempt, message: str) -> None:
-    attempt.waits_for = Wait(
-        "outage", f"{run.plan.name(attempt.step)}: {message}"[:_MAX_DETAIL_CHARS]
-    )
+    attempt.waits_for = Wait("outage", run.plan.name(attempt.step), message[:_MAX_DETAIL_CHARS])
     run.announce("step_waiting", attempt.step, attempt.number, str(attempt.waits_for))

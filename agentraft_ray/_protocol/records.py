@@ -10,12 +10,13 @@ appended. Any other change needs a new tag, and the tests keep golden logs for e
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Literal, cast
+from collections.abc import Callable, Collection, Iterable
+from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.legacy_text import wait_fields
 from agentraft_ray._protocol.plan import BudgetSpec, PlanSpec
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.errors import LogCorrupted
@@ -843,12 +844,14 @@ WaitKind = Literal[
     "poisoned",
     "rewound",
     "drained",
+    "store",
 ]
 """The reason why a run is waiting.
 
 A run can wait for a human's decision or answer, an entity that another run's effect holds, an open
 breaker, an unavailable service or verifier, or a new owner ("drained"). It waits for an operator if
 it changed owners too often without progress ("poisoned") or its log has lost records ("rewound").
+A wait for a failed store ("store") appears only in results.
 """
 
 _HUMAN_WAITS = ("approval", "answer", "entity")
@@ -857,44 +860,56 @@ _HUMAN_WAITS = ("approval", "answer", "entity")
 class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     """One condition that a run is waiting for.
 
-    The log stores its text form, such as ``approval:publish`` or ``drained``. An approval that is
-    not routine has a `cause`, which replaces the kind in the text.
+    >>> str(Wait("approval", "publish", "too long", cause="rejected"))
+    'rejected:publish (too long)'
 
-    >>> Wait.of("rejected:publish")
-    Wait(kind='approval', detail='publish', cause='rejected')
-    >>> str(Wait("approval", "publish"))
-    'approval:publish'
+    Attributes:
+        step: The name of the waiting step, or "" if the wait belongs to no step.
+        message: The question, finding or error message, or the scope of a breaker.
+        cause: The reason for an approval that is not routine. It replaces the kind in the text.
+        error: The kind of fault, without its message.
+        is_start: Whether the step needs approval before it runs.
+        children: The id and the waiting step of each child run down to the wait, outermost first.
+        lease: The table and the id of the lease that holds an entity.
     """
 
     kind: WaitKind
-    detail: str = ""
+    step: str = ""
+    message: str = ""
     cause: Literal["", "rejected", "disagreement"] = ""
+    error: str = ""
+    is_start: bool = False
+    children: tuple[tuple[str, str], ...] = ()
+    lease: tuple[str, str] = ("", "")
 
     def __str__(self) -> str:
         return (self.cause or self.kind) + (self.detail and f":{self.detail}")
 
     @property
+    def detail(self) -> str:
+        """The text without the kind, for display."""
+        parts = [self.step]
+        for run_id, step in self.children:
+            parts += [f"child run {run_id}", step]
+        if self.is_start:
+            parts[-1] += " before it runs"
+        elif self.kind == "approval" and self.message:
+            parts[-1] += f" ({self.message})"
+        else:
+            parts += [self.error, self.message]
+        return ": ".join(filter(None, parts))
+
+    @property
     def summary(self) -> str:
-        """The text for log lines, without details that may quote a question, verdict or error.
+        """The text for log lines and causes, without run ids or a message that may quote data.
 
-        >>> Wait("answer", "support: May I refund 40 EUR?").summary
+        >>> Wait("answer", "support", "May I refund 40 EUR?").summary
         'answer:support'
+        >>> Wait("approval", "support", children=(("a.1", "refund"),)).summary
+        'approval:support/refund'
         """
-        # Keep only the step and the kind of fault, because the message can quote a model's reply.
-        if self.kind == "verifier":
-            return ": ".join(str(self).split(": ")[:2])
-        if self.kind not in (*_HUMAN_WAITS, "outage"):
-            return str(self)
-        return f"{self.cause or self.kind}:{self.detail.partition(': ')[0].partition(' (')[0]}"
-
-    @classmethod
-    def of(cls, text: str) -> Wait:
-        """Parse the text form of a wait."""
-        kind, _, detail = text.partition(":")
-        match kind:
-            case "rejected" | "disagreement":
-                return cls("approval", detail, kind)
-        return cls(cast("WaitKind", kind), detail)
+        path = "/".join(filter(None, [self.step, *(step for _, step in self.children)]))
+        return str(replace(self, step=path, message="", children=()) if path else self)
 
 
 def describe_waits(reasons: Iterable[str]) -> str:
@@ -946,7 +961,7 @@ class RunParked(_Record, frozen=True, tag="parked.1"):
     """The record of a run that is waiting for an external condition.
 
     Attributes:
-        reasons: The text form of each `Wait`.
+        reasons: The text of each wait, only in the records of release 0.4.
         since: The time at which an ongoing outage started, or 0 if the wait starts now.
         has_answered: Whether the unavailable service has worked before, which justifies a long
             wait.
@@ -956,18 +971,28 @@ class RunParked(_Record, frozen=True, tag="parked.1"):
     at: float
     since: float = 0.0
     has_answered: bool = False
+    conditions: tuple[Wait, ...] = ()
 
     @classmethod
     def on(
         cls, waits: Iterable[Wait], at: float, since: float = 0.0, has_answered: bool = False
     ) -> RunParked:
         """Create the record for a run that is waiting for all of `waits`."""
-        return cls(tuple(map(str, waits)), at, since, has_answered)
+        return cls((), at, since, has_answered, conditions=tuple(waits))
 
     @property
     def waits(self) -> tuple[Wait, ...]:
         """The conditions that the run is waiting for."""
-        return tuple(map(Wait.of, self.reasons))
+        return self.waits_at(())
+
+    def waits_at(self, steps: Collection[str]) -> tuple[Wait, ...]:
+        """Return `waits`, using the names of the ready steps to read a record of release 0.4."""
+        return self.conditions or tuple(Wait(**wait_fields(text, steps)) for text in self.reasons)
+
+    @property
+    def texts(self) -> tuple[str, ...]:
+        """The text of each wait, for display."""
+        return self.reasons or tuple(map(str, self.conditions))
 
 
 def verdict_in(record: AttemptRejected | RolledBack) -> Certificate:

@@ -1252,7 +1252,8 @@ class RunState:
                 record.since or record.at,
                 0.0,
             )
-        self.parked, self.parked_position = record.waits, self.index
+        self.parked = record.waits_at([self.plan.name(step) for step in self.ready])
+        self.parked_position = self.index
         self.has_answered = self.has_answered or record.has_answered
 
     def _resumed(self, record: RunResumed) -> None:

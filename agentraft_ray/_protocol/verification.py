@@ -488,20 +488,12 @@ def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFa
     """
     name = run.plan.name(attempt.step)
     if failure is None:
-        return Wait("verifier", f"{name}: {why}"[:_MAX_DETAIL_CHARS])
-    fault = f"{name}: {failure.source} {failure.kind.value}"[:_MAX_DETAIL_CHARS]
-    known = next(
-        (
-            wait
-            for wait in run.state.parked or ()
-            if wait.kind == "verifier" and wait.detail.startswith(fault)
-        ),
-        None,
-    )
-    return known or Wait(
-        "verifier",
-        (f"{fault}: {failure.message}" if failure.message else fault)[:_MAX_DETAIL_CHARS],
-    )
+        return Wait("verifier", name, why[:_MAX_DETAIL_CHARS])
+    error = f"{failure.source} {failure.kind.value}"[:_MAX_DETAIL_CHARS]
+    for wait in run.state.parked or ():
+        if (wait.kind, wait.step, wait.error, wait.children) == ("verifier", name, error, ()):
+            return wait
+    return Wait("verifier", name, failure.message[:_MAX_DETAIL_CHARS], error=error)
 
 
 def _keep_output(run: Run, attempt: Attempt) -> None:
@@ -567,8 +559,9 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
     )
     if attempt.certificate.is_held and (earlier := run.state.decisions.of(attempt.step)):
         why = "; ".join(filter(None, [why, describe(earlier[-1], run.state.subject(attempt.step))]))
-    attempt.waits_for = Wait.of(
-        f"{attempt.certificate.cause}:{run.plan.name(attempt.step)}" + (f" ({why})" if why else "")
+    cause = attempt.certificate.cause
+    attempt.waits_for = Wait(
+        "approval", run.plan.name(attempt.step), why, cause="" if cause == "approval" else cause
     )
 
 

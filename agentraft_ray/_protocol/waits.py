@@ -43,6 +43,7 @@ class OpenWait(NamedTuple):
     decisions: tuple[CommandKind, ...]
     subject: bytes = b""
     question: Question = Question("")
+    lease: tuple[str, str] = ("", "")
 
     @property
     def offered(self) -> tuple[DecisionKind, ...]:
@@ -100,11 +101,16 @@ def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
         at = max((state.reopened_position, state.opened.get(step, {}).get(b"", 0), *parents))
         yield OpenWait(name(at, inputs), "approval", "running", step, at, ("approve", "deny"))
     for wait in state.parked or ():
-        text = wait.detail.removeprefix(f"{state.plan.name(step)}: ")
-        if wait.kind == "entity" and text != wait.detail and not text.startswith("child run "):
-            at, held = state.parked_position, Question(text)  # The text names one lease.
+        if wait.kind == "entity" and wait.step == state.plan.name(step) and not wait.children:
             yield OpenWait(
-                name(text), "unknown_effect", "entity", step, at, ("release",), b"", held
+                name(wait.message),  # The message names one lease.
+                "unknown_effect",
+                "entity",
+                step,
+                state.parked_position,
+                ("release",),
+                question=Question(wait.message),
+                lease=wait.lease,
             )
 
 

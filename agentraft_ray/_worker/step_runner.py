@@ -527,7 +527,9 @@ class RunningStep:
         for cause in explicit_causes(error):
             if isinstance(cause, FileUnavailable | InvalidFile):  # The input is at fault, not code.
                 message = plain_text(f"{type(cause).__name__}: {cause}")
-                return self._raised(FailureCause.NON_RETRYABLE, message, final=True)
+                is_unread = isinstance(cause, FileUnavailable)
+                kind = FailureCause.FILE_UNAVAILABLE if is_unread else FailureCause.NON_RETRYABLE
+                return self._raised(kind, message, final=True)
         final = is_final(error)
         return self._raised(
             FailureCause.NON_RETRYABLE if final else FailureCause.RAISED,

@@ -1306,7 +1306,7 @@ class AsyncBatch:
 
     async def _review(self, template: Decision, step: str | None, filters: RowFilter) -> int:
         async def review_row(table: BatchTable, entry: Entry) -> bool:
-            if entry.status == "failed" and not entry.cause.startswith("OutputUndecided"):
+            if entry.status == "failed" and not entry.is_undecided:
                 return False
             cause, is_decided = entry.cause if filters.get("cause") else None, False
             for wait in await bulk_waits(self._client, table.run_id(entry), cause):

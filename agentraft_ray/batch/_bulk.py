@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agentraft_ray._protocol.records import Wait
-from agentraft_ray.batch._outcomes import wait_text
 from agentraft_ray.client import Client, Decision, WaitView
 from agentraft_ray.errors import AgentRaftError
 
@@ -22,14 +21,14 @@ async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[Wai
     parked = (await client.logs.fold(run_id)).parked or () if has_children else ()
 
     def has_cause(wait: WaitView) -> bool:
-        label = f"{wait.step} before it runs" if wait.about == "running" else wait.step
+        is_start = wait.about == "running"
         if wait.run_id == run_id:
-            own = wait_text([Wait.of(f"{wait.cause}:{label}")])[0]
-            return cause in (own, f"OutputUndecided:{label}")
+            label = Wait("approval", wait.step, is_start=is_start).detail
+            return cause in (f"{wait.cause}:{label}", f"OutputUndecided:{label}")
         return any(
-            wait_text([outer])[0] == cause and f"child run {wait.run_id}: {label}" in outer.detail
+            outer.summary == cause and outer.children[-1:] == ((wait.run_id, wait.step),)
             for outer in parked
-            if (outer.cause or outer.kind) == wait.cause
+            if (outer.cause or outer.kind, outer.is_start) == (wait.cause, is_start)
         )
 
     return list(filter(has_cause, waits))

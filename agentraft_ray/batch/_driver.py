@@ -30,13 +30,14 @@ from agentraft_ray.batch._input import InputRow
 from agentraft_ray.batch._limits import admit, is_failing, note_end, pause, run_budget
 from agentraft_ray.batch._outcomes import (
     FINISHED,
+    Cause,
     RunOutcome,
     applied,
-    error_text,
+    error_cause,
     lost,
     read_outcome,
     refresh,
-    wait_text,
+    wait_cause,
 )
 from agentraft_ray.batch._planner import check_ids
 from agentraft_ray.batch._results import RowStatus
@@ -568,10 +569,9 @@ class BatchDriver:
                     and run_id in await undecided(self._client.store, [run_id])
                 ):
                     await _cancel(running)
-                    cause, reason = wait_text(wait.waits)
                     is_blocked = wait.resume_at is None and not waits_only_for_humans(wait.waits)
                     await self._record(
-                        work, status="waiting", cause=cause, reason=reason, is_blocked=is_blocked
+                        work, status="waiting", is_blocked=is_blocked, **wait_cause(wait.waits)
                     )
                     return
                 if wait is not None and wait is not seen:
@@ -629,19 +629,19 @@ class BatchDriver:
 
     async def _record_error(self, work: _Work, error: AgentRaftError) -> None:
         """Record that a row cannot be started, resumed or retried."""
-        position, (cause, reason) = work.entry.position, error_text(error)
+        position, cause = work.entry.position, error_cause(error)
         if work.entry.redo is not None:
-            work.entry = await self._table.update(position, partial(_redo_failed, reason))
+            work.entry = await self._table.update(position, partial(_redo_failed, cause["reason"]))
             if work.entry.status in FINISHED:
                 return
         try:
-            await self._record(work, status="waiting", cause=cause, reason=reason)
+            await self._record(work, status="waiting", **cause)
             self._unresumable.add(position)
         except (RunNotFound, RunExpired, LogCorrupted) as unreadable:
             never_started = isinstance(unreadable, RunNotFound) and self._may_be_new(work.entry)
             await self._table.update(
                 position,
-                partial(_rejected, cause, reason)
+                partial(_rejected, cause)
                 if never_started
                 else partial(lost, unreadable, work.entry),
             )
@@ -703,7 +703,7 @@ class BatchDriver:
         """Pause the batch if a breaker stays open, since its rows would otherwise wait forever."""
         parked, are_all = await self._parked()
         scopes = (
-            [wait.detail for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"]
+            [wait.message for wait in await self._waits_of(parked[0]) if wait.kind == "breaker"]
             if parked and are_all
             else []
         )
@@ -750,14 +750,14 @@ def _unstarted(_: Head, entry: Entry) -> Entry | None:
     )
 
 
-def _rejected(cause: str, reason: str, head: Head, entry: Entry) -> Entry | None:
+def _rejected(cause: Cause, head: Head, entry: Entry) -> Entry | None:
     """Return a row reset to pending because its run could not be created.
 
     An import error is one such cause. Return None if the row is not running or already has a run.
     """
     if entry.status != "running" or entry.log_index:
         return None
-    new = replace(entry, status="pending", cause=cause, reason=reason)
+    new = replace(entry, status="pending", **cause)
     note_end(head, entry, new, RunTotals(), is_blocked=True)
     return new
 

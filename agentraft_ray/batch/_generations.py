@@ -260,6 +260,7 @@ def _next_generation(last: Entry, generation: int, version: str) -> Entry:
         last,
         status="running",
         cause="",
+        cause_kind="",
         reason="",
         generation=generation,
         version=version,

@@ -27,7 +27,7 @@ from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encod
 from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._layout import labels_of, layout_of
-from agentraft_ray.batch._outcomes import error_text
+from agentraft_ray.batch._outcomes import error_cause
 from agentraft_ray.batch._schema import with_locations
 from agentraft_ray.batch._sources import Document, Unreadable, open_source
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
@@ -244,7 +244,9 @@ class RowReader:
                 data = _SORTED.encode([stored.goal, _canonical(decode_output(stored.inputs))])
                 answer = encoded_answer(known)
         except AgentRaftError as error:
-            problem, data = error_text(error), _stable_text(record).encode(errors="replace")
+            failure = error_cause(error)
+            problem = failure["cause"], failure["reason"]
+            data = _stable_text(record).encode(errors="replace")
         content = digest_of_parts(salt, data)[:12]
         if row_id is None and not problem[0]:
             if column or isinstance(record, Task):

@@ -7,7 +7,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, TypedDict
 
 from msgspec.structs import replace
 
@@ -33,23 +33,32 @@ from agentraft_ray.taxonomy import Cost
 
 __all__ = [
     "FINISHED",
+    "Cause",
     "RunOutcome",
     "applied",
     "decided_rows",
     "entry_with",
-    "error_text",
+    "error_cause",
     "lost",
     "outcome_from",
     "read_outcome",
     "read_output",
     "refresh",
-    "wait_text",
+    "wait_cause",
 ]
 
 FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
 
 _MAX_TEXT_CHARS = 2_000
 _MAX_READS = 32
+
+
+class Cause(TypedDict):
+    """The fields of an `Entry` that explain why the row has not succeeded."""
+
+    cause_kind: str
+    cause: str
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -97,12 +106,10 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
     result, totals, waits = outcome.result, outcome.result.totals, outcome.waits
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
     inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
-    cause, reason = wait_text(waits) if waits else _result_text(result)
     return replace(
         entry,
         status=result.status,
-        cause=cause,
-        reason=_short(reason),
+        **(wait_cause(waits) if waits else _result_cause(result)),
         started_at=0,
         log_index=totals.log_index,
         attempts=attempts + totals.attempts,
@@ -186,12 +193,12 @@ def applied(
     return new
 
 
-def _result_text(result: RunResult) -> tuple[str, str]:
-    """Return the cause and the reason of a row that does not wait."""
+def _result_cause(result: RunResult) -> Cause:
+    cause, reason = _cause_of(result), result.error or ""
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]
-        return f"RejectedByReviewer:{step}", f"step {step!r}: {rejection}"
-    return _cause_of(result), result.error or ""
+        cause, reason = f"RejectedByReviewer:{step}", f"step {step!r}: {rejection}"
+    return Cause(cause_kind=cause and result.error_kind, cause=cause, reason=_short(reason))
 
 
 def _cause_of(result: RunResult) -> str:
@@ -206,14 +213,16 @@ def _cause_of(result: RunResult) -> str:
     )
 
 
-def wait_text(waits: Sequence[Wait]) -> tuple[str, str]:
-    """Return the cause and the reason of a row that waits."""
-    return waits[0].summary[:200], _short(f"The run waits for {describe_waits(map(str, waits))}")
+def wait_cause(waits: Sequence[Wait]) -> Cause:
+    """Return the cause of a row that waits."""
+    reason = _short(f"The run waits for {describe_waits(map(str, waits))}")
+    return Cause(cause_kind=waits[0].kind, cause=waits[0].summary, reason=reason)
 
 
-def error_text(error: AgentRaftError) -> tuple[str, str]:
-    """Return the cause and the reason of a row that failed outside its run."""
-    return type(error).__name__, _short(f"{type(error).__name__}: {error}")
+def error_cause(error: AgentRaftError) -> Cause:
+    """Return the cause of a row that failed outside its run."""
+    kind = type(error).__name__
+    return Cause(cause_kind=kind, cause=kind, reason=_short(f"{kind}: {error}"))
 
 
 def _short(text: str) -> str:
@@ -228,13 +237,11 @@ def lost(error: AgentRaftError, run: Entry, head: Head, entry: Entry) -> Entry |
     """Return an unfinished row marked as failed, because its log is expired or unreadable."""
     if entry.generation != run.generation or entry.status in FINISHED or entry.redo is not None:
         return None
-    cause, reason = error_text(error)
     head.ended += entry.status == "running"
     return replace(
         entry,
         status="failed",
-        cause=cause,
-        reason=reason,
+        **error_cause(error),
         log_index=max(1, entry.log_index),
         cost=entry.cost + Amount.of(Cost(usd=None)),  # The run may have spent more.
     )

@@ -101,9 +101,7 @@ def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
     is_current = entry.status == "succeeded" and entry.version == version
     if entry.correction is None and (request is None or (is_current and not request.step)):
         return entry
-    discards = entry.status == "waiting" and entry.cause.startswith(
-        ("approval", "rejected", "disagreement", "answer")
-    )
+    discards = entry.status == "waiting" and entry.kind in ("approval", "answer")
     redo = replace(request or Redo(origin="input"), status=entry.status, discards=discards)
     return replace(entry, status="pending", redo=redo)
 

@@ -292,7 +292,7 @@ async def _send(
     if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
         return missing
     if command.kind == "release":
-        await release_unknown(logs, wait.question.text, command.by)
+        await release_unknown(logs, wait.lease, command.by)
         return 0
     await push(logs, run_id, stored_command(command))
     # Commands are taken in order, so the first one that names the wait is the one that applies.

@@ -170,7 +170,7 @@ def _summary_of(
 def _reasons(tail: Sequence[Record]) -> Sequence[str]:
     for record in tail:
         if isinstance(record, RunParked):
-            return record.reasons
+            return record.texts
         if isinstance(record, RunReopened):
             return tuple(map(str, REOPENED))
     return ()

@@ -372,6 +372,7 @@ class EntryView:
 
     `kind` is the type of the record, such as "admitted", "claimed", "committed" or "rejected".
     `traceback` is the truncated traceback of an exception that the step raised.
+    `has_result` is True for a call that has returned a value.
     """
 
     position: int
@@ -384,6 +385,7 @@ class EntryView:
     verdict: VerdictView | None = None
     cost: CostView | None = None
     traceback: str = ""
+    has_result: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -821,7 +823,8 @@ def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
     size = 0 if record.output is None else record.output.size
     return {
         "detail": f"{record.name}{took}: {size:,} bytes"
-        + (f", passed by {record.verifier}" if record.verifier else "")
+        + (f", passed by {record.verifier}" if record.verifier else ""),
+        "has_result": True,
     }
 
 
@@ -880,7 +883,7 @@ def _parked(_: Plan, record: RunParked) -> dict[str, Any]:
         if record.since
         else ""
     )
-    return {"detail": describe_waits(map(abbreviated, record.reasons)) + since}
+    return {"detail": describe_waits(map(abbreviated, record.texts)) + since}
 
 
 def _finished(_: Plan, record: RunFinished) -> dict[str, Any]:

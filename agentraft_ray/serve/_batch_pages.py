@@ -265,12 +265,14 @@ class BatchPages(AsyncBatch):
         )
         if entry.status == "succeeded" and entry.output is None:
             row.output = _preview(await self._output(table, entry))
-        elif entry.status == "waiting" or entry.cause.startswith("OutputUndecided"):
+        elif entry.status == "waiting" or entry.is_undecided:
             logs = self._client.logs
             waits = partial(bulk_waits, self._client, row.run_id)
-            for wait in (await waits(entry.cause) or await waits(None))[:1]:
-                if wait.about == "running" and f"{wait.step} before it runs" not in entry.reason:
-                    return  # The row does not show this wait.
+            # A step's start has no preview, so only the row's cause can show it.
+            shown = await waits(entry.cause) or [
+                wait for wait in await waits(None) if wait.about == "output"
+            ]
+            for wait in shown[:1]:
                 row.digest, state = wait.id, await logs.fold(wait.run_id)
                 if wait.about == "output" and (found := find_wait(state, wait.id)):
                     _add_offer(row, await Offer.read(logs, state, found))

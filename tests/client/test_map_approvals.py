@@ -6,7 +6,7 @@ import pytest
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, wrap
 from agentraft_ray._engine.window import undecided
-from agentraft_ray._protocol.records import Wait, needs_human
+from agentraft_ray._protocol.records import RunParked, needs_human
 
 
 @pytest.mark.parametrize(
@@ -22,7 +22,7 @@ from agentraft_ray._protocol.records import Wait, needs_human
 def test_transient_waits_do_not_need_a_human(
     reasons: tuple[str, ...], resume_at: float | None, waits_only_for_humans: bool
 ) -> None:
-    assert needs_human(map(Wait.of, reasons), resume_at) is waits_only_for_humans
+    assert needs_human(RunParked(tuple(reasons), 0.0).waits, resume_at) is waits_only_for_humans
 
 
 async def test_run_is_undecided_until_inbox_has_decision() -> None:

@@ -336,7 +336,7 @@ def test_finished_run_emits_no_commands_when_restored() -> None:
 
 @pytest.mark.parametrize(
     "wait",
-    [Wait("rewound", "3 records are gone"), Wait("poisoned", "claimed too often")],
+    [Wait("rewound", message="3 records are gone"), Wait("poisoned", message="claimed too often")],
     ids=lambda wait: wait.kind,
 )
 def test_answer_does_not_resume_run_waiting_for_operator(wait: Wait) -> None:

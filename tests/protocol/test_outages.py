@@ -79,7 +79,7 @@ def test_run_waits_for_manual_resume_after_outage_timeout(outage: Outage, limit_
         hit_outage(run, outage)
     assert 0.7 * limit_s < run.now - began <= limit_s + 1.0
     state = run.machine.state
-    assert state.parked == (Wait("outage", "only: no answer"),)
+    assert state.parked == (Wait("outage", "only", "no answer"),)
     assert state.waits_since == began
     run.now += 3600.0
     run.claim()
@@ -106,7 +106,7 @@ def test_retry_after_of_unavailable_service_is_respected() -> None:
 
 def test_ambiguous_failure_uses_retries_with_long_delays() -> None:
     run = hit_outage(ScriptedRun(only=StepSpec("only", (), max_retries=2)), AMBIGUOUS)
-    assert run.machine.state.parked == (Wait("outage", "only: no answer"),)
+    assert run.machine.state.parked == (Wait("outage", "only", "no answer"),)
     first = wait_for_retry(run)
     second = wait_for_retry(hit_outage(run, AMBIGUOUS))
     assert 4.0 <= first <= 7.0
@@ -183,7 +183,7 @@ def test_new_owner_reads_outage_wait_from_log() -> None:
     run = hit_outage(ScriptedRun(first=None, second=None).commits("one"))
     state = fold(RUN, run.log)
     assert state == run.machine.state
-    assert state.parked == (Wait("outage", "second: no answer"),)
+    assert state.parked == (Wait("outage", "second", "no answer"),)
     run.claim()
     run.commits("two")
     assert run.machine.state.finished is not None

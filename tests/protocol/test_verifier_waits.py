@@ -57,7 +57,7 @@ def test_long_retry_after_makes_run_wait_until_that_time() -> None:
     assert run.machine.idle
     parked = decode_record(run.log[-1])
     assert isinstance(parked, RunParked)
-    assert parked.reasons == ("verifier:only: p:m rate_limited: after 3600.0 s",)
+    assert parked.texts == ("verifier:only: p:m rate_limited: after 3600.0 s",)
     wake_at = run.machine.wake_at
     assert wake_at is not None
     assert 3600.0 <= wake_at - run.now <= 3610.0
@@ -89,7 +89,7 @@ def test_wait_keeps_start_time_when_reason_changes() -> None:
     run.feed_tick(70.0).answers(fault(FaultKind.CLOSED, 60.0))
     state = run.machine.state
     assert (state.parked, state.parked_at) == (
-        (Wait("verifier", "only: p:m closed: after 60.0 s"),),
+        (Wait("verifier", "only", "after 60.0 s", error="p:m closed"),),
         began_at,
     )
     run.feed_tick(70.0).passes()
@@ -118,7 +118,9 @@ def test_fault_that_needs_operator_is_not_retried(kind: FaultKind) -> None:
     run = ScriptedRun(POLICIES, only=None).returns("one").answers(fault(kind))
     assert run.machine.idle
     assert run.machine.wake_at is None
-    assert run.machine.state.parked == (Wait("verifier", f"only: p:m {kind.value}: after None s"),)
+    assert run.machine.state.parked == (
+        Wait("verifier", "only", "after None s", error=f"p:m {kind.value}"),
+    )
 
 
 @pytest.mark.parametrize(
@@ -130,7 +132,9 @@ def test_transient_verifier_fault_is_retried_before_waiting(kind: FaultKind) -> 
         run.answers(fault(kind)).feed_tick(5.0)
         assert asked(run)
     run.answers(fault(kind))
-    assert run.machine.state.parked == (Wait("verifier", f"only: p:m {kind.value}: after None s"),)
+    assert run.machine.state.parked == (
+        Wait("verifier", "only", "after None s", error=f"p:m {kind.value}"),
+    )
 
 
 def test_repeated_short_verifier_waits_mark_run_as_waiting() -> None:
@@ -138,7 +142,9 @@ def test_repeated_short_verifier_waits_mark_run_as_waiting() -> None:
     for _ in range(2):
         run.answers(fault(after_s=1.0)).feed_tick(1.5)
     run.answers(fault(after_s=1.0))
-    assert run.machine.state.parked == (Wait("verifier", "only: p:m rate_limited: after 1.0 s"),)
+    assert run.machine.state.parked == (
+        Wait("verifier", "only", "after 1.0 s", error="p:m rate_limited"),
+    )
     assert run.machine.wake_at is not None
     run.feed_tick(1.5).passes()
     assert run.machine.state.finished is not None
@@ -160,7 +166,7 @@ def test_run_waits_if_verifier_fails_while_rechecking_earlier_step() -> None:
     ).commits("one")
     run.returns("two?").rejects(blame="first").answers(fault(after_s=600.0))
     assert run.machine.state.parked == (
-        Wait("verifier", "second: p:m rate_limited: after 600.0 s"),
+        Wait("verifier", "second", "after 600.0 s", error="p:m rate_limited"),
     )
     run.feed_tick(700.0).passes()
     run.commits("two")

@@ -465,11 +465,7 @@ def wait_has_a_reason(log: LogModel, record: Record, tally: Tally) -> str | None
     if not isinstance(record, RunParked):
         return None
     bad = [str(wait) for wait in record.waits if wait.kind not in get_args(WaitKind)]
-    return (
-        f"the run waits for unknown reasons: {record.reasons}"
-        if bad or not record.reasons
-        else None
-    )
+    return f"the run waits for unknown reasons: {record.texts}" if bad or not record.texts else None
 
 
 def _check_certificate(log: LogModel, certificate: Certificate, tally: Tally) -> str | None:

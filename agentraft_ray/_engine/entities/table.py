@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import hmac
-import re
 from collections.abc import Callable, Iterable
 from typing import Literal
 
@@ -18,7 +17,6 @@ from agentraft_ray.checkpoint._log.stored_value import StoredValue
 from agentraft_ray.errors import RunExpired, RunNotFound
 
 _FREE_TTL_S = 3600  # The table of an entity that nobody holds expires after this time.
-_REFERENCE = re.compile(r"\(lease ([0-9a-f]+)/([0-9a-f]+)\)$")
 
 
 class Hold(msgspec.Struct):
@@ -95,7 +93,7 @@ class EntityTable:
     def holder(self, hold_id: str, hold: Hold) -> Holder:
         """Return the description of a lease in this table."""
         return Holder(
-            f"(lease {self.name}/{hold_id})",
+            (self.name, hold_id),
             hold.run_id,
             *hold.effect,
             hold.request.name,
@@ -113,14 +111,9 @@ async def tables_of(logs: RunLogs, keys: Iterable[bytes]) -> list[EntityTable]:
     return [EntityTable(logs, name) for name in sorted(names)]
 
 
-async def release_unknown(logs: RunLogs, wait: str, by: str) -> None:
-    """Release the entities of the unknown effect that the text of a wait names."""
-    match = _REFERENCE.search(wait)
-    assert match is not None
-    await _release_hold(logs, EntityTable(logs, match[1]), match[2], by)
-
-
-async def _release_hold(logs: RunLogs, named: EntityTable, hold_id: str, by: str) -> None:
+async def release_unknown(logs: RunLogs, lease: tuple[str, str], by: str) -> None:
+    """Release the entities of the unknown effect that holds a lease."""
+    named, hold_id = EntityTable(logs, lease[0]), lease[1]
     hold = (await named.read()).holds.get(hold_id)
     tables = [] if hold is None else await tables_of(logs, hold.request.keys)
     # The named table comes last, because a repeated call finds the other tables through it.

@@ -62,7 +62,7 @@ class RunParker(Generic[P]):
         it.
         """
         if self._held.persistent and not self._scheduler.is_draining:
-            wait = Wait("poisoned", f"its coordinator failed with {type(error).__name__}")
+            wait = Wait("poisoned", message=f"its coordinator failed with {type(error).__name__}")
             self._tasks.spawn_write(partial(self._park_given_up, run_id, wait))
 
     async def _park_given_up(self, run_id: str, wait: Wait) -> None:

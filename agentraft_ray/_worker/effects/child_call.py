@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import CallEvent, ChildStatus, ReportCost, StartChild
-from agentraft_ray._protocol.records import CallStage, Wait
+from agentraft_ray._protocol.records import CallStage
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.output_type import OutputType
@@ -136,7 +136,7 @@ class ChildCall(StepCall):
         if result.is_parked:
             await execution.request(ReportCost())
             waits = tuple(
-                Wait(wait.kind, f"child run {run_id}: {wait.detail}", wait.cause)
+                replace(wait, step="", children=((run_id, wait.step), *wait.children))
                 for wait in result.waits
             )
             await execution.wait_outside(

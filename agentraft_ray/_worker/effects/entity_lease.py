@@ -121,15 +121,15 @@ class EntityLease:
         """Suspend the step, or ask a human if the unknown effect is in the run's own lineage."""
         execution, name = self._execution, self._request.name
         if holder.lineage != self._request.lineage:
-            wait = Wait(
-                "entity",
+            message = (
                 f"{name} waits until the unknown outcome of {holder.name} in run {holder.run_id} "
-                f"is resolved {holder.reference}",
+                f"is resolved (lease {'/'.join(holder.lease)})"
             )
+            wait = Wait("entity", message=message, lease=holder.lease)
             await execution.wait_outside(self._scope, Pause(children=(wait,)))
         await execution.ask_to_continue(
             self._scope,
-            (b"entity", holder.reference.rpartition("/")[2].encode()),
+            (b"entity", f"{holder.lease[1]})".encode()),  # Stored answers have this key.
             f"The outcome of {holder.name!r} is unknown, and the step calls {name} on the same "
             "entity.",
         )
@@ -143,7 +143,9 @@ class EntityLease:
                 f"the effect did not run, because {reason} and may be deadlocked. If it is "
                 "called inside another effect, list all entities in the entity= of that effect."
             )
-        pause = Pause(children=(Wait("outage", reason),), children_due=time.time() + _RETRY_S)
+        pause = Pause(
+            children=(Wait("outage", message=reason),), children_due=time.time() + _RETRY_S
+        )
         await self._execution.wait_outside(self._scope, pause)
 
     async def _send(self, request: LeaseRequest) -> LeaseReply:

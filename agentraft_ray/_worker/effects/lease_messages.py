@@ -43,9 +43,9 @@ class LeaseRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Holder(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The effect that holds an entity. `reference` identifies the hold for `release_unknown`."""
+    """The effect that holds an entity. `lease` is the entity's table and the id of the hold."""
 
-    reference: str
+    lease: tuple[str, str]
     run_id: str
     lineage: str
     effect: bytes

@@ -38,6 +38,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from agentraft_ray._protocol import legacy_text
 from agentraft_ray._protocol.impact import (
     AGREED,
     AT_ONCE,
@@ -76,7 +77,7 @@ from agentraft_ray.checkpoint._tables import (
     TableChange,
 )
 from agentraft_ray.checkpoint.encryption import NoCipher
-from agentraft_ray.errors import BatchNotFound, FileUnavailable, InvalidConfig
+from agentraft_ray.errors import BatchNotFound, FileUnavailable, InvalidConfig, OutputUndecided
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import Action, CallStatus, TraceKind
@@ -310,6 +311,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         label: The encoded label in a data frame's index, unless that index only counts the rows.
         rank: The row's place in the latest complete input, or None if that is its position.
         decided: The names of the steps for which decisions hold.
+        cause_kind: The stored value of `kind`, which release 0.4 lacks.
     """
 
     position: int
@@ -355,6 +357,17 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     label: bytes | None = None
     rank: int | None = None
     decided: tuple[str, ...] = ()
+    cause_kind: str = ""
+
+    @property
+    def kind(self) -> str:
+        """The `Wait.kind` of a waiting row, or the name of the class of the row's error."""
+        return self.cause_kind or legacy_text.cause_kind(self.cause, self.reason)
+
+    @property
+    def is_undecided(self) -> bool:
+        """True if the row has failed in place of waiting, so that a decision reopens it."""
+        return self.status == "failed" and self.kind == OutputUndecided.__name__
 
     @property
     def input_changed(self) -> bool:
@@ -364,7 +377,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def has_missed_move(self) -> bool:
         """True if the row's run failed to read a file that has a new location."""
-        is_unread = self.status == "failed" and FileUnavailable.__name__ in self.reason
+        is_unread = self.status == "failed" and self.kind == FileUnavailable.__name__
         return is_unread and self.moved is not None and not self.input_changed
 
     @property

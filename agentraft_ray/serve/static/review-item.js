@@ -68,7 +68,7 @@ export class ItemCard {
     const { cause, verdict, question, invalid_edit: invalid } = this.wait;
     return [
       invalid && h("div", { class: "finding is-rejected" }, h("strong", {}, `The edit by ${invalid.by || "a reviewer"} is invalid`), h("p", { class: "question" }, invalid.problem)),
-      (cause !== "disagreement" || verdict.reasoning.includes(";")) && h("div", { class: `finding is-${cause}` }, h("strong", {}, headline(this.wait)),
+      h("div", { class: `finding is-${cause}` }, h("strong", {}, headline(this.wait)),
         question && h("p", { class: "question" }, question), remarksOf(verdict)),
     ];
   }

@@ -279,7 +279,7 @@ class RunPage {
   // A log record, with a link to the rejected output or to the result of the call.
   entry(entry) {
     const item = entryOf(entry);
-    const hasReturned = entry.kind === "called" && / bytes\b/.test(entry.detail);
+    const hasReturned = entry.has_result;
     if (entry.kind !== "rejected" && !hasReturned) return item;
     const open = () => ask(`${entry.step}, attempt ${entry.attempt}: ${hasReturned ? entry.detail : "rejected"}`,
       [remarksOf(entry.verdict), this.outputBox({ position: entry.position })], { yes: "Close", no: "" });
