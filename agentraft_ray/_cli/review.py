@@ -1,16 +1,18 @@
-"""The `review` command: all decisions of reviewers, singly or in bulk."""
+"""The `review` commands: all decisions of reviewers, singly or in bulk."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import cast, get_args
+from typing import Any, get_args
 from urllib.parse import urlencode
 
 import click
 
-from agentraft_ray._cli.options import by_option, client_of, json_option, store_options
+from agentraft_ray._cli.options import Command, by_option, client_of, json_option, store_options
 from agentraft_ray._cli.output import (
     Printer,
     as_json,
@@ -37,7 +39,7 @@ from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import add_project_to_path
-from agentraft_ray.batch import AsyncBatch, RowFilter
+from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.batch._corrected_rows import shipped_output
 from agentraft_ray.batch._outcomes import decided_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable
@@ -48,137 +50,378 @@ from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES
 __all__ = ["review"]
 
 _FILE = click.Path(dir_okay=False, path_type=Path)
+_ITEM_COMMANDS = (*get_args(DecisionKind), "correct")
 
 
-@click.command()
-@click.argument("item", required=False)
-@click.argument(
-    "choice",
-    required=False,
-    metavar="[DECISION]",
-    type=click.Choice([*get_args(DecisionKind), "correct"]),
-)
-@click.argument("value", required=False)
-@click.option(
-    "--field", "fields", multiple=True, metavar="NAME=VALUE", help="The correct value of a field."
-)
-@click.option("--step", help="The step of ITEM or --all, if several are waiting.")
-@click.option(
-    "--cause",
-    multiple=True,
-    help=f"Only items with this cause: {', '.join(CAUSES)}. For --all, a cause of `batch status`.",
-)
-@click.option("--batch", default="", help="Only the items of this batch.")
-@click.option("--pipeline", multiple=True, help="Only the items of the pipeline with this name.")
-@click.option(
-    "--all",
-    "bulk",
-    type=click.Choice(["accept", "reject"]),
-    help="Decide all waiting outputs and step starts of --batch, without showing them.",
-)
-@click.option("--row", "rows", multiple=True, metavar="ID", help="Restrict --all to these rows.")
-@click.option("--web", is_flag=True, help="Review in the monitor, which also shows runs.")
-@click.option("--port", type=click.IntRange(0, 65_535), help="The monitor's port (default: any).")
-@click.option("--no-open", is_flag=True, help="Only print the monitor's link.")
-@click.option("--export", "target", type=_FILE, help="Write the items to a new CSV file.")
-@click.option("--import", "source", type=_FILE, help="Apply the decisions in such a file.")
-@click.option("--note", default="", help="The reason for DECISION, or the hint for the retry.")
-@by_option
-@json_option
-@store_options
-def review(
-    item: str | None,
-    choice: str | None,
-    value: str | None,
-    fields: tuple[str, ...],
-    step: str | None,
-    cause: tuple[str, ...],
-    batch: str,
-    pipeline: tuple[str, ...],
-    bulk: str | None,
-    rows: tuple[str, ...],
-    web: bool,
-    port: int | None,
-    no_open: bool,
-    target: Path | None,
-    source: Path | None,
-    note: str,
-    by: str,
-    printer: Printer,
-    deployment: ClusterSettings,
-) -> None:
+class _ReviewGroup(click.Group):
+    """A group that also accepts the short forms in the help of `review`."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        places = list(self._argument_places(args))
+        first, second, *_ = (*(args[at] for at in places), "", "")
+        if second in _ITEM_COMMANDS and first not in _ITEM_COMMANDS:
+            args.insert(0, args.pop(places[1]))
+        elif first in self.commands:
+            args.insert(0, args.pop(places[0]))
+        elif second:
+            ctx.fail(f"The decision must be one of {', '.join(_ITEM_COMMANDS)}, got {second!r}.")
+        elif first:
+            args.insert(0, "show")
+        elif "--web" in args:
+            args = ["web", *(arg for arg in args if arg != "--web")]
+        elif not {*args} & {*ctx.help_option_names}:
+            args.insert(0, "list")
+        return super().parse_args(ctx, args)
+
+    def _argument_places(self, args: list[str]) -> Iterator[int]:
+        """Yield the indexes of the words that are neither options nor their values."""
+        with_value = {
+            name
+            for command in self.commands.values()
+            for option in command.params
+            if isinstance(option, click.Option) and not option.is_flag
+            for name in option.opts
+        }
+        words = enumerate(args)
+        for at, word in words:
+            if word == "--":
+                yield from (later for later, _ in words)
+            elif word in with_value:
+                next(words, None)
+            elif not word.startswith("-"):
+                yield at
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self.commands)
+
+
+@click.group(cls=_ReviewGroup)
+def review() -> None:
     """List, show and decide the waiting items of all runs and batches.
 
-    ITEM is RUN:WAIT from the list, or the id of a run that waits for one decision. DECISION is
-    accept, reject, answer or release. VALUE is the answer, the correct output or a candidate's id.
-    To change the result of a run that has succeeded, pass its id and correct.
+    ITEM is RUN:WAIT from the list, or the id of a run that waits for one decision.
 
     A decided run continues here, unless its pipeline is defined in a script or a notebook. Run such
     a program again to apply the decisions.
 
     \b
-    Examples:
-      agentraft review --batch november --cause rejected
-      agentraft review --web
-      agentraft review memo-17 reject --note "Name the quarter."
-      agentraft review ITEM accept "We refund 20 EUR."
-      agentraft review ITEM accept --field total=60.30
-      agentraft review RUN correct --field total=60.30 --note "Misread"
-      agentraft review --batch november --all accept --cause approval:reply
-      agentraft review --export items.csv
-      agentraft review --import items.csv
+    Short forms:
+      agentraft review                 review list
+      agentraft review --web           review web
+      agentraft review ITEM            review show ITEM
+      agentraft review ITEM accept     review accept ITEM, and likewise for other decisions
     """  # noqa: D301
-    _check_usage(**click.get_current_context().params)
-    add_project_to_path()
-    if web:
-        query = urlencode({"batch": batch or (), "cause": cause, "pipeline": pipeline}, doseq=True)
-        route = f"#/review?{query}" if query else "#/review"
-        run_monitor(printer, deployment, port or 0, route, opens=not no_open)
-        return
-    wanted = ReviewFilter(cast("tuple[WaitCause, ...]", cause), batch, pipeline)
 
-    async def run() -> None:
+
+def _in_store(work: Callable[..., Awaitable[Sequence[str] | None]]) -> Command:
+    """Pass a client and a printer to a command, and continue the runs or items that it returns."""
+
+    async def run(printer: Printer, deployment: ClusterSettings, options: dict[str, Any]) -> None:
         async with client_of(deployment) as client:
-            if batch:  # A misspelled name must not look like an empty inbox.
-                await BatchTable(client.logs, batch).head()
+            if options.get("batch"):  # A misspelled name must not look like an empty inbox.
+                await BatchTable(client.logs, options["batch"]).head()
             decided = await send_held(client.logs, waits=False)
-            if bulk:
-                filters = RowFilter(cause=cause[0] if cause else None, ids=rows or None)
-                number = await _decide_rows(
-                    AsyncBatch(client, batch), bulk, step, by, note, filters
-                )
-                printer.result({"rows": number}, f"{bulk.title()}ed {count(number, 'row')}.")
-                table = BatchTable(client.logs, batch)
-                decided += map(table.run_id, await decided_rows(client, table))
-            elif item and choice == "correct":
-                await _correct(client, item, value, fields, by, note)
-                printer.result({"corrected": item}, "Corrected. The log keeps the earlier result.")
-            elif item and choice:
-                named = await _item_named(client, item, step, choice)
-                decided.append(named)
-                found = await client.reviews.item(*wait_of(named))
-                decision = decision_of(found, choice, value, by, note)
-                await client.decide(replace(decision, fields=_answers(fields)))
-                printer.result({"decided": [named]}, f"Recorded: {choice}")
-            elif item:
-                named = await _item_named(client, item, step, None)
-                found = await client.reviews.item(*wait_of(named))
-                (printer.document if printer.as_json else _print_item)(found)
-            elif target:
-                exported = await export_items(client, wanted, target)
-                printer.result({"exported": exported}, f"Exported to {target}: {exported:,}")
-            elif source:
-                report = await import_decisions(client, source, by)
-                decided += report.decided
-                counts = ", ".join(f"{len(ids):,} {name}" for name, ids in vars(report).items())
-                printer.result(report, "\nstale: ".join([counts, *report.stale]))
-            else:
-                await _list(client, printer, wanted)
+            decided += await work(client, printer, **options) or ()
             if decided:
                 await _continue(client, printer, {name.partition(":")[0] for name in decided})
 
-    with file_errors():
-        asyncio.run(run())
+    @json_option
+    @store_options
+    @functools.wraps(work)
+    def command(printer: Printer, deployment: ClusterSettings, **options: Any) -> None:
+        add_project_to_path()
+        with file_errors():
+            asyncio.run(run(printer, deployment, options))
+
+    return command
+
+
+def _parse_fields(_: click.Context, __: click.Parameter, fields: Sequence[str]) -> dict[str, str]:
+    if any("=" not in field for field in fields):
+        raise click.UsageError("--field must be NAME=VALUE.")
+    return dict(field.split("=", 1) for field in fields)
+
+
+_field_option = click.option(
+    "--field",
+    "fields",
+    multiple=True,
+    metavar="NAME=VALUE",
+    callback=_parse_fields,
+    help="The correct value of a field.",
+)
+_step_option = click.option("--step", help="The step, if several are waiting.")
+_note_option = click.option("--note", default="", help="The reason, or the hint for the retry.")
+
+
+def _filter_options(command: Command) -> Command:
+    cause = click.option(
+        "--cause", multiple=True, type=click.Choice(CAUSES), help="Only items with this cause."
+    )
+    batch = click.option("--batch", default="", help="Only the items of this batch.")
+    pipeline = click.option("--pipeline", multiple=True, help="Only the items of this pipeline.")
+    return cause(batch(pipeline(command)))
+
+
+def _decision_options(command: Command) -> Command:
+    return _step_option(_note_option(by_option(command)))
+
+
+def _row_options(command: Command) -> Command:
+    batch = click.option("--batch", required=True, help="The name of the batch.")
+    cause = click.option("--cause", help="Only the rows with this cause of `batch status`.")
+    rows = click.option("--row", "rows", multiple=True, metavar="ID", help="Only these rows.")
+    return batch(cause(rows(command)))
+
+
+@review.command("list")
+@_filter_options
+@_in_store
+async def list_items(
+    client: Client,
+    printer: Printer,
+    cause: tuple[WaitCause, ...],
+    batch: str,
+    pipeline: tuple[str, ...],
+) -> None:
+    """List the waiting items.
+
+    \b
+    Examples:
+      agentraft review list --batch november --cause rejected
+    """  # noqa: D301
+    wanted = ReviewFilter(cause, batch, pipeline)
+    page = await client.reviews.page(wanted, limit=MAX_PAGE_ENTRIES)
+    while page.next and not page.entries:
+        page = await client.reviews.page(wanted, limit=MAX_PAGE_ENTRIES, after=page.next)
+    if printer.as_json:
+        printer.document(page)
+        return
+    for entry in page.entries:  # A table would cut the ids.
+        wait, row = entry.wait, f"  row {entry.row_id}" if entry.row_id else ""
+        about = abbreviated(entry.finding or wait.question or entry.goal, 100)
+        printer.line(f"{item_id(wait)}  {wait.cause}:{wait.step}{row}  {about}".replace("\n", " "))
+    counts = ", ".join(f"{cause}: {total:,}" for cause, total in page.counts.items() if total)
+    printer.note(counts or "Nothing waits for review.")
+
+
+@review.command()
+@_filter_options
+@click.option("--port", type=click.IntRange(0, 65_535), default=0, help="The port (default: any).")
+@click.option("--no-open", is_flag=True, help="Only print the monitor's link.")
+@json_option
+@store_options
+def web(
+    port: int,
+    no_open: bool,
+    batch: str,
+    printer: Printer,
+    deployment: ClusterSettings,
+    **filters: tuple[str, ...],
+) -> None:
+    """Review in the monitor, which also shows runs.
+
+    \b
+    Examples:
+      agentraft review web --batch november
+    """  # noqa: D301
+    if any(values[1:] for values in filters.values()):
+        raise click.UsageError("The monitor takes at most one --cause and one --pipeline.")
+    add_project_to_path()
+    query = urlencode({"batch": batch or (), **filters}, doseq=True)
+    route = f"#/review?{query}" if query else "#/review"
+    run_monitor(printer, deployment, port, route, opens=not no_open)
+
+
+@review.command()
+@click.argument("item")
+@_step_option
+@_in_store
+async def show(client: Client, printer: Printer, item: str, step: str | None) -> None:
+    """Show one item.
+
+    \b
+    Examples:
+      agentraft review show memo-17
+    """  # noqa: D301
+    found = await client.reviews.item(*wait_of(await _item_named(client, item, step, None)))
+    (printer.document if printer.as_json else _print_item)(found)
+
+
+@review.command()
+@click.argument("item")
+@click.argument("value", required=False)
+@_field_option
+@_decision_options
+@_in_store
+async def accept(client: Client, printer: Printer, **options: Any) -> list[str]:
+    """Accept an item. VALUE is the correct output or a candidate's id.
+
+    \b
+    Examples:
+      agentraft review accept ITEM "We refund 20 EUR."
+      agentraft review accept ITEM --field total=60.30
+    """  # noqa: D301
+    return await _decide(client, printer, "accept", **options)
+
+
+@review.command()
+@click.argument("item")
+@_decision_options
+@_in_store
+async def reject(client: Client, printer: Printer, **options: Any) -> list[str]:
+    """Reject an item.
+
+    \b
+    Examples:
+      agentraft review reject memo-17 --note "Name the quarter."
+    """  # noqa: D301
+    return await _decide(client, printer, "reject", **options)
+
+
+@review.command()
+@click.argument("item")
+@click.argument("value")
+@_decision_options
+@_in_store
+async def answer(client: Client, printer: Printer, **options: Any) -> list[str]:
+    """Answer a question.
+
+    \b
+    Examples:
+      agentraft review answer ITEM yes
+    """  # noqa: D301
+    if not options["value"]:
+        raise click.UsageError("answer requires a VALUE.")
+    return await _decide(client, printer, "answer", **options)
+
+
+@review.command()
+@click.argument("item")
+@_decision_options
+@_in_store
+async def release(client: Client, printer: Printer, **options: Any) -> list[str]:
+    """Release the entity of an effect whose outcome is unknown.
+
+    \b
+    Examples:
+      agentraft review release ITEM
+    """  # noqa: D301
+    return await _decide(client, printer, "release", **options)
+
+
+@review.command()
+@_row_options
+@_decision_options
+@_in_store
+async def accept_all(client: Client, printer: Printer, **options: Any) -> list[str]:
+    """Accept the waiting outputs and step starts of a batch, without showing them.
+
+    \b
+    Examples:
+      agentraft review accept-all --batch november --cause approval:reply
+    """  # noqa: D301
+    return await _decide_rows(client, printer, "accept", **options)
+
+
+@review.command()
+@_row_options
+@_decision_options
+@_in_store
+async def reject_all(client: Client, printer: Printer, **options: Any) -> list[str]:
+    """Reject the waiting outputs and step starts of a batch, without showing them.
+
+    \b
+    Examples:
+      agentraft review reject-all --batch november --note "Offer no vouchers"
+    """  # noqa: D301
+    return await _decide_rows(client, printer, "reject", **options)
+
+
+@review.command()
+@click.argument("run_id", metavar="RUN")
+@click.argument("value", required=False)
+@_field_option
+@click.option("--note", required=True, help="The reason.")
+@by_option
+@_in_store
+async def correct(
+    client: Client,
+    printer: Printer,
+    run_id: str,
+    value: str | None,
+    fields: dict[str, str],
+    by: str,
+    note: str,
+) -> None:
+    """Change the result of a run.
+
+    \b
+    Examples:
+      agentraft review correct RUN --field total=60.30 --note Misread
+    """  # noqa: D301
+    if not note or (value is None) != bool(fields):
+        raise click.UsageError("correct requires --note and either VALUE or --field.")
+    await _correct(client, run_id, value, fields, by, note)
+    printer.result({"corrected": run_id}, "Corrected. The log keeps the earlier result.")
+
+
+@review.command()
+@click.argument("file", type=_FILE)
+@_filter_options
+@_in_store
+async def export(
+    client: Client,
+    printer: Printer,
+    file: Path,
+    cause: tuple[WaitCause, ...],
+    batch: str,
+    pipeline: tuple[str, ...],
+) -> None:
+    """Write the waiting items to a new CSV file.
+
+    \b
+    Examples:
+      agentraft review export items.csv --batch november
+    """  # noqa: D301
+    exported = await export_items(client, ReviewFilter(cause, batch, pipeline), file)
+    printer.result({"exported": exported}, f"Exported to {file}: {exported:,}")
+
+
+@review.command("import")
+@click.argument("file", type=_FILE)
+@by_option
+@_in_store
+async def import_file(client: Client, printer: Printer, file: Path, by: str) -> list[str]:
+    """Apply the decisions in an exported file.
+
+    \b
+    Examples:
+      agentraft review import items.csv
+    """  # noqa: D301
+    report = await import_decisions(client, file, by)
+    counts = ", ".join(f"{len(ids):,} {name}" for name, ids in vars(report).items())
+    printer.result(report, "\nstale: ".join([counts, *report.stale]))
+    return report.decided
+
+
+async def _decide(
+    client: Client,
+    printer: Printer,
+    choice: DecisionKind,
+    *,
+    item: str,
+    step: str | None,
+    by: str,
+    note: str,
+    value: str | None = None,
+    fields: dict[str, str] | None = None,
+) -> list[str]:
+    named = await _item_named(client, item, step, choice)
+    found = await client.reviews.item(*wait_of(named))
+    await client.decide(replace(decision_of(found, choice, value, by, note), fields=fields))
+    printer.result({"decided": [named]}, f"Recorded: {choice}")
+    return [named]
 
 
 async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None:
@@ -201,84 +444,14 @@ async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None
 
 
 async def _correct(
-    client: Client, run_id: str, text: str | None, fields: tuple[str, ...], by: str, note: str
+    client: Client, run_id: str, text: str | None, fields: dict[str, str], by: str, note: str
 ) -> None:
     from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415 - slow import
 
     old, _ = await shipped_output(client, run_id)
-    new = old.answered(_answers(fields)) if text is None else value_of(text, old.record)
+    new = old.answered(fields) if text is None else value_of(text, old.record)
     with only_results_on_stdout():
         await DecidedRuns(client).correct(run_id, new, by=by, note=note)
-
-
-def _check_usage(
-    *,
-    item: str | None,
-    choice: str | None,
-    value: str | None,
-    fields: tuple[str, ...],
-    step: str | None,
-    cause: tuple[str, ...],
-    batch: str,
-    pipeline: tuple[str, ...],
-    bulk: str | None,
-    rows: tuple[str, ...],
-    web: bool,
-    port: int | None,
-    no_open: bool,
-    target: Path | None,
-    source: Path | None,
-    note: str,
-    **_: object,
-) -> None:
-    """Reject arguments that would have no effect."""
-    for is_wrong, message in (
-        (
-            sum(map(bool, (item, bulk, web, target, source))) > 1,
-            "Pass only one of ITEM, --all, --web, --export and --import.",
-        ),
-        (
-            (item or source) and (cause or batch or pipeline),
-            "Filters do not apply to ITEM or --import.",
-        ),
-        (
-            web and (cause[1:] or pipeline[1:]),
-            "--web takes at most one --cause and one --pipeline.",
-        ),
-        (choice == "answer" and not value, "answer requires a VALUE."),
-        (fields and choice not in ("accept", "correct"), "--field requires accept or correct."),
-        (
-            choice == "correct" and (step or not note or (value is None) != bool(fields)),
-            "correct requires --note and either VALUE or --field, and takes no --step.",
-        ),
-        (any("=" not in field for field in fields), "--field must be NAME=VALUE."),
-        (
-            choice in ("reject", "release") and value,
-            f"{choice} takes no VALUE. Use --step for a step, and --note for a comment.",
-        ),
-        (note and not (choice or bulk), "--note requires ITEM and DECISION, or --all."),
-        (step and not (item or bulk), "--step requires ITEM or --all."),
-        (rows and not bulk, "--row requires --all."),
-        ((port is not None or no_open) and not web, "--port and --no-open require --web."),
-        (
-            bulk and (not batch or pipeline or len(cause) > 1),
-            "--all requires --batch, with at most one --cause and without --pipeline.",
-        ),
-        (
-            not bulk and set(cause) - set(CAUSES),
-            f"--cause must be one of {', '.join(CAUSES)}, got {', '.join(cause)}.",
-        ),
-        (
-            bulk and cause and ":" not in cause[0],
-            "With --all, --cause must be a cause of `batch status`, such as approval:reply.",
-        ),
-    ):
-        if is_wrong:
-            raise click.UsageError(message)
-
-
-def _answers(fields: tuple[str, ...]) -> dict[str, str]:
-    return dict(field.split("=", 1) for field in fields)
 
 
 async def _item_named(client: Client, item: str, step: str | None, choice: str | None) -> str:
@@ -306,25 +479,24 @@ async def _item_named(client: Client, item: str, step: str | None, choice: str |
 
 
 async def _decide_rows(
-    batch: AsyncBatch, choice: str, step: str | None, by: str, note: str, filters: RowFilter
-) -> int:
-    decide = batch.reject if choice == "reject" else batch.accept
-    return await decide(step, by=by, note=note, **filters)
-
-
-async def _list(client: Client, printer: Printer, wanted: ReviewFilter) -> None:
-    page = await client.reviews.page(wanted, limit=MAX_PAGE_ENTRIES)
-    while page.next and not page.entries:
-        page = await client.reviews.page(wanted, limit=MAX_PAGE_ENTRIES, after=page.next)
-    if printer.as_json:
-        printer.document(page)
-        return
-    for entry in page.entries:  # A table would cut the ids.
-        wait, row = entry.wait, f"  row {entry.row_id}" if entry.row_id else ""
-        about = abbreviated(entry.finding or wait.question or entry.goal, 100)
-        printer.line(f"{item_id(wait)}  {wait.cause}:{wait.step}{row}  {about}".replace("\n", " "))
-    counts = ", ".join(f"{cause}: {total:,}" for cause, total in page.counts.items() if total)
-    printer.note(counts or "Nothing waits for review.")
+    client: Client,
+    printer: Printer,
+    choice: DecisionKind,
+    *,
+    batch: str,
+    cause: str | None,
+    rows: tuple[str, ...],
+    step: str | None,
+    by: str,
+    note: str,
+) -> list[str]:
+    if cause in CAUSES:
+        raise click.UsageError("--cause must be a cause of `batch status`, such as approval:reply.")
+    opened, table = AsyncBatch(client, batch), BatchTable(client.logs, batch)
+    decide = opened.reject if choice == "reject" else opened.accept
+    number = await decide(step, by=by, note=note, cause=cause, ids=rows or None)
+    printer.result({"rows": number}, f"{choice.title()}ed {count(number, 'row')}.")
+    return [table.run_id(entry) for entry in await decided_rows(client, table)]
 
 
 def _print_item(item: ReviewItem) -> None:

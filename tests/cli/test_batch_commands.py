@@ -274,7 +274,7 @@ def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, proj
     agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
     assert "--all" in agentraft("batch", "cancel", "c", code=2).err
     assert agentraft("batch", "cancel", "c", "--id", "c0").out == "Cancelled 1 row.\n"
-    accept = ("review", "--batch", "c", "--all", "accept")
+    accept = ("review", "--batch", "c", "accept-all")
     assert agentraft(*accept, "--cause", "approval:other", "--json").document == {"rows": 0}
     assert agentraft(*accept, "--row", "c1", "--row", "c2", "--json").document == {"rows": 2}
     agentraft("batch", "run", "more:gated", "--name", "c", code=1)

@@ -480,7 +480,7 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         (("show", "some", "--limit", "3"), "--limit does not apply to one run"),
         (("show", "--outputs"), "--outputs does not apply to a list"),
         (("batch", "cancel", "some", "--all", "--stale"), "Pass either --all or filters"),
-        (("review", "--all", "accept"), "--all requires --batch"),
+        (("review", "accept-all"), "Missing option '--batch'"),
         (("review", "--cause", "late"), "--cause must be one of"),
         (("nothing",), "No such command"),
         (("resume",), "Missing argument"),

@@ -46,7 +46,7 @@ def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, s
 
 def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
     path = project / "items.csv"
-    agentraft("review", "--batch", name, "--export", path.name)
+    agentraft("review", "--batch", name, "export", path.name)
     assert path.stat().st_mode & 0o077 == 0
     with path.open(encoding="utf-8-sig", newline="") as file:
         rows = sorted(csv.DictReader(file), key=lambda row: row["row_id"])
@@ -59,7 +59,7 @@ def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
             writer.writerows(
                 row | {"decision": kind} for row, kind in zip(rows, decisions, strict=True)
             )
-        return agentraft("review", "--import", path.name, "--by", "ann", code=code)
+        return agentraft("review", "import", path.name, "--by", "ann", code=code)
 
     rows[1]["value"] = f"'{TEXTS[1]}!"
     rows[2] |= {"value": TEXTS[2] + "!", "by": "bob"}
@@ -80,7 +80,7 @@ def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
 
 
 def test_bulk_rejection(agentraft: Agentraft, name: str) -> None:
-    assert "Rejected 4" in agentraft("review", "--batch", name, "--all", "reject").out
+    assert "Rejected 4" in agentraft("review", "--batch", name, "reject-all").out
 
 
 def test_misspelled_batch_is_not_reported_as_reviewed(agentraft: Agentraft, name: str) -> None:
@@ -88,7 +88,7 @@ def test_misspelled_batch_is_not_reported_as_reviewed(agentraft: Agentraft, name
 
 
 def test_note_without_a_decision_is_rejected(agentraft: Agentraft) -> None:
-    assert "--note" in agentraft("review", "--import", "items.csv", "--note", "Hi", code=2).err
+    assert "--note" in agentraft("review", "import", "items.csv", "--note", "Hi", code=2).err
 
 
 @pytest.mark.parametrize("start", [["job.py"], ["-m", "job"], ["-c", "import job"]])
@@ -100,7 +100,7 @@ def test_script_is_never_imported(agentraft: Agentraft, project: Path, start: li
         "goal='Reply').run()"
     )
     subprocess.run([sys.executable, *start], cwd=project, check=True)
-    assert "run the batch" in agentraft("review", "--batch", name, "--all", "accept").err
+    assert "run the batch" in agentraft("review", "--batch", name, "accept-all").err
     assert "job" not in sys.modules
     run_id = agentraft("batch", "rows", name, "--json").document["rows"][0]["run_id"]
     assert "decision  recorded" in agentraft("show", run_id).out
@@ -149,3 +149,9 @@ def test_module_with_the_same_plan_does_not_continue_a_run(
         agentraft("review", module, "accept")
         resumed = agentraft("resume", module, "--pipeline", f"{module}:pipeline", "--json")
         assert resumed.document["output"] == module
+
+
+def test_short_form_allows_options_anywhere(agentraft: Agentraft, name: str) -> None:
+    wait = agentraft("review", "--json", "--batch", name).document["entries"][0]["wait"]
+    assert "must be one of" in agentraft("review", wait["run_id"], "approve", code=2).err
+    assert "accept" in agentraft("review", "--note", "reject", wait["run_id"], "accept").out

@@ -56,7 +56,7 @@ async def test_served_models_vote(env: dict[str, str]) -> None:
 
     del env["MODEL"]
     review = output.rpartition("Review held rows:")[2].replace("--web", "").strip()
-    accept = f"{review} --all accept --cause rejected:extract --note Right 2>&1"
+    accept = f"{review} accept-all --cause rejected:extract --note Right 2>&1"
     assert ": succeeded" in output_of("sh", "-c", accept, env=env)
 
 

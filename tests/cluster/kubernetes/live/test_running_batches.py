@@ -156,7 +156,7 @@ def test_suspended_batch_completes_after_spec_change_and_approval(
     rows.unblock()
     namespace.apply(rows.batch("paused", maxConcurrency=3))  # which needs a new Job
     namespace.wait_for(BATCH, "paused", "WaitingForDecisions", succeeded=2, waiting=1)
-    site.agentraft("review", "--batch", name, "--all", "accept")
+    site.agentraft("review", "--batch", name, "accept-all")
     namespace.wait_for(BATCH, "paused", "Completed", succeeded=3, waiting=0, batchName=name)
     assert [row["status"] for row in rows.results()] == ["succeeded"] * 3
     assert rows.starts("pay") == Counter(range(3))
