@@ -187,7 +187,7 @@ async def test_outcomes_include_the_verification_of_child_runs() -> None:
     async with coordinator_of(Step("delegate", delegate)) as coordinator:
         batch = batch_of(coordinator, rows("7", "bad 7", "bad bad bad"), answer_column="expected")
         await batch.run()
-        assert await batch.accept(cause="rejected:delegate", note="Checked") == 1
+        assert await batch.accept(cause="rejected:delegate/reply", note="Checked") == 1
         await batch.run()
         expected = {"passed_at_once": 1, "corrected": 1, "accepted_by_human": 1}
         assert await checked_counts(batch) == expected

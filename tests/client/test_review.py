@@ -307,9 +307,10 @@ async def test_bulk_decisions_count_truly_and_give_no_labels(in_child: bool) -> 
     [entry] = (await coordinator.client.reviews.page(ReviewFilter(["rejected"], "b"))).entries
     assert (entry.batch, entry.row_id) == ("b", "voucher")
     assert await batch.reject(ids=["a"]) == 1
-    assert await batch.accept(cause="approval:refund", note="Checked") == 2
-    assert await batch.accept(note="Checked") == await batch.accept(cause="rejected:refund") == 0
-    assert await batch.accept(cause="rejected:refund", note="Checked") == 1
+    step = "refund/refund" if in_child else "refund"
+    assert await batch.accept(cause=f"approval:{step}", note="Checked") == 2
+    assert await batch.accept(note="Checked") == await batch.accept(cause=f"rejected:{step}") == 0
+    assert await batch.accept(cause=f"rejected:{step}", note="Checked") == 1
     assert (await batch.run()).succeeded == 3
     assert await coordinator.client.labelled_cases() == []
     cases = await coordinator.client.labelled_cases(trust_verifiers=True)
