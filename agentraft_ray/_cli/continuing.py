@@ -1,11 +1,18 @@
-"""The continuation of decided runs by `agentraft review` and its monitor."""
+"""The continuation of decided runs by `agentraft review` and its monitor.
+
+A review process lacks the set-up of the user's program, such as the address of its model server. It
+therefore only commits decided values, except in a `--prompt` job, which stores its servers.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 
 from agentraft_ray._cli.batch_definition import last_definition, last_prompt
+from agentraft_ray._cli.prompt_options import PromptJob
+from agentraft_ray._engine.decided_values import may_continue
 from agentraft_ray._engine.definitions import Definition, definition_in, is_ambiguous
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -16,7 +23,7 @@ from agentraft_ray.cluster._pipeline_references import load_pipeline
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, StoreError
-from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.verifier._combined import may_call_model
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -60,7 +67,7 @@ class DecidedRuns:
             async with self._coordinator(compiled) as coordinator:
                 if name := batch_of(run_id):
                     await coordinator.batch(name=name).aio.continue_decided()
-                else:
+                elif await may_continue(self._client.logs, compiled, run_id):
                     await coordinator.resume(run_id)
         except StoreError:
             raise
@@ -108,20 +115,24 @@ class DecidedRuns:
         if head.pause is not None and not await client.has_ended(run_id):
             raise InvalidConfig("Its batch is paused.")
         definition = await last_definition(client, name)
-        compiled = await self._load(definition, prompt.pipeline if prompt else None)
+        compiled = await self._load(definition, prompt)
         if compiled and (compiled.version, compiled.code) != (head.version, head.code):
             raise InvalidConfig("The pipeline has changed since its batch last ran.")
         return compiled
 
     async def _load(
-        self, definition: Definition | None, prompt: Pipeline | None = None
+        self, definition: Definition | None, prompt: PromptJob | None = None
     ) -> CompiledPipeline | None:
         if definition is None or definition.is_script or not (prompt or definition.pipeline):
             return None
         path = definition.pipeline
         compiled = await user_threads.run(
-            load_pipeline, prompt or path, definition.verifier, definition.settings
+            load_pipeline,
+            prompt.pipeline if prompt else path,
+            definition.verifier,
+            definition.settings,
         )
         if path and self._code.setdefault(path, compiled.code) != compiled.code:
             raise InvalidConfig("Its code has changed since this process imported it.")
-        return compiled
+        has_set_up = prompt and prompt.has_same_servers and not may_call_model(compiled.verifier)
+        return replace(compiled, only_commits=not has_set_up)

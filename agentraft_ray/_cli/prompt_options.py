@@ -40,6 +40,12 @@ class PromptJob(NamedTuple):
         vote = Vote(voters=self.models) if len(self.models) > 1 else None
         return Pipeline([Step("answer", answer, vote=vote)], name="prompt")
 
+    @property
+    def has_same_servers(self) -> bool:
+        """False if this process's variables redirect a model that used its default server."""
+        stored = self.options["base_url"] or {}
+        return isinstance(stored, str) or _urls_in_environment(self.models).keys() <= stored.keys()
+
     def batch_name(self, rows: str) -> str:
         """Return the default name of the batch, which changes with the prompt and the input."""
         source = rows if "://" in rows else str(Path(rows).resolve())
@@ -76,9 +82,15 @@ def prompt_options(command: Command) -> Command:
     return with_prompt
 
 
-def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
+def _urls_in_environment(models: list[str]) -> dict[str, str]:
     from agentraft_ray._providers import base_url_in  # noqa: PLC0415
 
+    return {
+        model: url for model in models if (url := base_url_in(model.partition(":")[0], os.environ))
+    }
+
+
+def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJob:
     try:
         template = prompt.read_text("utf-8-sig")
         output = None if schema is None else {**json.loads(schema.read_bytes())}
@@ -88,9 +100,7 @@ def _job(prompt: Path, schema: Path | None, options: dict[str, Any]) -> PromptJo
         ) from None
     models = list(options.pop("models"))
     # A cluster's workers may lack the variable, and would send the rows to the provider instead.
-    urls = {
-        model: url for model in models if (url := base_url_in(model.partition(":")[0], os.environ))
-    }
+    urls = _urls_in_environment(models)
     defaults: dict[str, Any] = {"base_url": urls}
     if len(models) == 1:
         defaults = {"model": models[0], "base_url": urls.get(models[0])}

@@ -101,8 +101,8 @@ def review() -> None:
 
     ITEM is RUN:WAIT from the list, or the id of a run that waits for one decision.
 
-    A decided run continues here, unless its pipeline is defined in a script or a notebook. Run such
-    a program again to apply the decisions.
+    These commands run no step and call no model, except in a --prompt job. If a decided run needs
+    either, run its program again.
 
     \b
     Short forms:

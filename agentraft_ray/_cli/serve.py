@@ -150,7 +150,7 @@ def serve(
 def run_monitor(
     printer: Printer, deployment: ClusterSettings, port: int, route: str, *, opens: bool
 ) -> None:
-    """Serve the monitor on loopback until Ctrl-C, and continue the runs that it decides."""
+    """Serve the monitor on loopback until Ctrl-C, and commit the values that it accepts."""
     require_extra("The monitor", "serve")
     from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415
     from agentraft_ray._settings import load_settings  # noqa: PLC0415

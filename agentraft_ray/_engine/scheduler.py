@@ -29,6 +29,7 @@ from agentraft_ray._protocol.messages import (
     CallAcknowledged,
     CallEvent,
     CancelAttempt,
+    CommandReceived,
     ComputeKeys,
     CountFields,
     EffectStatus,
@@ -58,7 +59,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import find_wait
 from agentraft_ray._util.outages import OVERLOADS
-from agentraft_ray._worker.compiled_pipeline import HostedPipeline
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray.checkpoint._log.commands import command_event
 from agentraft_ray.checkpoint._log.edits import typed_edit
 from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
@@ -654,10 +655,7 @@ class Scheduler(Generic[R]):
         if command.id not in run.seen:
             run.seen.add(command.id)
             event = command_event(run.run_id, command, self.cipher)
-            if event.kind == "edit" and (wait := find_wait(run.state, event.wait)):
-                declared = run.hosted.block[wait.step % run.hosted.width].output_type
-                event = typed_edit(event, declared, run.hosted.compiled.limits.max_payload_bytes)
-            run.machine.feed(event, now)
+            run.machine.feed(typed_command(event, run.state, run.hosted.compiled), now)
 
     def _go(self, run: R) -> None:
         self._due[run] = None
@@ -740,16 +738,14 @@ class Scheduler(Generic[R]):
             del self.runs[run.run_id]
 
     def _act(self, run: R, commands: Iterable[AnyCommand], now: float) -> None:
-        machine, breakers = run.machine, run.hosted.breakers
+        breakers = run.hosted.breakers
         self._due[run] = None
         for command in commands:
             kind = type(command)
             if kind is ReleasePermit:
                 breakers.settle(command.permit, command.outcome, now)  # type: ignore[union-attr]
             elif kind is RunStep:
-                if machine.waits_for(command.call):  # type: ignore[union-attr]
-                    start = self.host.on_batch_work if run.batch else self.executor.run_step
-                    start(run, command)  # type: ignore[arg-type]
+                self._run_step(run, command, now)  # type: ignore[arg-type]
             elif kind is AcquirePermit:
                 self._acquire(run, command, now)  # type: ignore[arg-type]
             elif kind is Verify:
@@ -764,6 +760,13 @@ class Scheduler(Generic[R]):
                 self._cancel(run, command, now)  # type: ignore[arg-type]
             elif kind is CountFields or kind is ComputeKeys:
                 self.host.on_count(run, command)  # type: ignore[arg-type]
+
+    def _run_step(self, run: R, command: RunStep, now: float) -> None:
+        if run.hosted.compiled.only_commits:  # A decision has arrived after `may_continue`.
+            self._drain(run, now)
+        elif run.machine.waits_for(command.call):
+            start = self.host.on_batch_work if run.batch else self.executor.run_step
+            start(run, command)
 
     def _acquire(self, run: R, command: AcquirePermit, now: float) -> None:
         answer = run.hosted.breakers.acquire(command, run.run_id, now)
@@ -780,6 +783,9 @@ class Scheduler(Generic[R]):
     def _verify(self, run: R, command: Verify) -> None:
         if not run.machine.waits_for(command.call):
             return
+        if not run.hosted.compiled.may_verify(command.step):
+            self._drain(run, self.clock())
+            return
         verdict = _instant_verdict(run, command)
         if verdict is None:
             verify = self.host.on_batch_work if run.batch else self.executor.verify
@@ -790,6 +796,16 @@ class Scheduler(Generic[R]):
         self._events.append(
             (run, _noted(run, command.step, VerdictReturned(command.call, verdict)))
         )
+
+
+def typed_command(
+    command: CommandReceived, state: RunState, compiled: CompiledPipeline
+) -> CommandReceived:
+    """Return a command whose value, if it has one, is converted to the type of its step."""
+    if command.kind == "edit" and (wait := find_wait(state, command.wait)):
+        declared = compiled.output_types[wait.step % len(compiled.output_types)]
+        return typed_edit(command, declared, compiled.limits.max_payload_bytes)
+    return command
 
 
 def _shows_overload(event: AnyEvent) -> bool:

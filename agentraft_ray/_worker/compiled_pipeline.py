@@ -50,6 +50,7 @@ from agentraft_ray.limits import (
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
+from agentraft_ray.verifier._combined import may_call_model
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
@@ -120,6 +121,8 @@ class CompiledPipeline:
         versions: The version of each step by name, as of compilation.
         plain: The `CircuitBreaker` that the user passed, if any.
         definition: The bytes that the pipeline was loaded from, or b"" if it was built locally.
+        only_commits: Whether this process lacks the program's set-up, and must therefore run no
+            step and call no model.
     """
 
     pipeline: Pipeline
@@ -134,6 +137,11 @@ class CompiledPipeline:
     rate_limits: dict[str, RateLimit] = field(default_factory=dict, repr=False)
     # The settings that the pipeline was compiled from.
     settings: RunSettings = field(default_factory=RunSettings, repr=False, compare=False)
+    only_commits: bool = False
+
+    def may_verify(self, step: int) -> bool:
+        """Return True if this process may call the verifier of a step."""
+        return not (self.only_commits and may_call_model(self.verifier_of(step)))
 
     @property
     def child_settings(self) -> RunSettings:

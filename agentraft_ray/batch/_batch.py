@@ -38,6 +38,7 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from agentraft_ray._engine.connection import ManagerConnection
+from agentraft_ray._engine.decided_values import may_continue
 from agentraft_ray._engine.definitions import importable_part
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
@@ -298,7 +299,11 @@ class AsyncBatch:
             await send_held(self._client.logs, self.name, waits=False)
             await self._refresh(table, ["failed"])  # A decision reopens a failed run.
             async with self._driving(table, runner, version, frozenset(), lambda _: None) as head:
-                rows = await decided_rows(self._client, table)
+                rows = [
+                    row
+                    for row in await decided_rows(self._client, table)
+                    if await may_continue(self._client.logs, runner.compiled, table.run_id(row))
+                ]
                 await BatchDriver(runner, table, head, version).continue_rows(rows)
 
         await self._call(run)

@@ -488,11 +488,11 @@ class Client(DecisionVerbs):
             return ""
         batch = batch_of(root)
         return (
-            "A decision takes effect in a process that has the pipeline. If none is running, "
+            "A decision takes effect in a program that runs the pipeline. If none is running, "
             + (
                 f"run the batch {batch} again."
                 if batch
-                else f"continue with: agentraft resume {root}"
+                else f"start it again, or run this with its settings: agentraft resume {root}"
             )
         )
 

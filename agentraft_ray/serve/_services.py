@@ -13,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcon
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
+from agentraft_ray._engine.decided_values import may_continue
 from agentraft_ray._engine.executor import LocalExecutor, LocalPipeline
 from agentraft_ray._engine.managed_run import RunRequest
 from agentraft_ray._engine.manager import AtCapacity, RunManager
@@ -27,6 +28,7 @@ from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.client import Client
 from agentraft_ray.client._decisions import send_held
+from agentraft_ray.client._held import HeldDecisions
 from agentraft_ray.cluster._pipeline_references import keep, load_pipeline
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.coordinator._notify.notifier import Notifier
@@ -99,7 +101,13 @@ class Services:
     async def next_step(self, run_id: str) -> str:
         """Describe how to apply a run's decisions, or return "" if this server applies them."""
         root = [run_id, *await self.client.ancestors(run_id)][-1]
-        return "" if await self.pipeline_of(root) else await self.client.next_step(run_id)
+        logs, compiled = self.client.logs, await self.pipeline_of(root)
+        held = [
+            one.command for one in (await HeldDecisions(logs).read()).values() if one.run_id == root
+        ]
+        if compiled and await may_continue(logs, compiled, root, held):
+            return ""
+        return await self.client.next_step(run_id)
 
     async def pipeline_of(self, run_id: str) -> CompiledPipeline | None:
         """Return the pipeline of a run without a parent, or None if this server cannot use it."""

@@ -12,7 +12,7 @@ from agentraft_ray.verifier.base import Verifier
 if TYPE_CHECKING:
     from agentraft_ray.verifier._engine_settings import EngineSettings
 
-__all__ = ["CombinedVerifier"]
+__all__ = ["CombinedVerifier", "may_call_model"]
 
 
 class CombinedVerifier(Verifier):
@@ -41,3 +41,10 @@ class CombinedVerifier(Verifier):
     def engines(self) -> tuple[EngineSettings, ...]:
         """Return the settings of the vLLM servers that this verifier needs."""
         return tuple(dict.fromkeys(engine for part in self._parts() for engine in part.engines()))
+
+
+def may_call_model(verifier: Verifier) -> bool:
+    """Return False if all verdicts, including second opinions, come from fixed rules."""
+    if isinstance(verifier, CombinedVerifier):
+        return any(map(may_call_model, verifier._parts()))
+    return any(map(verifier.uses_model, Criticality))

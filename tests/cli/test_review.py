@@ -67,7 +67,7 @@ def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:
     assert [f"row {number}:" in error for number in (2, 3, 4, 5)] == [False, True, True, True]
     assert "approval: 4" in agentraft("review", "--batch", name).err
     assert "| plain" in agentraft("review", rows[3]["id"]).out
-    assert "run the batch" not in agentraft("review", rows[3]["id"], "reject").err
+    assert "run the batch" in agentraft("review", rows[3]["id"], "reject").err
     decisions = ("accept", "accept", "Accept", "accept")
     assert f"3 decided, 0 repeated, 1 stale\nstale: {rows[3]['id']}" in imported(*decisions).out
     assert results(agentraft, project, name) == [
@@ -155,3 +155,74 @@ def test_short_form_allows_options_anywhere(agentraft: Agentraft, name: str) -> 
     wait = agentraft("review", "--json", "--batch", name).document["entries"][0]["wait"]
     assert "must be one of" in agentraft("review", wait["run_id"], "approve", code=2).err
     assert "accept" in agentraft("review", "--note", "reject", wait["run_id"], "accept").out
+
+
+NOTED = """
+from agentraft_ray import Pipeline, Step, Task
+from agentraft_ray.verifier import CallableVerifier
+
+calls = []
+
+def work(ctx) -> str:
+    calls.append("step")
+    return "Hello again" if ctx.hint else "Hello"
+
+async def delegate(ctx) -> str:
+    calls.append("parent")
+    return await ctx.run(Pipeline([draft]), Task("Draft"))
+
+judge = CallableVerifier(lambda request: not calls.append("judge"))
+draft = Step("draft", work, needs_approval=True, verifier=judge)
+pipeline = Pipeline([{steps}], name=__name__)
+"""
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+@pytest.mark.parametrize(
+    ("steps", "decision", "outcome"),
+    [
+        ("draft", "accept", "committed"),
+        ("draft", "accept Better", "stored"),
+        ("draft", "reject", "stored"),
+        ("draft, Step('send', work)", "accept", "stored"),
+        ("Step('send', work, approve_before=True)", "accept", "stored"),
+        ("Step('parent', delegate)", "accept", "stored"),
+        ("draft, Step('send', work)", "accept", "late"),
+        ("draft", "accept Better", "late"),
+    ],
+)
+def test_review_runs_no_step_or_judge(
+    agentraft: Agentraft,
+    project: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    steps: str,
+    decision: str,
+    outcome: str,
+    is_batch: bool,
+) -> None:
+    name = f"p{uuid.uuid4().hex}"
+    (project / f"{name}.py").write_text(NOTED.format(steps=steps))
+    (project / "one.jsonl").write_text('{"text": "Hi"}')
+    run = ("run", f"{name}:pipeline", "--goal", "Reply")
+    run = ("batch", *run, "one.jsonl", "--name", name) if is_batch else (*run, "--id", name)
+    agentraft(*run, code=3)
+    calls = sys.modules[name].calls
+    calls.clear()
+
+    async def before_the_decision(*_: object) -> bool:
+        return True
+
+    if outcome == "late":
+        for module in ("_cli.continuing", "batch._batch"):
+            monkeypatch.setattr(f"agentraft_ray.{module}.may_continue", before_the_decision)
+    run_id = (
+        agentraft("batch", "rows", name, "--json").document["rows"][0]["run_id"]
+        if is_batch
+        else name
+    )
+    wait = agentraft("review", run_id, "--json").document["wait"]
+    notes = agentraft("review", f"{wait['run_id']}:{wait['id']}", *decision.split()).err
+    assert not calls
+    assert ("takes effect" in notes) == (outcome == "stored")
+    agentraft(*(run if is_batch else ("resume", name)), code=3 if decision == "reject" else 0)
+    assert bool(calls) == (outcome != "committed")

@@ -1,0 +1,42 @@
+"""The test for whether a process without a program's set-up can apply a run's decisions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from dataclasses import replace
+
+from agentraft_ray._engine.scheduler import typed_command
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import CommandReceived, VerdictReturned, Verify
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._log.commands import command_event
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.taxonomy import APPROVAL_NOT_NEEDED, VerificationResult
+
+__all__ = ["may_continue"]
+
+# This verdict takes a run furthest, because a reviewer's value that fails returns to the inbox.
+_PASSED = replace(VerificationResult.ok(), approval=APPROVAL_NOT_NEEDED)
+
+
+async def may_continue(
+    logs: RunLogs, compiled: CompiledPipeline, run_id: str, held: Iterable[CommandReceived] = ()
+) -> bool:
+    """Return False if a run's decisions lead to work that `compiled.only_commits` forbids.
+
+    The commands in the inbox and in `held` are applied to a copy of the run, and nothing is stored.
+    """
+    if not compiled.only_commits:
+        return True
+    inbox = [command_event(run_id, one, logs.cipher) for one in await logs.store.inbox(run_id)]
+    state, now = await logs.fold(run_id), time.time()
+    machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
+    machine.start(now)
+    for command in (*inbox, *held):
+        machine.feed(typed_command(command, state, compiled), now)
+    while ready := machine.take_ready():
+        for work in ready.commands:
+            if isinstance(work, Verify) and compiled.may_verify(work.step):
+                machine.feed(VerdictReturned(work.call, _PASSED), now)
+    return state.finished is not None or (machine.is_restorable and machine.wake_at is None)
