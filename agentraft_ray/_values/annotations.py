@@ -24,6 +24,7 @@ __all__ = [
     "bare",
     "classes_within",
     "field_types",
+    "has_pydantic_rules",
     "is_routine",
     "is_typed_dict",
     "namespace_of",
@@ -31,6 +32,7 @@ __all__ = [
     "parts_of",
     "required_keys",
     "return_type",
+    "unwrapped",
     "with_types",
 ]
 
@@ -195,16 +197,64 @@ def parts_of(annotation: Any) -> Iterator[Any]:
 
 
 def bare(annotation: Any) -> Any:
-    """Unwrap `Annotated`, `Final`, `Required`, `NotRequired`, `NewType` and type aliases."""
+    """Unwrap `Annotated`, `NewType`, type aliases and qualifiers such as `Required`."""
+    return unwrapped(annotation)[0]
+
+
+def unwrapped(annotation: Any) -> tuple[Any, list[Any]]:
+    """Return the result of `bare`, and the metadata of each `Annotated`, the innermost first."""
+    metadata: list[Any] = []
     while True:
-        if typing.get_origin(annotation) in _TRANSPARENT:
-            annotation = typing.get_args(annotation)[0]
+        origin = typing.get_origin(annotation)
+        if origin in _TRANSPARENT or getattr(origin, "_name", "") == "ReadOnly":
+            annotation, *items = typing.get_args(annotation)
+            metadata[:0] = _flattened(items)
         elif hasattr(annotation, "__supertype__"):  # NewType
             annotation = annotation.__supertype__
         elif type(annotation).__name__ == "TypeAliasType":
             annotation = annotation.__value__
         else:
-            return annotation
+            return annotation, metadata
+
+
+def _flattened(metadata: abc.Iterable[Any]) -> Iterator[Any]:
+    for item in metadata:
+        if _is_field_info(item):
+            yield from _flattened(item.metadata)
+        elif getattr(item, "__is_annotated_types_grouped_metadata__", False):
+            yield from _flattened(item)
+        else:
+            yield item
+
+
+def _is_field_info(item: Any) -> bool:
+    return isinstance(item, getattr(sys.modules.get("pydantic.fields"), "FieldInfo", ()))
+
+
+def has_pydantic_rules(kind: Any, hints: Mapping[str, Any]) -> bool:
+    """Return whether pydantic must validate a standard dataclass or `TypedDict` as a whole.
+
+    Such a class has decorated validators, a configuration, a `Field` as a default, or a validator
+    that reads other fields.
+    """
+    fields = getattr(kind, "__dataclass_fields__", {})
+    if hasattr(kind, "__pydantic_validator__") or not (fields or is_typed_dict(kind)):
+        return False
+    members = [type(item).__name__ for base in kind.__mro__ for item in vars(base).values()]
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    functions = [
+        getattr(item, "func", None) for one in hints.values() for item in unwrapped(one)[1]
+    ]
+    return bool(
+        hasattr(kind, "__pydantic_config__")
+        or "PydanticDescriptorProxy" in members
+        or (decorators and (decorators.field_validators or decorators.model_validators))
+        or any(_is_field_info(field.default) for field in fields.values())
+        or any(
+            "info" in inspect.signature(one).parameters
+            for one in filter(inspect.isfunction, functions)
+        )
+    )
 
 
 def is_typed_dict(kind: Any) -> bool:

@@ -24,6 +24,7 @@ from msgspec.msgpack import Ext
 from agentraft_ray._values.file import File, restored_file, stored_form
 from agentraft_ray._values.instances import (
     OF_TEXT,
+    Flaw,
     TypeMismatch,
     builder_of,
     builtin_of,
@@ -47,8 +48,10 @@ __all__ = [
     "decode_output",
     "decode_raw",
     "encode_output",
+    "flaws_in",
     "is_kept",
     "output_as_json",
+    "with_flaws",
 ]
 
 MAX_NESTING = 200
@@ -78,7 +81,9 @@ _INT_MIN, _INT_MAX = -(2**63), 2**64 - 1
     _EXTENDED,
     _COLLECTION,
     _FILE,
-) = range(1, 13)
+    _FLAWED,
+) = range(1, 14)
+_EXTENSION_MARKERS = b"\xc7\xc8\xc9\xd4\xd5\xd6\xd7\xd8"  # The first bytes that msgpack defines.
 _CLASS_CODES = frozenset({_INSTANCE, _MEMBER, _EXTENDED})
 
 _KINDS = dict(
@@ -410,6 +415,19 @@ def decode_output(data: bytes, wanted: Any = None) -> Any:
     return _PLAIN.decode(data) if wanted is None else wanted.decode(data)
 
 
+def with_flaws(data: bytes, flaws: Iterable[Flaw]) -> bytes:
+    """Attach the failed checks to an encoded value. Decoding ignores them."""
+    return _write(Ext(_FLAWED, _write([msgspec.Raw(data), list(flaws)])))
+
+
+def flaws_in(data: bytes) -> list[Flaw]:
+    """Return the problems that `with_flaws` has attached to valid encoded data."""
+    outer = msgspec.msgpack.decode(data) if data[0] in _EXTENSION_MARKERS else None
+    if not isinstance(outer, Ext) or outer.code != _FLAWED:
+        return []
+    return msgspec.msgpack.decode(outer.data, type=tuple[msgspec.Raw, list[Flaw]])[1]
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Kept:
     """The raw encoded form of a value that JSON cannot represent.
@@ -431,8 +449,8 @@ def decode_raw(data: bytes) -> Any:
         LogCorrupted: The bytes were not produced by `encode_output`.
     """
 
-    def kept(code: int, inner: memoryview) -> Kept:
-        return Kept(_KINDS[code], read(inner))
+    def kept(code: int, inner: memoryview) -> Any:
+        return read(inner)[0] if code == _FLAWED else Kept(_KINDS[code], read(inner))
 
     read = msgspec.msgpack.Decoder(ext_hook=kept).decode
     try:
@@ -684,6 +702,7 @@ _SIMPLE: dict[int, Callable[[Any], Any]] = {
     _DURATION: lambda parts: dt.timedelta(*parts),
     _COLLECTION: _read_collection,
     _FILE: restored_file,
+    _FLAWED: itemgetter(0),
 }
 
 

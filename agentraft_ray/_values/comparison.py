@@ -15,7 +15,7 @@ import msgspec
 
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import decode_output, encode_output
-from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.content import fields_of, files_in
 from agentraft_ray._values.file import File
 from agentraft_ray.errors import OutputNotEncodable
 
@@ -45,6 +45,22 @@ def equality_digest(value: Any) -> bytes:
         OutputNotEncodable: The value is not data.
     """
     return digest(canonical_bytes(value, is_typed=True))
+
+
+def is_same_value(first: Any, second: Any) -> bool:
+    """Return whether two values are equal in the sense of `comparison_digest`."""
+    try:
+        return first is second or (
+            file_locations(first) == file_locations(second)  # A new file must not be read.
+            and canonical_bytes(first) == canonical_bytes(second)
+        )
+    except OutputNotEncodable:
+        return False
+
+
+def file_locations(value: object) -> set[str]:
+    """Return the locations of the files within a value."""
+    return {file.location for file in files_in(value, (File,)) if file.location}
 
 
 def canonical_bytes(value: Any, is_typed: bool = False) -> bytes:

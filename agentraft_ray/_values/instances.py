@@ -43,6 +43,7 @@ __all__ = [
     "MISSING",
     "OF_TEXT",
     "Family",
+    "Flaw",
     "TypeMismatch",
     "builder_of",
     "builtin_of",
@@ -59,9 +60,12 @@ __all__ = [
     "is_url",
     "json_like",
     "json_value",
+    "pydantic_flaw",
     "python_scalar",
+    "reject_misread",
     "splitter_of",
     "stored_type_of",
+    "with_changes",
 ]
 
 _log = logging.getLogger("agentraft_ray")
@@ -132,6 +136,13 @@ class TypeMismatch(Exception):
             "; ".join(f"{path}: {problem}" if path else problem for path, problem in flaws)
         )
         self.flaws = flaws[:_MAX_FLAWS]
+
+    @classmethod
+    def of_error(cls, error: Exception) -> TypeMismatch:
+        """Return the mismatch for an exception of a user's constructor or validator."""
+        return (
+            error if isinstance(error, cls) else cls(("", f"{type(error).__name__}: {error}"[:500]))
+        )
 
     def under(self, path: str) -> list[Flaw]:
         """Return the problems with a parent's path prepended."""
@@ -441,9 +452,9 @@ class _Pydantic(Family):
             instance = _validated_model(kind, arguments)
         except ValidationError as error:
             raise TypeMismatch(
-                *map(_flaw, error.errors(include_url=False, include_context=False))
+                *map(pydantic_flaw, error.errors(include_url=False, include_context=False))
             ) from None
-        _reject_misread(instance, arguments)
+        reject_misread(instance, arguments)
         return instance
 
 
@@ -483,12 +494,12 @@ def check_model(kind: Any, data: Any) -> Any:
     from pydantic import ValidationError  # noqa: PLC0415
 
     try:
-        _reject_misread(kind.model_validate_json(json.dumps(data), strict=True), data)
+        reject_misread(kind.model_validate_json(json.dumps(data), strict=True), data)
     except TypeError as error:
         raise TypeMismatch(("", str(error))) from None
     except ValidationError as error:
         flaws = [
-            _flaw(detail)
+            pydantic_flaw(detail)
             for detail in error.errors(include_url=False, include_context=False)
             if not _is_day(detail)
         ]
@@ -497,7 +508,8 @@ def check_model(kind: Any, data: Any) -> Any:
     return data
 
 
-def _flaw(error: Mapping[str, Any]) -> Flaw:
+def pydantic_flaw(error: Mapping[str, Any]) -> Flaw:
+    """Convert one error of a pydantic `ValidationError`."""
     path = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in error["loc"])
     return path, IS_MISSING if error["type"] == "missing" else str(error["msg"])
 
@@ -510,7 +522,7 @@ def _is_day(error: Mapping[str, Any]) -> bool:
         return False
 
 
-def _reject_misread(instance: Any, data: Any) -> None:
+def reject_misread(instance: Any, data: Any) -> None:
     """Raise TypeMismatch if pydantic parsed a string such as "2026" as a Unix timestamp."""
     flaws = _misread(instance, data)
     if flaws:
@@ -566,17 +578,24 @@ def _with_validators(kind: Any) -> frozenset[str]:
     )
 
 
-def is_left_to_pydantic(kind: Any, name: str, hint: Any) -> bool:
+def is_left_to_pydantic(kind: Any, name: str, hint: Any, *, is_data: bool = False) -> bool:
     """Return whether a pydantic field's value may differ from its annotated type.
 
     For example, an `EmailStr` field holds a str, and a `PlainValidator` may return anything.
-    Pydantic has already validated such a value when the instance was created.
+    Pydantic has already validated such a value when the instance was created. With `is_data`, the
+    value is a constructor's argument, which any validator of the field may parse.
     """
     if not hasattr(kind, "__pydantic_validator__"):
         return False
     field, validated = kind.__pydantic_fields__.get(name), _with_validators(kind)
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", None) or {}
     annotations_of_field = (hint, *(field.metadata if field is not None else ()))
+    decorated = kind.__pydantic_decorators__.field_validators.values()
+    if is_data and (
+        any(hasattr(item, "func") for item in annotations_of_field)
+        or any({name, "*"} & set(one.info.fields) for one in decorated)
+    ):
+        return True
     return (
         name in validated
         or "*" in validated
@@ -689,6 +708,13 @@ def builder_of(kind: Any) -> Builder:
     if family is None:
         raise TypeMismatch(("", f"{kind.__name__} is no longer a data class"))
     return family.builder(kind)
+
+
+def with_changes(instance: Any, changes: Mapping[str, Any], removed: Set[str] = frozenset()) -> Any:
+    """Return a copy of an instance with some fields replaced. No code of its class runs."""
+    fields, rest = splitter_of(type(instance))(instance)
+    kept = {name: item for name, item in fields.items() if name not in removed}
+    return builder_of(type(instance))({**kept, **changes}, rest)
 
 
 @_cached_by_class

@@ -10,13 +10,14 @@ import contextlib
 import enum
 import functools
 import inspect
+import json
 import logging
 import sys
 import types
 import typing
 import weakref
 from collections import abc
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from agentraft_ray._util.identity import digest
@@ -24,26 +25,28 @@ from agentraft_ray._values.annotations import (
     UNIONS,
     classes_within,
     field_types,
+    has_pydantic_rules,
     is_routine,
     is_typed_dict,
     namespace_of,
     parts_of,
     return_type,
+    unwrapped,
 )
-from agentraft_ray._values.codec import Codec, is_kept
-from agentraft_ray._values.comparison import equality_digest
-from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.assignment import Assignment
+from agentraft_ray._values.codec import Codec, decode_output, flaws_in, is_kept, with_flaws
 from agentraft_ray._values.instances import (
     TypeMismatch,
     family_of,
     fields_declared_by,
     is_data_class,
     is_pydantic_directive,
+    json_value,
     stored_type_of,
 )
 from agentraft_ray._values.quoting import escaped, evidence_line, quoted_leaves
 from agentraft_ray._values.shapes import Shape, shape_of_type
-from agentraft_ray._values.validation import TypeValidator
+from agentraft_ray._values.validation import Source, TypeValidator
 from agentraft_ray.errors import OutputMismatch, OutputNotEncodable
 
 _CONTAINERS = {list, dict, tuple, abc.Sequence, abc.Mapping, types.UnionType, typing.Union}
@@ -82,6 +85,8 @@ class OutputType:
         self._fn: Any = inspect.unwrap(fn if is_routine(fn) else type(fn).__call__)
         self.step = step
         self.votes = votes
+        # An agent framework has already passed its output through the type's validators.
+        self._source: Source = "typed" if getattr(self._fn, "is_output_typed", False) else "new"
         self.annotation, self.flaw = return_type(self._fn)
         self._types, flaws = classes_within(self.annotation, namespace_of(self._fn))
         self.flaw = self.flaw or next(iter(flaws), "")
@@ -109,10 +114,38 @@ class OutputType:
         fn.__annotations__["return"] = annotation
         return cls(fn)
 
-    def validate(self, value: Any, subject: str) -> Any:
+    def validate(self, value: Any, subject: str, source: Source = "new") -> Any:
         """Return `value` as the declared type, or raise OutputMismatch about `subject`."""
+        with self._reporting(subject):
+            return self._validator.validate(value, self.annotation, source)
+
+    def assign(
+        self, value: Any, subject: str, originals: Sequence[Any] = (), *, is_json: bool = True
+    ) -> Any:
+        """Return exactly `value` in the declared type. Its checks run, but no parser changes it.
+
+        Args:
+            value: A human's value as JSON data, or else a record that was merged from `originals`.
+            subject: The name of the value in an error message.
+            originals: Valid outputs that supply the unchanged parts, the most similar first.
+            is_json: Whether `value` is JSON data.
+
+        Raises:
+            OutputMismatch: The type rejects the value, or cannot hold it unchanged.
+        """
+
+        def as_json(part: Any) -> str:
+            return json.dumps(json_value(decode_output(self._codec.encode(part))), sort_keys=True)
+
+        assignment = Assignment(self._validator, as_json if is_json else self._codec.encode)
+        with self._reporting(subject):
+            typed = assignment.typed(value, self.annotation, originals)
+            return self._validator.validate(typed, self.annotation, "stored")
+
+    @contextlib.contextmanager
+    def _reporting(self, subject: str) -> Iterator[None]:
         try:
-            return self._validator.validate(value, self.annotation)
+            yield
         except TypeMismatch as mismatch:
             flaws, wanted = _flaws_of(mismatch), format_annotation(self.annotation)
             raise OutputMismatch(
@@ -131,21 +164,6 @@ class OutputType:
         if schema_problem is not None and (problem := schema_problem(value)):
             wanted = format_annotation(self.annotation)
             raise OutputMismatch(problem, step=self.step, type=wanted, flaws=(problem,))
-
-    def with_fields(self, record: Any, fields: dict[str, Any]) -> Any:
-        """Return an instance of a record's class with these fields, which the class validates.
-
-        Raises:
-            TypeMismatch: The class rejects or changes the fields.
-        """
-        wanted, kind = equality_digest(fields), type(record)
-        if self._codec.encode(dict(fields_of(record) or {})) == self._codec.encode(fields):
-            return record
-        is_root_model = getattr(kind, "__pydantic_root_model__", False)
-        built = self._validator.validate(fields["root"] if is_root_model else fields, kind)
-        if equality_digest(built) != wanted:
-            raise TypeMismatch(("", f"{kind.__name__} changes the values of its fields"))
-        return built
 
     @property
     def schema(self) -> str:
@@ -183,9 +201,19 @@ class OutputType:
         )
 
     @property
-    def validating_classes(self) -> list[type]:
-        """The classes within the type that run their own code when a value is validated."""
-        return list(filter(_has_validators, self._types))
+    def validating_code(self) -> list[Any]:
+        """The classes and functions within the type that run when a value is validated."""
+        found: list[Any] = []
+        waiting = [self.annotation]
+        for kind, hints in self._types.items():
+            if _has_validators(kind) or has_pydantic_rules(kind, hints):
+                found.append(kind)
+            waiting.extend(hints.values())
+        while waiting:
+            hint, metadata = unwrapped(waiting.pop())
+            found += filter(inspect.isfunction, (getattr(one, "func", None) for one in metadata))
+            waiting.extend(typing.get_args(hint))
+        return found
 
     @property
     def keys_digest(self) -> str:
@@ -247,7 +275,7 @@ class OutputType:
             or next(_subclasses(kind), None) is not None
         )
 
-    def encode(self, value: Any) -> bytes:
+    def encode(self, value: Any, source: Source | None = None) -> bytes:
         """Convert a returned value to the declared type and encode it.
 
         A value of the wrong type is encoded unchanged, and rejected during verification.
@@ -255,11 +283,12 @@ class OutputType:
         Raises:
             OutputNotEncodable: The value cannot be encoded, or it is a vote of the wrong type.
         """
+        source = source or self._source
         if self.annotation is not Any and not (
             type(value) is self.annotation and self.annotation in _PLAIN
         ):
             try:
-                value = self._validator.validate(value, self.annotation)
+                value = self._validator.validate(value, self.annotation, source)
             except TypeMismatch as mismatch:
                 if self.votes:
                     raise OutputNotEncodable(
@@ -267,21 +296,29 @@ class OutputType:
                         f"{format_annotation(self.annotation)}: {mismatch}",
                         field="output",
                     ) from None
-                return self._encode_mismatched(value)
+                return self._encode_mismatched(value, source)
         return self._codec.encode(value)
 
-    def _encode_mismatched(self, value: Any) -> bytes:
+    def _encode_mismatched(self, value: Any, source: Source) -> bytes:
         """Encode a value of the wrong type, converting it first if its data is valid.
 
         The conversion happens here, because otherwise each reader would run the constructors again
         and could get a different value.
         """
         data = self._codec.encode(value)
-        with contextlib.suppress(TypeMismatch):
+        try:
             return self._codec.encode(
-                self._validator.validate(self._codec.decode(data), self.annotation)
+                self._validator.validate(self._codec.decode(data), self.annotation, source)
             )
-        return data
+        except TypeMismatch as mismatch:
+            flaws = mismatch.flaws
+        try:
+            self._validator.validate(self._codec.decode(data), self.annotation, "stored")
+        except TypeMismatch as mismatch:
+            if mismatch.flaws == flaws:
+                return data
+        # Readers do not run the validators of an annotation, so they would miss these flaws.
+        return with_flaws(data, flaws)
 
     def decode(self, data: bytes, *, is_new: bool = False) -> Any:
         """Decode an output into its original classes.
@@ -296,10 +333,12 @@ class OutputType:
         value = None
         try:
             value = self._codec.decode(data)
+            if (is_new or self._types) and (failed := flaws_in(data)):
+                raise TypeMismatch(*failed)  # noqa: TRY301 - reported like any other mismatch
             if type(value) is self.annotation and self.annotation in _PLAIN:
                 return value
             return (
-                self._validator.validate(value, self.annotation)
+                self._validator.validate(value, self.annotation, "stored")
                 if self._types or (is_new and self.annotation is not Any)
                 else value
             )

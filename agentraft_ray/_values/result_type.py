@@ -9,6 +9,7 @@ from typing import Any
 
 from agentraft_ray._values.instances import TypeMismatch, is_from_sdk
 from agentraft_ray._values.output_type import OutputType, class_at
+from agentraft_ray._values.validation import Source
 from agentraft_ray.errors import NonRetryableError
 
 
@@ -21,10 +22,10 @@ class ReceiptType(OutputType):
 
     _is_exact = False  # An effect cannot run again to produce an added field.
 
-    def encode(self, value: Any) -> bytes:
+    def encode(self, value: Any, source: Source | None = None) -> bytes:
         """Encode a result, or raise OutputNotEncodable. Plain data takes the declared type."""
         is_declared = self.annotation in type(value).__mro__
-        return self._codec.encode(value) if is_declared else super().encode(value)
+        return self._codec.encode(value) if is_declared else super().encode(value, source)
 
     def decode(self, data: bytes, *, is_new: bool = False) -> Any:
         """Decode a result. See `OutputType.decode`."""

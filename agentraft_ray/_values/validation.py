@@ -3,6 +3,8 @@
 A value that already matches its type is returned unchanged. A JSON form is converted: a dict to a
 class, a string to a date, a list to a tuple. Strings are never converted to numbers.
 
+An annotation with checks that this module does not know is passed to pydantic.
+
 Each annotation and class is compiled once into a function. The path to an item is formatted only if
 the item is invalid.
 """
@@ -10,6 +12,8 @@ the item is invalid.
 from __future__ import annotations
 
 import collections
+import contextlib
+import copy
 import datetime as dt
 import decimal
 import enum
@@ -26,29 +30,38 @@ import uuid
 from collections import abc
 from collections.abc import Callable, Mapping, Sequence
 from decimal import Decimal, localcontext
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
-from agentraft_ray._values.annotations import UNIONS, bare, is_typed_dict, required_keys
+from agentraft_ray._values.annotations import (
+    UNIONS,
+    bare,
+    has_pydantic_rules,
+    is_typed_dict,
+    required_keys,
+    unwrapped,
+)
+from agentraft_ray._values.comparison import is_same_value
+from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.instances import (
     IS_MISSING,
     MISSING,
     TypeMismatch,
-    builder_of,
     check_model,
     family_of,
     is_left_to_pydantic,
     is_pydantic_directive,
     is_url,
     python_scalar,
-    splitter_of,
+    reject_misread,
     stored_type_of,
+    with_changes,
 )
 
-__all__ = ["TypeValidator", "is_multiple"]
+__all__ = ["Source", "TypeValidator", "convert_all", "declared_checks", "is_multiple"]
 
-BOUNDS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern")
+BOUNDS = ("gt", "ge", "lt", "le", "multiple_of", "min_length", "max_length", "pattern", "tz")
 """The constraints of msgspec's `Meta` and of `annotated_types`, which pydantic also uses."""
 
 _DIGITS = 700  # enough digits to span the largest and the smallest float
@@ -83,6 +96,10 @@ def flaw_of(value: Any, bounds: Mapping[str, Any]) -> str:
             len(value) >= bound or f"must have a length of at least {bound}"
         ),
         "max_length": lambda bound: len(value) <= bound or f"must have a length of at most {bound}",
+        "tz": lambda bound: (
+            (getattr(value, "tzinfo", None) is not None) == bound
+            or f"must have {'a' if bound else 'no'} time zone"
+        ),
         "pattern": lambda bound: (
             re.search(bound, value) is not None
             or f"must match {getattr(bound, 'pattern', bound)!r}"
@@ -108,6 +125,21 @@ _SEQUENCES = (list, tuple, set, frozenset, collections.deque)
 _NUMBERS: dict[type, tuple[type, ...]] = {float: (float, int), complex: (complex, float, int)}
 
 
+Source = Literal["new", "typed", "stored"]
+"""The origin of a value, which decides what the validators in its annotation do.
+
+They check and convert a "new" value. They check a "typed" value, such as a field of an instance,
+which they may have converted before. They do not run for a "stored" value.
+"""
+
+
+def declared_checks() -> types.ModuleType:
+    """Import the module that uses pydantic, which would add 0.1 s to the start of every actor."""
+    from agentraft_ray._values import declared_checks  # noqa: PLC0415
+
+    return declared_checks
+
+
 class TypeValidator:
     """A validator and converter of values, which caches one function per type.
 
@@ -121,37 +153,123 @@ class TypeValidator:
     ) -> None:
         self._types_of = types_of
         self._only_json = only_json
-        self._converters: dict[tuple[Any, str, bool], Converter] = {}
+        self._source: Source = "new"
+        self._converters: dict[tuple[Any, ...], Converter] = {}
 
-    def validate(self, value: Any, annotation: Any) -> Any:
+    def validate(
+        self, value: Any, annotation: Any, source: Source = "new", *, is_data: bool = False
+    ) -> Any:
         """Return `value`, converted from its JSON form if necessary.
 
         Raises:
             TypeMismatch: The value does not match `annotation`. The error lists each path and
                 problem.
         """
-        return self._converter_for(annotation, self._only_json)(value)
+        return self._converter_for(annotation, is_data or self._only_json, source)(value)
 
-    def _converter_for(self, annotation: Any, is_data: bool = False) -> Converter:
+    def check(self, value: Any, annotation: Any) -> Any:
+        """Run the outermost checks of an annotation on a typed value, and return their result."""
+
+        def compile_checks() -> Converter:
+            kind, metadata = unwrapped(annotation)
+            if _are_bounds(metadata) and not (is_typed_dict(kind) and self._is_unknown(kind)):
+                return _with_constraints(_anything, metadata)
+            return self._with_pydantic(kind, metadata, _anything, parses=False)
+
+        return self._cached(annotation, (), compile_checks)(value)
+
+    def field_types(self, kind: type, annotation: Any) -> dict[str, Any]:
+        """Return the types of a class's fields, with the type arguments of `annotation`."""
+        parameters = dict(zip(_parameters(kind), typing.get_args(annotation), strict=False))
+        return {name: _with(hint, parameters) for name, hint in self._types_of(kind).items()}
+
+    def _converter_for(
+        self, annotation: Any, is_data: bool = False, source: Source | None = None
+    ) -> Converter:
         """Return the cached validation function for an annotation.
 
         Set `is_data` for a value inside a dict that is being converted to a class. A bool is then
         not accepted as a number.
         """
+        wanted = source or self._source
+        return self._cached(
+            annotation, (is_data, wanted), lambda: self._for(wanted)._compile(annotation, is_data)
+        )
+
+    def _cached(self, annotation: Any, variant: object, make: Callable[[], Converter]) -> Converter:
         # Include the repr, because `A | B == B | A` although the order matters here.
-        key = (annotation, "" if type(annotation) is type else repr(annotation), is_data)
+        key = (annotation, "" if type(annotation) is type else repr(annotation), variant)
         try:
             known = self._converters.get(key)
         except TypeError:  # the annotation's metadata is unhashable
-            return self._compile(annotation, is_data)
+            return make()
         if known is None:
-            known = self._converters[key] = self._compile(annotation, is_data)
+            known = self._converters[key] = make()
         return known
 
+    def _for(self, source: Source) -> TypeValidator:
+        """Return a validator with the same cache for values of another source."""
+        other = copy.copy(self)
+        other._source = source
+        return other
+
     def _compile(self, annotation: Any, is_data: bool) -> Converter:
-        constraints = _constraints_of(annotation)
-        validate = self._compile_unconstrained(bare(annotation), is_data)
-        return _with_constraints(validate, constraints) if constraints else validate
+        kind, metadata = unwrapped(annotation)
+        own = self._compile_unconstrained(kind, is_data)
+        if _are_bounds(metadata) and not self._is_unknown(kind):
+            return _with_constraints(own, metadata)
+        if self._only_json:
+            return TypeValidator(self._types_of)._compile(annotation, is_data)
+        if self._source == "stored":
+            return functools.partial(_restored, own)
+        return self._delegated(kind, metadata, own, is_data)
+
+    # --- annotations that pydantic checks ---
+
+    def _is_unknown(self, hint: Any) -> bool:
+        """Return whether only pydantic can validate a type, whatever its metadata."""
+        kind = typing.get_origin(hint) or hint
+        if not isinstance(kind, type):
+            return type(kind).__name__ == "TypeAliasType"
+        if is_typed_dict(kind) or family_of(kind) is not None:
+            return has_pydantic_rules(kind, self._types_of(kind))
+        return is_pydantic_directive(kind) and not is_url(kind)
+
+    def _with_pydantic(
+        self, kind: Any, metadata: Sequence[Any], own: Converter, *, parses: bool
+    ) -> Converter:
+        inner = own if _needs_own_validator(kind) and not self._is_unknown(kind) else None
+        validate = declared_checks().converter(kind, metadata, inner, parses=parses)
+        return _with_constraints(validate, [one for one in metadata if type(one) is msgspec.Meta])
+
+    def _delegated(
+        self, kind: Any, metadata: list[Any], own: Converter, is_data: bool
+    ) -> Converter:
+        convert = self._with_pydantic(kind, metadata, own, parses=True)
+        check = self._with_pydantic(kind, metadata, own, parses=False)
+        standard = self._converter_for(kind, is_data, "stored")
+        has_parser = any(map(_is_parser, metadata))
+        has_classes, is_unknown = _needs_own_validator(kind), self._is_unknown(kind)
+
+        def validate(value: Any) -> Any:
+            if is_unknown and family_of(type(value)) is not None:  # pydantic trusts an instance.
+                value = own(value)
+                declared_checks().construct(type(value), copy.deepcopy(fields_of(value)))
+            if (self._source == "typed" or family_of(type(value))) and _fits(standard, value):
+                checked = check(value)
+                is_kept = isinstance(value, str) or is_same_value(checked, value)
+                return checked if is_kept else value
+            if has_parser or has_classes:
+                return convert(value)
+            # pydantic alone would read "7" as a number, and "2026" as a Unix timestamp.
+            converted = convert(value := standard(value))
+            if is_unknown:
+                reject_misread(converted, value)
+            return converted
+
+        return validate
+
+    # --- other annotations ---
 
     def _compile_unconstrained(self, annotation: Any, is_data: bool) -> Converter:
         origin, inside = typing.get_origin(annotation), typing.get_args(annotation)
@@ -265,7 +383,7 @@ class TypeValidator:
                 raise _unexpected("tuple", value)
             if len(value) != len(converters):
                 raise TypeMismatch(("", f"expected {len(converters)} items, got {len(value)}"))
-            items = _convert_all(zip(itertools.count(), converters, value, strict=False), _position)
+            items = convert_all(zip(itertools.count(), converters, value, strict=False), _position)
             return (
                 value
                 if isinstance(value, tuple) and all(map(_same, items, value))
@@ -292,8 +410,8 @@ class TypeValidator:
                 value = kind(value) if kind is not collections.defaultdict else value
             if _accepts_all(convert_key, value) and _accepts_all(convert_item, value.values()):
                 return value
-            keys = _convert_all(((key, convert_key, key) for key in value), "[key {!r:.50}]".format)
-            items = _convert_all(
+            keys = convert_all(((key, convert_key, key) for key in value), "[key {!r:.50}]".format)
+            items = convert_all(
                 zip(value, itertools.repeat(convert_item), value.values(), strict=False), _entry
             )
             if all(map(_same, keys, value)) and all(map(_same, items, value.values())):
@@ -324,7 +442,7 @@ class TypeValidator:
             if not isinstance(value, dict):
                 raise _unexpected(kind.__name__, value)
             missing = [(f".{name}", IS_MISSING) for name in required if name not in value]
-            items = _convert_all(
+            items = convert_all(
                 ((key, converters.get(key, _anything), item) for key, item in value.items()),
                 _attribute,
                 missing,
@@ -340,14 +458,18 @@ class TypeValidator:
     def _instance(self, kind: type, parameters: dict[Any, Any]) -> Converter:
         family = family_of(kind)
         assert family is not None
+        # pydantic runs the checks of the fields of its own classes.
+        is_checked = hasattr(kind, "__pydantic_validator__") or self._is_unknown(kind)
+        for_data = self._for("stored" if is_checked and not self._only_json else "new")
+        for_fields = self._for("stored" if is_checked or self._source == "stored" else "typed")
         # Compile on first use, because classes may be recursive.
-        constructor = functools.cache(lambda: self._constructor(kind, parameters))
+        constructor = functools.cache(lambda: for_data._constructor(kind, parameters))
         fields_by_kind: dict[type, list[tuple[str, frozenset[type], Converter]]] = {}
 
         def fields_of(actual: type) -> list[tuple[str, frozenset[type], Converter]]:
             names, hints = family.names(actual), self._types_of(actual)
             converters = {
-                name: self._field(actual, name, _with(hint, parameters))
+                name: for_fields._field(actual, name, _with(hint, parameters))
                 for name, hint in hints.items()
                 if name in names
             }
@@ -369,20 +491,18 @@ class TypeValidator:
     def _field(self, kind: type, name: str, hint: Any, *, is_data: bool = False) -> Converter:
         """Return a field's validator, which also accepts its default (``name: str = None``)."""
         family = family_of(kind)
-        if family is None or is_left_to_pydantic(kind, name, hint):
+        if family is None or is_left_to_pydantic(
+            kind, name, hint, is_data=is_data and not self._only_json
+        ):
             return _anything
         validate, default = (
             self._converter_for(hint, is_data),
             family.constant(kind, name) if name in family.names(kind) else MISSING,
         )
-        try:
-            return (
-                validate
-                if default is MISSING or validate(default) is default
-                else _or_constant(validate, default)
-            )
-        except TypeMismatch:
-            return _or_constant(validate, default)
+        is_ordinary = default is MISSING or (
+            is_data and _fits(self._converter_for(hint, is_data, "stored"), default)
+        )
+        return validate if is_ordinary else _or_constant(validate, default)
 
     def _constructor(self, kind: type, parameters: dict[Any, Any]) -> Converter:
         """Return a function that validates JSON data and passes it to the class's constructor."""
@@ -390,6 +510,8 @@ class TypeValidator:
         assert family is not None
         if hasattr(kind, "__pydantic_validator__") and hasattr(kind, "model_validate"):
             return _model_constructor(kind, check_model if self._only_json else family.make)
+        if self._is_unknown(kind):
+            return self._with_pydantic(kind, (), _anything, parses=True)
         names, required, hints = family.names(kind), family.required(kind), self._types_of(kind)
         keys = family.json_keys(kind) if self._only_json else family.keys(kind)
         is_positional = issubclass(kind, tuple) or _is_array_like(kind)
@@ -407,7 +529,7 @@ class TypeValidator:
             _check_tag(kind, data)
             given = {keys[key]: item for key, item in data.items() if key in keys}
             missing = [(f".{name}", IS_MISSING) for name in required if name not in given]
-            items = _convert_all(
+            items = convert_all(
                 zip(given, map(converter_for, given), given.values(), strict=True),
                 _attribute,
                 missing,
@@ -416,10 +538,8 @@ class TypeValidator:
                 return data
             try:
                 return family.make(kind, dict(zip(given, items, strict=True)))
-            except TypeMismatch:
-                raise
             except Exception as error:  # noqa: BLE001 - a user's constructor may raise anything
-                raise TypeMismatch(("", f"{type(error).__name__}: {error}"[:500])) from None
+                raise TypeMismatch.of_error(error) from None
 
         return construct
 
@@ -475,13 +595,10 @@ def _with_converted_fields(
             flaws += mismatch.under(f".{name}")
     if flaws:
         raise TypeMismatch(*flaws)
-    if not changed:
-        return value
-    old, rest = splitter_of(type(value))(value)
-    return builder_of(type(value))(old | changed, rest)
+    return with_changes(value, changed) if changed else value
 
 
-def _convert_all(
+def convert_all(
     items: abc.Iterable[tuple[Any, Converter, Any]],
     format_path: Callable[[Any], str],
     flaws: Sequence[tuple[str, str]] = (),
@@ -504,7 +621,7 @@ def _convert_all(
 
 
 def _each(value: abc.Iterable[Any], inner: Converter) -> list[Any]:
-    return _convert_all(
+    return convert_all(
         zip(itertools.count(), itertools.repeat(inner), value, strict=False), _position
     )
 
@@ -650,18 +767,47 @@ def _duration(text: str) -> dt.timedelta:
 # --- constraints ---
 
 
-def _constraints_of(annotation: Any) -> list[Any]:
-    """Return the constraint objects in an `Annotated` type, from msgspec or pydantic."""
-    if typing.get_origin(annotation) is not typing.Annotated:
-        return []
-    constraints: list[Any] = []
-    for constraint in annotation.__metadata__:
-        constraints += getattr(constraint, "metadata", None) or [constraint]
-    return [
-        constraint
-        for constraint in constraints
-        if any(hasattr(constraint, name) for name in BOUNDS)
-    ]
+def _are_bounds(metadata: Sequence[Any]) -> bool:
+    """Return whether `BOUNDS` covers every check in the metadata of an `Annotated` type."""
+    for item in metadata:
+        if hasattr(item, "__get_pydantic_core_schema__"):
+            return False
+        modules = {base.__module__.partition(".")[0] for base in type(item).__mro__}
+        if modules & {"pydantic", "annotated_types"}:
+            names = [*getattr(item, "__dict__", ()), *getattr(item, "__slots__", ())]
+            if any(getattr(item, name, None) is not None for name in names if name not in BOUNDS):
+                return False
+    return True
+
+
+def _is_parser(item: Any) -> bool:
+    """Return whether metadata may accept a value that does not have the annotated type."""
+    return is_pydantic_directive(item) or type(item).__name__ == "BeforeValidator"
+
+
+def _needs_own_validator(hint: Any) -> bool:
+    """Return whether a type contains a class or a constraint that pydantic may not support."""
+    kind = typing.get_origin(bare(hint)) or bare(hint)
+    return (
+        (isinstance(kind, type) and (is_typed_dict(kind) or family_of(kind) is not None))
+        or any(type(item) is msgspec.Meta for item in unwrapped(hint)[1])
+        or any(map(_needs_own_validator, typing.get_args(bare(hint))))
+    )
+
+
+def _fits(validate: Converter, value: Any) -> bool:
+    try:
+        return validate(value) is value
+    except TypeMismatch:
+        return False
+
+
+def _restored(validate: Converter, value: Any) -> Any:
+    """Restore the classes in a validator's result, which need not have the annotated type."""
+    if isinstance(value, dict | list):
+        with contextlib.suppress(TypeMismatch):
+            return validate(value)
+    return value
 
 
 def _with_constraints(validate: Converter, constraints: Sequence[Any]) -> Converter:
@@ -670,6 +816,7 @@ def _with_constraints(validate: Converter, constraints: Sequence[Any]) -> Conver
         for constraint in constraints
         for name in BOUNDS
         if (bound := getattr(constraint, name, None)) is not None
+        and (name != "tz" or type(constraint) is msgspec.Meta)
     }
 
     def bounded(value: Any) -> Any:
@@ -679,7 +826,7 @@ def _with_constraints(validate: Converter, constraints: Sequence[Any]) -> Conver
             raise TypeMismatch(("", flaw))
         return value
 
-    return bounded
+    return bounded if bounds else validate
 
 
 # --- generic classes and class options ---

@@ -18,8 +18,10 @@ from agentraft_ray._protocol.votes import standing
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.agreement import BLANK, Comparer, Node
 from agentraft_ray._values.alignment import align
+from agentraft_ray._values.comparison import is_same_value
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.disputes import Dispute, Draft, path_text
+from agentraft_ray._values.instances import with_changes
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.compiled_pipeline import StepFunction
 from agentraft_ray.checkpoint._log.sanitize import described
@@ -68,7 +70,8 @@ def _count(
     problem = ""
     if not merger.disputes:
         try:
-            data = step.output_type.encode(merger.build(merged, step.output_type))
+            originals = [node.value for node in (votes[closest], *votes.values())]
+            data = _encoded(merger.build(merged, keeps_classes=True), originals, step.output_type)
             output = step.output_type.decode(data, is_new=True)
             step.output_type.check_schema(output)
         except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
@@ -83,7 +86,7 @@ def _count(
         merged = merger.merge(votes, _Place())
     if isinstance(merged, Node):  # The outputs have nothing in common.
         return FieldCount(problem=problem)
-    draft = Draft(merger.build(merged, None), tuple(merger.disputes))
+    draft = Draft(merger.build(merged, keeps_classes=False), tuple(merger.disputes))
     texts = [column for column, share in merger.texts.items() if 2 * share > 1]
     return FieldCount(
         data=draft.encode(),
@@ -92,6 +95,13 @@ def _count(
         texts=tuple(texts[:_MAX_TALLIES]),
         problem=problem,
     )
+
+
+def _encoded(merged: Any, samples: Sequence[Any], declared: OutputType) -> bytes:
+    output = declared.assign(merged, "the output", samples, is_json=False)
+    if not is_same_value(output, merged):
+        raise ValueError("a computed field contradicts the voters")
+    return declared.encode(output, "stored")
 
 
 def _problem(summary: str, error: Exception) -> str:
@@ -225,12 +235,12 @@ class _Merger:
         self._tallies.append(FieldTally(abbreviated(path_text(place.path)), voters, is_agreed))
         return voters
 
-    def build(self, merged: Node | _Merged, declared: OutputType | None) -> Any:
-        """Return a merged value. Without `declared`, merged records are unvalidated dicts."""
+    def build(self, merged: Node | _Merged, *, keeps_classes: bool) -> Any:
+        """Return an unvalidated merged value. Without `keeps_classes`, merged records are dicts."""
         if isinstance(merged, Node):
             return merged.value
         parts = {
-            name: self.build(part, declared)
+            name: self.build(part, keeps_classes=keeps_classes)
             for name, part in merged.parts.items()
             if part is not BLANK
         }
@@ -240,9 +250,9 @@ class _Merger:
         own = fields_of(closest.value) or {}
         fields = {name: own[name] for name in own if name in parts or name not in merged.parts}
         fields |= parts
-        if declared is None or isinstance(closest.value, Mapping):
+        if not keeps_classes or isinstance(closest.value, Mapping):
             return fields
-        return declared.with_fields(closest.value, fields)
+        return with_changes(closest.value, fields, removed=own.keys() - fields.keys())
 
 
 def _groups(votes: _Votes) -> list[list[int]]:

@@ -40,9 +40,9 @@ async def stored_key(data: bytes, step: StepFunction, task: Task) -> OutputKey:
     declared = step.output_type
 
     def read() -> tuple[frozenset[str], bytes]:
-        value = declared.validate(PastType(declared).decode(data), "the output")
+        value = declared.validate(PastType(declared).decode(data), "the output", "typed")
         declared.check_schema(value)
-        return frozenset(_field_paths(decode_output(data), "")), declared.encode(value)
+        return frozenset(_field_paths(decode_output(data), "")), declared.encode(value, "stored")
 
     try:
         fields, typed = read() if len(data) <= _MAX_INLINE_KEY_BYTES else await in_thread(read)

@@ -169,8 +169,8 @@ class _Survey:
         declared = self.function(step.fn)
         for verifier in (general, step.verifier):
             self._verifier(verifier, _MAX_DEPTH)
-        for kind in output.validating_classes:
-            self._note(kind)
+        for code in output.validating_code:
+            self._note(code)
         return {
             "prompt or model settings": short_digest(declared),
             "output type": short_digest(output.schema, output.field_names, step.may_be_empty),

@@ -107,7 +107,7 @@ from agentraft_ray.errors import (
     StoreError,
     WaitEnded,
 )
-from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline import Pipeline, Step
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -308,7 +308,7 @@ class AsyncBatch:
         command: Literal["run", "retry", "fork"] = "run",
         step: str = "",
         *,
-        pipeline: Pipeline | str | None = None,
+        pipeline: Pipeline | Step | str | None = None,
         discard: Discard = (),
         allow: Allow = (),
         **filters: Unpack[RowFilter],
@@ -1127,7 +1127,7 @@ class AsyncBatch:
     async def retry(
         self,
         *,
-        pipeline: Pipeline | str | None = None,
+        pipeline: Pipeline | Step | str | None = None,
         fresh: bool = False,
         discard: Discard = (),
         by: str = "",
@@ -1166,7 +1166,7 @@ class AsyncBatch:
         self,
         step: str,
         *,
-        pipeline: Pipeline | str | None = None,
+        pipeline: Pipeline | Step | str | None = None,
         discard: Discard = (),
         by: str = "",
         allow: Allow = (),
@@ -1202,7 +1202,7 @@ class AsyncBatch:
         return await self._apply(command, on_plan, progress)
 
     async def _command(
-        self, redo: Redo, pipeline: Pipeline | str | None, allow: Allow, filters: RowFilter
+        self, redo: Redo, pipeline: Pipeline | Step | str | None, allow: Allow, filters: RowFilter
     ) -> _Command:
         """Validate the arguments of a retry or fork."""
         step, given = redo.step, {name for name, value in filters.items() if value is not None}
@@ -1216,7 +1216,7 @@ class AsyncBatch:
         is_named = bool(given & {"ids", "positions"} or filters.get("changed"))
         return _Command(runner, checked_risks(allow), filters, replace(redo, is_named=is_named))
 
-    async def _rewrapped(self, pipeline: Pipeline | str) -> CoordinatorPort:
+    async def _rewrapped(self, pipeline: Pipeline | Step | str) -> CoordinatorPort:
         rewrap = self._require_runner().rewrap
         if rewrap is None:
             raise InvalidConfig(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,11 +12,11 @@ from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import Payload
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
-from agentraft_ray._values.codec import Kept, decode_output, decode_raw, encode_output
-from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.codec import Kept, decode_output, decode_raw
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.shapes import Shape
+from agentraft_ray.checkpoint._log.edits import edit_json, has_classes_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig
@@ -92,18 +91,18 @@ class Offer:
 
     def accepting(self, value: Any, command: CommandReceived) -> CommandReceived:
         """Return an approval if `value` is the waiting output, and otherwise a pick or an edit."""
-        text = _as_json(encode_output(value))
+        text = edit_json(value)
         wanted = _sorted(text)
 
         def is_same(data: bytes) -> bool:
-            return _sorted(_as_json(data)) == wanted and _has_classes_of(value, decode_raw(data))
+            return _sorted(_as_json(data)) == wanted and has_classes_of(value, decode_raw(data))
 
         if not self.is_disagreement and is_same(self.output):
             return command
         picked = [name for name, data in self.candidates.items() if is_same(data)]
         if len(picked) == 1:
             return replace(command, kind="pick", value=picked[0])
-        if picked or not _has_classes_of(value, decode_raw(self.output)):
+        if picked or not has_classes_of(value, decode_raw(self.output)):
             raise InvalidConfig(
                 "An edit cannot select the class of a value. Accept a candidate by its id, or "
                 "reject the output."
@@ -127,18 +126,3 @@ def _as_json(data: bytes) -> str:
 
 def _sorted(text: str) -> str:
     return json.dumps(json.loads(text), sort_keys=True)
-
-
-def _has_classes_of(value: Any, raw: Any) -> bool:
-    """Return False if a value and a stored output have different classes in the same place."""
-    fields = fields_of(value)
-    match raw:
-        case Kept(kind="instance", content=[name, stored, *_]) if fields is not None:
-            is_same = isinstance(value, Mapping) or name.rstrip("'").endswith(type(value).__name__)
-            return is_same and _has_classes_of(fields, stored)
-        case dict() if fields is not None:
-            return all(_has_classes_of(item, raw.get(key)) for key, item in fields.items())
-        case list() if isinstance(value, list):
-            return all(map(_has_classes_of, value, raw))
-        case _:
-            return True

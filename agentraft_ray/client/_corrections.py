@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import time
 import uuid
 
@@ -13,10 +12,10 @@ from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import RunReopened
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.codec import decode_raw
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS, MAX_TEXT_CHARS
-from agentraft_ray.checkpoint._log.edits import typed_edit
+from agentraft_ray.checkpoint._log.edits import edit_json, has_classes_of, typed_edit
 from agentraft_ray.checkpoint._log.outputs import RunOutputs
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
@@ -38,11 +37,14 @@ async def correct_result(
     command = CommandReceived(
         uuid.uuid4().hex,
         "edit",
-        value=json.dumps(json_value(value)),
+        value=edit_json(value),
         by=plain_text(by, MAX_BY_CHARS),
         note=plain_text(note, MAX_TEXT_CHARS),
         data=(await outputs.fetch((last,)))[last],
     )
+    if not has_classes_of(value, decode_raw(command.data)):
+        problem = "a correction cannot select the class of a value. Pass its fields as a dict."
+        raise AgentRaftError(f"run {run_id} was not corrected: {problem}", run_id=run_id)
     command = typed_edit(command, compiled.output_types[-1], compiled.limits.max_payload_bytes)
     if command.problem:
         raise AgentRaftError(f"run {run_id} was not corrected: {command.problem}", run_id=run_id)

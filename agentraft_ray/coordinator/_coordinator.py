@@ -43,7 +43,7 @@ from agentraft_ray.client._verbs import DecisionVerbs, Send
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting, StoreError
 from agentraft_ray.events import Event
 from agentraft_ray.limits import Budget
-from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.pipeline import Pipeline, Step, Task
 from agentraft_ray.result import RunResult, error_result
 
 __all__ = [
@@ -83,7 +83,7 @@ async def background_result(
     return work.result()
 
 
-Rewrap = Callable[[Pipeline | str], "Coordinator"]
+Rewrap = Callable[[Pipeline | Step | str], "Coordinator"]
 """A function that returns a coordinator with the same settings for another pipeline."""
 
 

@@ -296,7 +296,8 @@ def wrap(
             notify=notifications,
         )
 
-    def rewrap(other: Pipeline | str) -> Coordinator:
+    def rewrap(other: Pipeline | Step | str) -> Coordinator:
+        other = other if isinstance(other, str) else as_pipeline(other)
         found = as_pipeline(import_object(other)) if isinstance(other, str) else other
         _check_types(found, None, None, None)
         general = default_verifier(found) if chosen is None else chosen

@@ -9,7 +9,15 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import NonRetryableError, Pipeline, RedisCheckpointStore, Step, StepContext, Task
+from agentraft_ray import (
+    NonRetryableError,
+    Pipeline,
+    RedisCheckpointStore,
+    Step,
+    StepContext,
+    Task,
+    wrap,
+)
 from agentraft_ray._engine.forking import fork
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._log.commands import cancel_command, push
@@ -321,3 +329,10 @@ async def test_retry_by_cause_selects_waiting_rows() -> None:
         await batch.run()
         await batch.retry(cause="approval:reply")
     assert (shop.count("reply"), shop.refunds.total()) == (2, 1)
+
+
+async def test_retry_accepts_a_single_step() -> None:
+    async with wrap(Step("count", lambda _: 1 / 0, max_retries=0), store="memory") as coordinator:
+        batch = batch_of(coordinator, tickets(1))
+        assert (await batch.run()).failed == 1
+        assert (await batch.retry(pipeline=Step("count", lambda _: True))).succeeded == 1

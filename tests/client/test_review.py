@@ -141,14 +141,17 @@ def test_edit_keeps_declared_types(value: object) -> None:
     assert declared.decode(edited.data) == value
 
 
-@pytest.mark.parametrize("value", [{"due": DAY}, [(1, 2)], {1: "a"}, [b"a"]])
-def test_edit_that_would_lose_undeclared_types_is_invalid(value: object) -> None:
-    declared = OutputType.of_annotation(Any)
-    data = declared.encode(value)
-    edited = typed_edit(
-        CommandReceived("c", "edit", value=edit_text(data), data=data), declared, 999
-    )
-    assert "would lose" in edited.problem
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ({"due": DAY}, {"due": date(2026, 3, 4)}),
+        ([(1, 2)], [(1, 3), (4, 5)]),
+        ({1: "a"}, {1: "b", 2: "c"}),
+        ({"scan": b"a", "pages": 1}, {"scan": b"a", "pages": 2}),
+    ],
+)
+def test_edit_keeps_undeclared_types(old: object, new: object) -> None:
+    assert converted(Any, old, json.dumps(json_value(new))) == new
 
 
 @dataclass
@@ -188,14 +191,17 @@ def converted(annotation: object, value: object, text: str = "") -> Any:
     "value", [Scaled(1), Sourced().of("scan"), datetime(2026, 1, 2, tzinfo=ZoneInfo("Europe/Oslo"))]
 )
 def test_edit_never_changes_untouched_parts(value: object) -> None:
-    assert "would lose" in str(converted(type(value), value))
+    annotation = tuple[type(value), int]
+    text = edit_text(OutputType.of_annotation(annotation).encode((value, 2)))
+    edited = converted(annotation, (value, 1), text)
+    assert (edited, repr(edited[0])) == ((value, 2), repr(value))
 
 
 @pytest.mark.parametrize(
     ("value", "text", "problem"),
     [
-        (Order(due=DAY), '[{"due": "2026-01-02", "totl": "9"}]', "ignores [0].totl"),
-        (Taxed(1), '[{"net": 1, "gross": 3}]', "ignores [0].gross"),
+        (Order(due=DAY), '[{"due": "2026-01-02", "totl": "9"}]', "[0].totl: Order computes"),
+        (Taxed(1), '[{"net": 1, "gross": 3}]', "[0].gross: Taxed computes"),
         (Taxed(1), '[{"net": 2, "net": 3}]', "'net' is repeated"),
         (Decimal(1), "[12345678901234567.89]", "would be rounded"),
     ],
@@ -483,7 +489,7 @@ class Attached:
 
 
 def test_edit_never_creates_a_file_reference() -> None:
-    assert "another file" in converted(Attached, Attached(None), json.dumps({"file": __file__}))
+    assert "would change" in converted(Attached, Attached(None), json.dumps({"file": __file__}))
     assert isinstance(converted(File | None, None, json.dumps(__file__)), str)
 
 

@@ -55,7 +55,9 @@ class ChildCall(StepCall):
         output = await super().result()
         if self._expected is None:
             return output
-        return self._expected.validate(output, f"the output of pipeline {self._pipeline.name!r}")
+        subject, declared = f"the output of pipeline {self._pipeline.name!r}", self.spec.output_type
+        is_converted = declared is not None and bool(declared.validating_code)
+        return self._expected.validate(output, subject, "typed" if is_converted else "new")
 
     async def produce(self) -> CallOutcome:
         """Start, resume or retry the child run, or reuse its result if it has already finished."""
@@ -80,7 +82,7 @@ class ChildCall(StepCall):
                 result = await self._run_child(status, mode)
                 exhausted = batch_stop(result.error_fields)
                 result.raise_for_error()
-                outcome = CallOutcome(self.encode(result.output))
+                outcome = CallOutcome(self.encode(result.output, "stored"))
             except AgentRaftError as error:
                 outcome = self.failed(error)
             end = self.event("ended" if outcome.error is None else "void", outcome)

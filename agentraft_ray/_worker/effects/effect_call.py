@@ -29,6 +29,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray._values.validation import Source
 from agentraft_ray._worker.effects.entity_lease import EntityLease
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import MAX_LIST_CHARS, POLL_S, EffectHistory
@@ -445,10 +446,10 @@ class EffectCall(StepCall):
             return "void"
         return "ended" if super().outage_in(error) is None else "interrupted"
 
-    def encode(self, output: Any) -> bytes:
+    def encode(self, output: Any, source: Source = "new") -> bytes:
         """Encode the result, or raise EffectResultLost so that the effect does not run again."""
         try:
-            return super().encode(output)
+            return super().encode(output, source)
         except Exception as error:
             message = (
                 f"the effect {self.public_name!r} has happened, but its result cannot be "

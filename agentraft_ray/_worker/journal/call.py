@@ -26,6 +26,7 @@ from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._values.validation import Source
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.execution import Backoff, Execution, Pause
 from agentraft_ray._worker.journal.failures import decode_failure, encode_failure, inner_paths_of
@@ -276,12 +277,10 @@ class StepCall:
         with assigned(current_scope, scope):
             self.execution.host.ctx.add_cost(cost, is_extra=True)
 
-    def encode(self, output: Any) -> bytes:
+    def encode(self, output: Any, source: Source = "new") -> bytes:
         """Encode the function's result. Raises OutputNotEncodable or PayloadTooLarge."""
-        data, limit = (
-            encode_output(output, self.spec.output_type),
-            self.execution.limits.max_payload_bytes,
-        )
+        declared, limit = self.spec.output_type, self.execution.limits.max_payload_bytes
+        data = encode_output(output) if declared is None else declared.encode(output, source)
         if len(data) > limit:
             raise PayloadTooLarge(
                 f"the result of {self.public_name!r} must be at most {limit:,} bytes, got "

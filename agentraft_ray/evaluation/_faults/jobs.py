@@ -532,7 +532,9 @@ class _Work:
         if site.call is not None:
             return Injection(site, step, None, before, after, change=change)
         try:
-            data = self._compiled.output_types[site.step % self._compiled.plan.width].encode(after)
+            data = self._compiled.output_types[site.step % self._compiled.plan.width].encode(
+                after, "typed"
+            )
         except OutputNotEncodable:
             return None
         return (

@@ -12,13 +12,13 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import httpx2
 import pytest
 from anthropic import AsyncAnthropic
 from openai import AsyncOpenAI
-from pydantic import BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field
 from pydantic_ai import Agent, ModelRetry, RunContext, Tool
 from pydantic_ai.capabilities import (
     Capability,
@@ -664,6 +664,7 @@ def make_item(name: str) -> Item:
     [
         Item,
         list[Item],
+        list[Annotated[int, AfterValidator(lambda number: number + 1)]],
         Item | int,
         [ToolOutput(Item), None],
         make_item,
