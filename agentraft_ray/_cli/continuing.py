@@ -79,16 +79,6 @@ class DecidedRuns:
                 extra={"run_id": run_id},
             )
 
-    async def correct(self, run_id: str, value: object, *, by: str, note: str) -> None:
-        """Call `Coordinator.correct` with the run's pipeline."""
-        if (compiled := await self.pipeline_of(run_id)) is None:
-            raise InvalidConfig(
-                f"The pipeline of run {run_id} is not in an importable module. Call "
-                "Coordinator.correct in its program."
-            )
-        async with self._coordinator(compiled) as coordinator:
-            await coordinator.correct(run_id, value, by=by, note=note)
-
     def _coordinator(self, compiled: CompiledPipeline) -> Coordinator:
         logs, lease_ttl_s = self._client.logs, self._client.lease_ttl_s
         return coordinator_of(compiled, logs.store, logs.cipher, lease_ttl_s=lease_ttl_s)

@@ -30,8 +30,8 @@ from agentraft_ray._cli.review_csv import (
     export_items,
     import_decisions,
     text_of,
-    value_of,
     wait_of,
+    with_text,
 )
 from agentraft_ray._cli.serve import run_monitor
 from agentraft_ray._cli.transcript import highlighted
@@ -39,11 +39,11 @@ from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import add_project_to_path
-from agentraft_ray.batch import AsyncBatch
-from agentraft_ray.batch._corrected_rows import shipped_output
+from agentraft_ray.batch import AsyncBatch, _corrections
 from agentraft_ray.batch._outcomes import decided_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable
-from agentraft_ray.client import Client, ReviewFilter, ReviewItem, ShownValue
+from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem, ShownValue
+from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions, send_held
 from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES
 
@@ -354,16 +354,29 @@ async def correct(
     by: str,
     note: str,
 ) -> None:
-    """Change the result of a run.
+    """Change the result of a run, or enter the output of its failed step.
 
     \b
     Examples:
       agentraft review correct RUN --field total=60.30 --note Misread
     """  # noqa: D301
+    from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415 - slow import
+
     if not note or (value is None) != bool(fields):
         raise click.UsageError("correct requires --note and either VALUE or --field.")
-    await _correct(client, run_id, value, fields, by, note)
-    printer.result({"corrected": run_id}, "Corrected. The log keeps the earlier result.")
+    run = await RunDecisions.read(client.logs, run_id)
+    wait = run.to_correct()
+    decision = Decision(run_id, wait.id, "accept", fields=fields, by=by, note=note)
+    if value is not None:
+        offer = await Offer.read(client.logs, run.state, wait)
+        decision = with_text(decision, value, offer.draft.record, wait.about)
+    with only_results_on_stdout():
+        await _corrections.correct(client, decision, await DecidedRuns(client).pipeline_of(run_id))
+    if wait.about == "result":
+        printer.result({"corrected": run_id}, "Corrected. The log keeps the earlier result.")
+    else:
+        printer.result({"corrected": run_id}, "Entered. The run continues from this value.")
+        await _continue(client, printer, {run_id})
 
 
 @review.command()
@@ -443,17 +456,6 @@ async def _continue(client: Client, printer: Printer, run_ids: set[str]) -> None
             printer.note(f"Still waiting ({wait.cause}): agentraft review {run_id}:{wait.id}")
 
 
-async def _correct(
-    client: Client, run_id: str, text: str | None, fields: dict[str, str], by: str, note: str
-) -> None:
-    from agentraft_ray._cli.continuing import DecidedRuns  # noqa: PLC0415 - slow import
-
-    old, _ = await shipped_output(client, run_id)
-    new = old.answered(fields) if text is None else value_of(text, old.record)
-    with only_results_on_stdout():
-        await DecidedRuns(client).correct(run_id, new, by=by, note=note)
-
-
 async def _item_named(client: Client, item: str, step: str | None, choice: str | None) -> str:
     """Return the id of the item RUN:WAIT, or of the only wait of RUN that the choice fits."""
     if ":" in item:
@@ -522,7 +524,7 @@ def _print_item(item: ReviewItem) -> None:
     for one in () if item.disputes else item.candidates:
         _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
     _section("finding", item.finding)
-    _section("question", wait.question)
+    _section("error" if wait.about == "failure" else "question", wait.question)
     _section("options", "\n".join(wait.options))
     _section("schema of the answer", as_json(wait.form) if wait.form else None)
 

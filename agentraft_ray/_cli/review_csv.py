@@ -14,7 +14,7 @@ from typing import cast
 import msgspec
 
 from agentraft_ray._cli.output import clean, describe_action, item_id
-from agentraft_ray._protocol.waits import DecisionKind
+from agentraft_ray._protocol.waits import DecisionKind, WaitSubject
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray._values.instances import json_value
@@ -70,8 +70,15 @@ def decision_of(item: ReviewItem, kind: str, text: str | None, by: str, note: st
         return replace(decision, candidate=text.strip()[1:])
     if text in [one.id for one in item.candidates] + [one.id for one in item.decided]:
         return replace(decision, candidate=text)
-    is_json = kind == "accept" and item.output is not None
-    return replace(decision, value=value_of(text, item.merged) if is_json else text)
+    return with_text(decision, text, item.merged, item.wait.about)
+
+
+def with_text(decision: Decision, text: str, output: object, about: WaitSubject) -> Decision:
+    """Return a decision with the value that a reviewer has typed in place of `output`."""
+    if about == "failure" and not isinstance(output, dict | list):  # Its type reads the text.
+        return replace(decision, fields={"": text})
+    is_output = decision.kind == "accept" and about in ("output", "failure", "result")
+    return replace(decision, value=value_of(text, output) if is_output else text)
 
 
 def value_of(text: str, output: object) -> object:

@@ -503,7 +503,7 @@ def _print_waits(printer: Printer, view: RunView) -> None:
             continue
         if (edit := wait.invalid_edit) is not None:
             printer.line(f"          invalid edit by {edit.by}: {edit.problem}".replace("\n", " "))
-        if wait.cause == "disagreement":
+        if wait.cause == "disagreement" or wait.about == "failure":
             printer.line(
                 f"          agentraft review {item_id(wait)}   (then accept a value, or reject)"
             )

@@ -236,7 +236,12 @@ class Sharing:
             # The fork must also omit everything that depends on this commit.
             if position in self._undone:
                 left_out |= {_step_of(record), *self._origin.plan.descendants(_step_of(record))}
-            yield self._renumbered(record) if left_out.isdisjoint(_steps_of(record)) else NOTHING
+            match self._records[position + 1 : position + 2]:
+                case [RunReopened(is_correction=True)]:  # The amendment ends the run again.
+                    yield NOTHING
+                case _:
+                    is_kept = left_out.isdisjoint(_steps_of(record))
+                    yield self._renumbered(record) if is_kept else NOTHING
 
     def _of_other_branches(self, end: int) -> Iterator[Record]:
         for record in self._records[self._cut : end]:
@@ -616,15 +621,14 @@ def _with_decisions(admitted: RunAdmitted, fork: RunState, origin: str) -> RunAd
     kept = set(filter(fork.is_committed, fork.decisions.by_step))
     if "decisions" in admitted.discards:
         return replace(admitted, decisions=discarded(admitted.decisions, kept))
-    for step in sorted(kept):
-        if other := fork.decisions.against(step, fork.subject(step), fork.output_digest(step)):
-            raise FingerprintMismatch(
-                f"run {origin!r} cannot be forked at this step, because a reviewer has "
-                f"replaced or rejected the output of step {other.name!r} in run {other.run!r}. "
-                f"Fork at {other.name!r}.",
-                run_id=origin,
-                changed=other.name,
-            )
+    for other in fork.objections():
+        raise FingerprintMismatch(
+            f"run {origin!r} cannot be forked at this step, because a reviewer has "
+            f"replaced or rejected the output of step {other.name!r} in run {other.run!r}. "
+            f"Fork at {other.name!r}.",
+            run_id=origin,
+            changed=other.name,
+        )
     return admitted
 
 

@@ -6,6 +6,8 @@ child runs.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
 from agentraft_ray._protocol import budget, outage
@@ -26,6 +28,7 @@ from agentraft_ray._protocol.messages import (
     QuestionStatus,
     ReadEffects,
     ReadTrace,
+    Refusal,
     Replay,
     RequestBudget,
     ReuseEffect,
@@ -73,13 +76,25 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         history.feedback,
         bool(attempt.outage_since),
         (*state.questions.get(step, ()), *(() if journal is None else journal.answers)),
-        state.blocks.get(step, ()),
+        state.blocks.get(step, 0),
         () if journal is None else tuple(journal.clarifications().items()),
         history.last_rejection if run.policies.keep_rejected else None,
         (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
         attempt.spec.may_act(history.rejections),
         history.rejected_calls,
+        tuple(_refusals(state, step)) if state.decisions.by_step else (),
     )
+
+
+def _refusals(state: RunState, step: int) -> Iterator[Refusal]:
+    history = state.history(step)
+    for decision in state.decisions.refusals("action"):
+        age = history.attempt - decision.attempt
+        is_own = (decision.run, decision.step) == (state.run_id, step)
+        if is_own and age <= history.rejections + history.errors:
+            yield Refusal(decision, "retry" if age else "attempt")
+        else:
+            yield Refusal(decision)
 
 
 def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from agentraft_ray._protocol import dispatch, verification
@@ -24,7 +26,7 @@ from agentraft_ray.taxonomy import VerificationResult
 
 __all__ = ["end_wait", "take_command", "unapplied_decisions"]
 
-_PHASES = {"running": Phase.GATE, "output": Phase.APPROVAL}
+_PHASES = {"running": Phase.GATE, "failure": Phase.GATE, "output": Phase.APPROVAL}
 
 
 def take_command(run: Run, command: CommandReceived) -> None:
@@ -45,6 +47,9 @@ def take_command(run: Run, command: CommandReceived) -> None:
         )
     elif command.kind == "wake":
         _take_wake(run, command)
+    elif command.kind == "amend":
+        _take(run, command, True)
+        _record(run, command.decisions)
     elif (wait := find_wait(run.state, command.wait)) and not objection(run.state, wait, command):
         _decide(run, wait, command)
     else:
@@ -60,9 +65,7 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
     elif command.is_deferred or attempt is None or attempt.phase is not _PHASES.get(wait.about):
         _take(run, command, False, wait)
         # A batch that runs a row again cancels its waiting run without resuming it.
-        for made in unapplied_decisions(run.state, command, run.state.decisions.all(), run.now):
-            decision = replace(made, output=run.stored(made.output))
-            run.persist(DecisionDeferred(wait.step, decision, run.now))
+        _record(run, unapplied_decisions(run.state, command, run.state.decisions.all(), run.now))
     elif command.kind == "pick":
         candidate = run.state.polls[wait.step].find(command.value)
         assert candidate is not None
@@ -72,32 +75,49 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
         _take_edit(run, attempt, wait, command)
     else:
         _take(run, command, True, wait)
-        (_decide_gate if wait.about == "running" else _decide_approval)(run, attempt, command)
+        if wait.about == "output":
+            _decide_approval(run, attempt, command)
+        elif (wait.about, command.kind) == ("running", "deny"):
+            why = f"step {run.plan.name(wait.step)!r} was not allowed to run{_because(command)}"
+            run.fail(wait.step, "ApprovalDenied", why)
+        else:  # The next attempt starts the step, or fails it again.
+            run.close(attempt, "released")
+
+
+def _record(run: Run, decisions: Iterable[HumanDecision]) -> None:
+    """Log decisions that end no wait. A settled value replaces the run's result."""
+    for made in decisions:
+        decision = replace(made, output=run.stored(made.output))
+        if decision.is_settled:
+            verification.correct(run, decision)
+        else:
+            run.persist(DecisionDeferred(decision.step, decision, run.now))
 
 
 def unapplied_decisions(
     state: RunState, command: CommandReceived, known: list[HumanDecision], now: float
 ) -> list[HumanDecision]:
-    """Return the decisions in a command that a stopped run cannot apply.
+    """Return the lasting decisions in a command that a stopped run cannot apply.
 
-    The list is empty unless this is the first valid command about a waiting output.
+    Only the first valid command about a wait counts.
     """
-    wait = find_wait(state, command.wait)
-    if wait is None or wait.about != "output" or objection(state, wait, command):
-        return []
+    if (wait := find_wait(state, command.wait)) is None or objection(state, wait, command):
+        return list(command.decisions)
     if command.problem or any(decision.id == wait.id for decision in known):
         return []
     step, kind = wait.step, command.kind
-    outputs = state.waiting_outputs(step)
+    if kind in ("deny", "answer"):
+        return state.rejections_in(_taken(state, command, wait, now))
+    if not wait.takes_value:
+        return []
     if kind == "edit":
-        outputs = [state.payload_of(command.data)]
-    elif kind == "pick" and (candidate := state.polls[step].find(command.value)):
-        outputs = [candidate.output]
-    approves = kind != "pick" and state.plan.step(step).needs_approval is True
-    return [
-        replace(state.decision_of(command, step, output, now), is_approved=approves)
-        for output in outputs
-    ]
+        output = state.payload_of(command.data)
+    else:
+        picked = state.polls[step].find(command.value) if kind == "pick" else None
+        output = (picked or state.proposed[step]).output
+    approves = kind != "pick" and wait.about == "output"
+    approves &= state.plan.step(step).needs_approval is True
+    return [replace(state.decision_of(command, step, output, now), is_approved=approves)]
 
 
 def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandReceived) -> None:
@@ -108,7 +128,8 @@ def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandRecei
         command = replace(command, problem="the edit does not change the output")
     if command.problem:
         _take(run, command, True, wait)
-        verification.propose_again(run, attempt)
+        if wait.about == "output":
+            verification.propose_again(run, attempt)
     else:
         _take(run, command, True, wait._replace(subject=output.digest))
         verification.verify_replacement(run, attempt, output, attempt.sample)
@@ -149,37 +170,31 @@ def end_wait(run: Run, attempt: Attempt) -> None:
 
 
 def _take(run: Run, command: CommandReceived, applied: bool, wait: OpenWait | None = None) -> None:
-    run.persist(
-        CommandTaken(
-            command.id,
-            command.kind,
-            -1 if wait is None else wait.step,
-            0 if wait is None else run.state.history(wait.step).lineage,
-            b"" if wait is None else wait.subject,
-            command.by,
-            command.value if command.kind == "answer" else command.note,
-            applied,
-            run.now,
-            command.wait,
-            command.is_bulk,
-            command.needs_approval,
-            command.problem,
-            command.value if command.problem else command.note * (command.kind == "answer"),
-        )
+    run.persist(replace(_taken(run.state, command, wait, run.now), applied=applied))
+
+
+def _taken(
+    state: RunState, command: CommandReceived, wait: OpenWait | None, now: float
+) -> CommandTaken:
+    note, draft = command.note, command.value if command.problem else ""
+    if command.kind == "answer":
+        note, draft = command.value, command.note
+    return CommandTaken(
+        id=command.id,
+        kind=command.kind,
+        step=-1 if wait is None else wait.step,
+        lineage=0 if wait is None else state.history(wait.step).lineage,
+        output=b"" if wait is None else wait.subject,
+        by=command.by,
+        note=note,
+        applied=False,
+        at=now,
+        wait=command.wait,
+        is_bulk=command.is_bulk,
+        needs_approval=command.needs_approval,
+        problem=command.problem,
+        draft=draft,
     )
-
-
-def _decide_gate(run: Run, attempt: Attempt, command: CommandReceived) -> None:
-    """Apply a human's approval or denial of a step that needs approval before it runs."""
-    if command.kind == "approve":
-        run.close(attempt, "released")
-    else:
-        name = run.plan.name(attempt.step)
-        run.fail(
-            attempt.step,
-            "ApprovalDenied",
-            f"step {name!r} was not allowed to run{_because(command)}",
-        )
 
 
 def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> None:

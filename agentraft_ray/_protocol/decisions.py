@@ -1,5 +1,6 @@
-"""The decisions of humans on a step's outputs, and their effect when the step runs again.
+"""The decisions of humans, and their effect when a step runs again.
 
+Acceptances, rejections, corrections, labels and refusals are all stored as `HumanDecision`.
 A run derives its own decisions from its log. It receives those of the other runs in its lineage
 when it is forked or retried. See decision record 0125.
 """
@@ -35,8 +36,19 @@ class Decisions(msgspec.Struct, gc=False):
         return [decision for decisions in self.by_step.values() for decision in decisions]
 
     def of(self, step: int) -> list[HumanDecision]:
-        """Return the decisions that hold for a step, oldest first."""
+        """Return the decisions that hold for a step's outputs, oldest first."""
+        return [item for item in self.holding(step) if not item.is_refusal]
+
+    def holding(self, step: int) -> list[HumanDecision]:
+        """Return the decisions that hold for a step, including refusals, oldest first."""
         return [item for item in self.by_step.get(step, ()) if item.kind != "discarded"]
+
+    def refusals(
+        self, about: Literal["running", "action"], step: int | None = None
+    ) -> list[HumanDecision]:
+        """Return the refused starts or actions of a step, or of all steps."""
+        known = self.all() if step is None else self.by_step.get(step, ())
+        return [item for item in known if item.is_refusal and item.about == about]
 
     def reset(self, decisions: tuple[HumanDecision, ...]) -> None:
         """Replace the decisions with those that a fork or retry has collected."""
@@ -45,10 +57,11 @@ class Decisions(msgspec.Struct, gc=False):
             self.by_step.setdefault(decision.step, []).append(decision)
 
     def add(self, decision: HumanDecision) -> None:
-        """Add a decision. An acceptance replaces its own earlier stage."""
+        """Add a decision. An acceptance replaces its earlier stage, and a label its last form."""
         known = self.by_step.setdefault(decision.step, [])
         for index, other in enumerate(known):
-            if other.id == decision.id and other.kind == decision.kind == "accept":
+            is_replaced = decision.about == "label" or other.kind == decision.kind == "accept"
+            if other.id == decision.id and is_replaced:
                 known[index] = decision
                 return
         known.append(decision)
@@ -67,7 +80,8 @@ class Decisions(msgspec.Struct, gc=False):
         """Return the decision that has replaced or rejected a committed output, or None."""
         for decision in reversed(self.of(step)):
             is_same = decision.output.digest == output
-            if (decision.name, decision.inputs) == subject and (is_same or decision.is_settled):
+            is_final = decision.is_settled or (decision.kind, decision.about) == ("accept", "label")
+            if (decision.name, decision.inputs) == subject and (is_same or is_final):
                 return None if is_same and decision.kind == "accept" else decision
         return None
 
@@ -98,11 +112,17 @@ class Decisions(msgspec.Struct, gc=False):
         return "continue" if step in self.hinted and new.key is not None else "wait"
 
 
-def describe(decision: HumanDecision, subject: tuple[str, bytes]) -> str:
+def describe(decision: HumanDecision, subject: tuple[str, bytes] | None = None) -> str:
     """Describe an earlier decision without its value. See `Decisions.outcome` for `subject`."""
+    author = decision.by or "a reviewer"
     if decision.kind == "lost":
         return "an earlier decision was lost with its run"
-    text = f"{decision.by or 'a reviewer'} has {decision.kind}ed an earlier output"
+    if decision.is_refusal:
+        what = f"call of {decision.action.name}" if decision.action else f"start of {decision.name}"
+        return f"{author} has refused an earlier {what}" + (decision.note and f": {decision.note}")
+    text = f"{author} has {decision.kind}ed an earlier output"
+    if subject is None or (decision.name, decision.inputs) == subject:
+        return text
     if decision.name != subject[0]:
         return f"{text} of the former step {decision.name!r}"
-    return text if decision.inputs == subject[1] else f"{text} for another input"
+    return f"{text} for another input"

@@ -77,11 +77,15 @@ def open_attempt(run: Run, step: int) -> None:
     attempt.cost = attempt.booked = state.booked.get(step, FREE)
     if step in state.accusations:
         verification.recheck(run, attempt)
+    elif step in state.unfilled:
+        attempt.phase = Phase.GATE
+        why = "the step has failed, and needs a human's value"
+        attempt.waits_for = Wait("approval", run.plan.name(step), why, cause="rejected")
     elif state.exhausted(step):
         _fail_exhausted(run, step)
     elif step in state.proposed:
         verification.resume(run, attempt, state.proposed[step])
-    elif spec.approve_before and (step, history.lineage) not in state.approved_to_run:
+    elif state.needs_start_approval(step):
         attempt.phase = Phase.GATE
         attempt.waits_for = Wait("approval", run.plan.name(step), is_start=True)
     elif state.questions.get(step):

@@ -34,6 +34,7 @@ class StepHistory:
         rejected_by: The verifier of the latest rejection.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
         outage: The service that was unavailable when the last attempt failed.
+        entries: The number of decisions on the step while it had failed without an output.
         free_since: The time of the first rejection that used no retry, or 0. A rollback or
             manual retry resets it.
         feedback: The attempt number and hint of the latest rejection.
@@ -62,6 +63,7 @@ class StepHistory:
     failed_at: float = 0.0
     outage: Outage | None = None
     free_since: float = 0.0
+    entries: int = 0
     rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]] = (
         field(default_factory=dict)
     )

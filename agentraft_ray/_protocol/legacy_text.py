@@ -1,4 +1,4 @@
-"""The parsers for waits and causes that release 0.4 stored only as text.
+"""The parsers for waits, causes and actions that release 0.4 stored only as text.
 
 Later releases store fields, so no other module parses these messages.
 """
@@ -12,6 +12,13 @@ from typing import Any
 _STEP_END = r"(?=$|: | \(.*\)$| before it runs$)"
 _CHILD = re.compile(rf": child run ([^:]+): (.*?){_STEP_END}", re.DOTALL)
 _LEASE = re.compile(r"\(lease ([0-9a-f]+)/([0-9a-f]+)\)$")
+_ACTION = re.compile(r"May (?:the agent call (.+?) with |(.+?) run with .*\? The rule )", re.DOTALL)
+
+
+def asked_action(question: str) -> str:
+    """Return the tool or effect whose call a question asks to approve, or ""."""
+    found = _ACTION.match(question)
+    return (found[1] or found[2]) if found else ""
 
 
 def wait_fields(text: str, steps: Iterable[str]) -> dict[str, Any]:

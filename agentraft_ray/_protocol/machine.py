@@ -226,7 +226,8 @@ class RunMachine(Run):
 
     def _wait_entries(self) -> tuple[WaitEntry, ...]:
         state = self.state
-        return wait_entries(state) if state.opened or state.parked or self._has_gates else ()
+        may_wait = state.opened or state.parked or state.unfilled or state.decisions.by_step
+        return wait_entries(state) if may_wait or self._has_gates else ()
 
     # --- queries for the host ---
 

@@ -21,6 +21,7 @@ from agentraft_ray._protocol.records import (
     ErrorInfo,
     FieldTally,
     GuardCheck,
+    HumanDecision,
     Payload,
     Question,
     Record,
@@ -445,7 +446,7 @@ class PermitDenied(_Event, frozen=True):
 
 
 class CommandReceived(_Event, frozen=True):
-    """An external command: a decision (approve, deny, pick, edit or answer), wake or cancel.
+    """An external command: a decision (see `CommandKind`), wake or cancel.
 
     Attributes:
         wait: The id of the wait that a decision is about.
@@ -457,6 +458,7 @@ class CommandReceived(_Event, frozen=True):
         data: For an edit, the encoded output. The sender passes the waiting output, and the run's
             owner, which has the output type, replaces it with the new output or sets `problem`.
         is_deferred: Whether a decision only holds for later outputs, because the run is ending.
+        decisions: For "amend", the decisions on outputs that no longer wait.
     """
 
     id: str
@@ -472,6 +474,7 @@ class CommandReceived(_Event, frozen=True):
     data: bytes = b""
     problem: str = ""
     is_deferred: bool = False
+    decisions: tuple[HumanDecision, ...] = ()
 
 
 class Tick(_Event, frozen=True):
@@ -538,6 +541,18 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     may_be_skipped: bool
 
 
+class Refusal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A refused action, as a running step receives it.
+
+    Attributes:
+        origin: Whether the refusal was made in this "attempt", in an attempt of which this is an
+            automatic "retry", or "elsewhere".
+    """
+
+    decision: HumanDecision
+    origin: Literal["attempt", "retry", "elsewhere"] = "elsewhere"
+
+
 class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The effect ledger of a run and its forks, as one of these runs sees it.
 
@@ -547,6 +562,7 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
         missing: The records of other runs' effects and child runs that this run lacks.
         expired: The runs that may have further effects, but whose logs have expired.
         root_task: For a child run, the task of its outermost ancestor, which its guards read.
+        refusals: For a child run, the refusals that its ancestors have inherited.
     """
 
     term: int = 0
@@ -554,6 +570,7 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     missing: tuple[CallRecorded, ...] = ()
     expired: tuple[str, ...] = ()
     root_task: TaskRecord | None = None
+    refusals: tuple[Refusal, ...] = ()
 
 
 class LastRejection(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -580,8 +597,8 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
             not change it.
         is_probing: Whether this execution checks if an outage is over.
         questions: The ids of the step's questions that are open or answered.
-        blocks: One entry for each call that counts toward the step's limit of blocked calls: the
-            question id if a human refused the call, otherwise b"".
+        blocks: The number of calls that count toward the step's limit of blocked calls.
+        refusals: The actions that humans have refused, oldest first.
         clarifications: The items of `Journal.clarifications`.
         rejection: The step's latest rejection, if the run keeps rejected outputs.
         budget: The run's limits and its spending so far, if tokens or dollars are limited.
@@ -596,12 +613,13 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     feedback: tuple[int, str] | None = None
     is_probing: bool = False
     questions: tuple[bytes, ...] = ()
-    blocks: tuple[bytes, ...] = ()
+    blocks: int = 0
     clarifications: tuple[tuple[bytes, str], ...] = ()
     rejection: LastRejection | None = None
     budget: tuple[BudgetSpec, Cost] | None = None
     may_act: bool = True
     rejected_calls: tuple[int, ...] = ()
+    refusals: tuple[Refusal, ...] = ()
     batch_budget: tuple[BudgetSpec, Cost] | None = None
     is_batch: bool = False
 

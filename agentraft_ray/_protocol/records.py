@@ -28,6 +28,7 @@ __all__ = [
     "HUMAN",
     "NO_COST",
     "ORPHANED",
+    "ActionKey",
     "AttemptFailed",
     "AttemptRejected",
     "AttemptStarted",
@@ -44,6 +45,7 @@ __all__ = [
     "CostReported",
     "DecisionApplied",
     "DecisionDeferred",
+    "DecisionSubject",
     "ErrorInfo",
     "FieldTally",
     "FieldsCounted",
@@ -195,11 +197,32 @@ HUMAN = "human:"
 """The prefix of `Certificate.verifier` if a human rejected the output."""
 
 
-class HumanDecision(_Value, frozen=True):
-    """A human's decision on a value, which outlives its run.
+class ActionKey(_Value, frozen=True):
+    """The call of an effect or tool that a human is asked to approve.
 
     Attributes:
-        id: The id of the decided wait.
+        entities: The digests of the call's entities. Without any, it stands for all entities.
+        call: The digest that equal calls share, or b"" if it is unknown.
+        is_tool: Whether an agent's framework has requested the approval.
+        rule: The rule that could not decide, or "".
+    """
+
+    name: str
+    entities: tuple[bytes, ...] = ()
+    call: bytes = b""
+    is_tool: bool = False
+    rule: str = ""
+
+
+DecisionSubject = Literal["output", "failure", "label", "running", "action"]
+"""A step's output, the missing output of a failed step, an audited output, a start or an action."""
+
+
+class HumanDecision(_Value, frozen=True):
+    """A human's judgment, which outlives its run.
+
+    Attributes:
+        id: The id of the decided wait, or of the audited item.
         kind: "lost" and "discarded" are placeholders without a value.
         step: The step that the decision applies to in this run.
         name: The name of the decided step.
@@ -210,6 +233,8 @@ class HumanDecision(_Value, frozen=True):
         is_settled: Whether the accepted value was committed, or has replaced a later output.
         is_approved: Whether the acceptance includes an approval that the step required.
         overruled: A digest of the finding that the human has overruled, or b"".
+        action: The refused call.
+        attempt: The number of the step's attempt in `run`.
     """
 
     id: str
@@ -228,6 +253,14 @@ class HumanDecision(_Value, frozen=True):
     is_settled: bool = False
     is_approved: bool = False
     overruled: bytes = b""
+    about: DecisionSubject = "output"
+    action: ActionKey | None = None
+    attempt: int = 0
+
+    @property
+    def is_refusal(self) -> bool:
+        """Whether the human has refused an action or the start of a step."""
+        return self.kind == "reject" and self.about in ("running", "action")
 
 
 class TaskRecord(_Value, frozen=True, omit_defaults=True):
@@ -557,6 +590,7 @@ class Question(_Value, frozen=True):
         default: The answer to use if there is none by `until`.
         until: The deadline as a Unix time, or 0 for no deadline.
         form: The JSON Schema of the answer, or "" for plain text.
+        action: The call that the answer "no" refuses.
     """
 
     text: str
@@ -565,6 +599,7 @@ class Question(_Value, frozen=True):
     until: float = 0.0
     form: str = ""
     cause: WaitCause = "question"
+    action: ActionKey | None = None
 
 
 class CallDetails(_Value, frozen=True):
@@ -613,8 +648,7 @@ class GuardVerdict(_Value, frozen=True):
             call.
         arguments: The digest of the arguments that the verdict is about.
         hint: The reason why the call did not pass.
-        question: The id of the question that the human approved. For a refusal, the id of the
-            rule's first question about the call.
+        question: The id of the question that the human approved.
     """
 
     rule: str
@@ -1133,7 +1167,8 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
         may_skip_effects: Whether the steps may skip the effects that the run has performed so far.
         decisions: The decisions of the whole lineage, or None to keep those of the run.
         discards: The user's `discard` argument.
-        is_correction: Whether a human replaces the result. The same append ends the run again.
+        is_correction: Whether only decisions are added. The same append ends the run again.
+        is_completion: Whether a human enters the output of the failed step.
     """
 
     epoch: int
@@ -1147,6 +1182,7 @@ class RunReopened(_Record, frozen=True, tag="reopened.1"):
     decisions: tuple[HumanDecision, ...] | None = None
     discards: tuple[str, ...] = ()
     is_correction: bool = False
+    is_completion: bool = False
 
 
 Record = (

@@ -23,12 +23,14 @@ from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import Journal
+from agentraft_ray._protocol.legacy_text import asked_action
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
     NO_COST,
     ORPHANED,
+    ActionKey,
     AttemptFailed,
     AttemptRejected,
     AttemptStarted,
@@ -121,6 +123,7 @@ _MEMOS = frozenset({"plan", "_hashed", "_binding_cache"})  # derived values, ign
 _ABANDONED_CAUSES = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
 
 _FRESH = StepHistory()
+_NO_OUTPUT = Payload(digest(b""), 0, b"")
 _NOTHING_INHERITED = (FREE, FREE)
 # Most of a run's sets stay empty. Sharing one empty set saves 232 bytes for each of them.
 _NOTHING: frozenset[Any] = frozenset()
@@ -141,6 +144,11 @@ def digest_of_task(task: TaskRecord) -> bytes:
     return digest_of_parts(task.goal.encode(), task.identity or task.inputs)
 
 
+def _legacy_action(question: Question) -> ActionKey | None:
+    name = asked_action(question.text)
+    return ActionKey(name, is_tool=question.cause == "approval") if name else None
+
+
 class Effect(NamedTuple):
     """The status of an effect or child run, as of its latest record at `position`.
 
@@ -156,13 +164,6 @@ class Effect(NamedTuple):
     key: bytes
     outer: bytes
     path: bytes
-
-
-class OutputEdit(NamedTuple):
-    """The command with which a reviewer replaced a step's output, and the step's own output."""
-
-    command: CommandTaken
-    original: Payload
 
 
 class RunState:
@@ -193,7 +194,6 @@ class RunState:
         "committed_traces",
         "cost",
         "decisions",
-        "edits",
         "effects",
         "estimated",
         "finished",
@@ -216,6 +216,7 @@ class RunState:
         "not_performed",
         "of_children",
         "opened",
+        "originals",
         "parked",
         "parked_at",
         "parked_position",
@@ -241,6 +242,7 @@ class RunState:
         "trace",
         "trace_edits",
         "traced_epochs",
+        "unfilled",
         "version",
         "versions",
         "waits_since",
@@ -290,9 +292,7 @@ class RunState:
         self.committed_traces: dict[int, Trace] = {}  # only for steps that made calls
         # The positions of all blocked and refused calls, including those of shadow mode.
         self.blocked: tuple[int, ...] = ()
-        # For each step, one entry per call that counts toward its limit of blocks: the id of the
-        # guard's question if a human refused the call, otherwise b"".
-        self.blocks: dict[int, tuple[bytes, ...]] = {}
+        self.blocks: dict[int, int] = {}  # The calls that count toward each step's limit.
         # For each step, the open questions of its attempt, by id.
         self.questions: dict[int, dict[bytes, Question]] = {}
         self.attempts_started = 0
@@ -332,7 +332,9 @@ class RunState:
         # of its latest proposal or rollback.
         self.opened: dict[int, dict[bytes, int]] = {}
         self.parked_position = self.reopened_position = 0
-        self.edits: dict[int, OutputEdit] = {}  # for proposed and committed outputs
+        self.originals: dict[int, Payload] = {}  # The outputs that reviewers have edited.
+        # The failed steps that wait for a human's value, with the position at which they began to.
+        self.unfilled: dict[int, int] = {}
         self.invalid_edits: dict[int, CommandTaken] = {}
         self.decisions = Decisions()
         # The samples of earlier votes that no open vote has used yet, by step and seat.
@@ -482,20 +484,71 @@ class RunState:
     ) -> HumanDecision:
         """Return the decision that a command makes on a value."""
         is_edit, earlier = command.kind == "edit", self.decisions.choice(step, output.digest)
+        chosen = self.decisions.chosen.get(step)
+        is_entered = step in self.unfilled or (chosen is not None and chosen.about == "failure")
         return HumanDecision(
-            command.wait or command.id,
-            "reject" if command.kind == "deny" else "accept",
-            step,
-            *self.subject(step),
-            output,
-            command.by,
-            command.note,
-            at,
-            self.run_id,
-            command.is_bulk,
-            command.by if is_edit else earlier.edited_by if earlier else None,
-            is_edit and command.needs_approval,
+            id=command.wait or command.id,
+            kind="reject" if command.kind == "deny" else "accept",
+            step=step,
+            name=self.plan.name(step),
+            inputs=self.context_digest(step),
+            output=output,
+            by=command.by,
+            note=command.note,
+            at=at,
+            run=self.run_id,
+            is_bulk=command.is_bulk,
+            edited_by=command.by if is_edit else earlier.edited_by if earlier else None,
+            needs_approval=is_edit and command.needs_approval,
+            about="failure" if is_entered else "output",
+            attempt=self.history(step).attempt,
         )
+
+    def rejections_in(self, command: CommandTaken) -> list[HumanDecision]:
+        """Return the decisions of a command that rejects outputs, a start or an action."""
+        step = command.step
+        made = replace(self.decision_of(command, step, _NO_OUTPUT, command.at), kind="reject")
+        if command.kind == "answer":
+            question = self.questions[step][command.output]
+            action = (question.action or _legacy_action(question)) if command.note == "no" else None
+            refusal = replace(made, about="action", action=action, note=command.draft)
+            return [refusal] if action else []
+        if step in self.unfilled:  # The item has offered the value of the last decision.
+            return [replace(made, output=last.output) for last in self._entered_before(step)]
+        if not command.output:
+            return [replace(made, about="running")]
+        return [replace(made, output=output) for output in self.waiting_outputs(step)]
+
+    def _entered_before(self, step: int) -> list[HumanDecision]:
+        """Return the step's last decision, if a human has entered its output after a failure."""
+        last = self.decisions.of(step)[-1:]
+        return [item for item in last if (item.kind, item.about) == ("accept", "failure")]
+
+    def objections(self) -> list[HumanDecision]:
+        """Return the decisions that contradict committed outputs, such as the label "wrong"."""
+        found = (
+            self.decisions.against(step, self.subject(step), self.output_digest(step))
+            for step in sorted(filter(self.is_committed, self.decisions.by_step))
+        )
+        return list(filter(None, found))
+
+    def needs_start_approval(self, step: int) -> bool:
+        """Return True if a ready step must not run until a human allows it."""
+        is_gated = self.plan.step(step).approve_before or (
+            step in self.decisions.by_step and bool(self.decisions.refusals("running", step))
+        )
+        return is_gated and (step, self.history(step).lineage) not in self.approved_to_run
+
+    @property
+    def failed_step(self) -> int | None:
+        """The step at which the run has failed without an output, or None."""
+        step = self.finished and self.finished.error and self.finished.error.fields.get("step")
+        index = self.plan.index_of(step) if isinstance(step, str) else None
+        return index if index in self.ready - {*self.proposed, *self.accusations} else None
+
+    def has_acted(self, step: int) -> bool:
+        """Return True if the step or a removed step has started an effect outside child runs."""
+        return any(not it.is_child and it.step in (step, None) for it in self.effects.values())
 
     def waiting_outputs(self, step: int) -> list[Payload]:
         """Return a step's waiting output, or all candidates of a vote that has no winner."""
@@ -544,9 +597,9 @@ class RunState:
         if poll is None or not self.plan.step(step).votes:  # A fork may have removed the vote.
             return None
         tally = poll.tally(self.history(step).attempt, self.stage(step), output)
-        if edit := self.edit_of(step, output):
-            return replace(tally, picked_by=edit.by)
         chosen = self.decisions.chosen and self.decisions.choice(step, output)
+        if chosen and step in self.originals:
+            return replace(tally, picked_by=chosen.edited_by)
         return replace(tally, picked_by=chosen.by) if chosen and chosen.is_settled else tally
 
     def disputed(self, step: int) -> FieldsCounted | None:
@@ -556,18 +609,13 @@ class RunState:
         count = poll.last_count if poll and tally and tally.fields else None
         return count if count is not None and count.disputes else None
 
-    def edit_of(self, step: int, output: bytes) -> CommandTaken | None:
-        """Return the command with which a reviewer wrote this output of a step, or None."""
-        edit = self.edits.get(step)
-        return edit.command if edit is not None and edit.command.output == output else None
-
     def needs_approval(self, certificate: Certificate) -> bool:
         """Return True if a passing output needs an approval. An edit usually includes one."""
-        if self.edits and (edit := self.edit_of(certificate.step, certificate.output)):
-            return edit.needs_approval
+        chosen = self.decisions.choice(certificate.step, certificate.output)
+        if chosen and (chosen.needs_approval or certificate.step in self.originals):
+            return chosen.needs_approval
         if not self.plan.step(certificate.step).requires_approval(certificate.approval):
             return certificate.is_held
-        chosen = self.decisions.choice(certificate.step, certificate.output)
         return chosen is None or not chosen.is_approved
 
     def steps_to_restart(self) -> tuple[int, ...]:
@@ -703,7 +751,7 @@ class RunState:
             self.attempts_ended -= 1
             self.ready.difference_update(self.plan.children(step))
             self.ready.add(step)
-            self.edits.pop(step, None)
+            self.originals.pop(step, None)
         self.decisions.chosen[step] = replace(record.decision, step=step)
 
     def _settle_decision(self, record: StepCommitted) -> None:
@@ -711,7 +759,7 @@ class RunState:
         verdict, step = record.certificate, record.certificate.step
         if (chosen := self.decisions.choice(step, verdict.output)) is None:
             return
-        if chosen.is_settled or verdict.is_held:
+        if chosen.is_settled or verdict.is_held or chosen.edited_by is not None:
             self.impact.accepted = BY_HUMAN
         is_required = self.plan.step(step).requires_approval(verdict.approval)
         self._add_decision(
@@ -724,16 +772,6 @@ class RunState:
                 overruled=b"" if verdict.passed else self._finding(verdict),
             )
         )
-
-    def _decided(self, command: CommandTaken) -> None:
-        step = command.step
-        decision = self.decision_of(command, step, Payload(command.output, 0, None), command.at)
-        if decision.kind == "accept":  # The next record has the value.
-            self.decisions.chosen[step] = decision
-            return
-        for output in self.waiting_outputs(step):
-            self._add_decision(replace(decision, output=output))
-        self.decisions.hinted |= {step}
 
     def _claimed(self, record: OwnerClaimed) -> None:
         self.token = OwnerToken(record.epoch, record.owner)
@@ -824,8 +862,7 @@ class RunState:
         self.attempts_ended += 1
         if (trace := self.trace_of(step, certificate.sample)).positions:
             self.committed_traces[step] = trace
-        if self.opened.pop(step, None) and step in self.edits:
-            self.impact.accepted = BY_HUMAN
+        self.opened.pop(step, None)
         if step in self.decisions.chosen:
             self._settle_decision(record)
         self._forget_attempts(step)
@@ -865,7 +902,7 @@ class RunState:
         history = self.histories.setdefault(step, StepHistory())
         history.add_rejection(record, self.trace_of(step, certificate.sample))
         self._note_finding(certificate, record.reasoning or record.hint)
-        self.edits.pop(step, None)
+        self.originals.pop(step, None)
         if step in self.polls:
             self.polls[step].picked = None
             self.polls[step].counts.clear()
@@ -896,6 +933,7 @@ class RunState:
             step in self.accusations or not self.exhausted(step)
         ):
             self.rejected_count += 1
+        self._offer_earlier_value(step)
         self._progress(record.at)
 
     def _accuse(self, accuser: int, blame: int = -1) -> None:
@@ -957,6 +995,7 @@ class RunState:
         history.message, history.error_type, history.failed_at = record.message, "", record.at
         history.evidence, history.traceback = (), record.traceback
         self._accuse(record.step)
+        self._offer_earlier_value(record.step)
         self._progress(record.at)
 
     def _called(self, record: CallRecorded) -> None:
@@ -1072,10 +1111,7 @@ class RunState:
         if check.is_new_block:
             self.blocked += (self.index,)
             if check.is_blocked:
-                self.blocks[record.step] = (
-                    *self.blocks.get(record.step, ()),
-                    check.objections[0].question,
-                )
+                self.blocks[record.step] = self.blocks.get(record.step, 0) + 1
 
     def _effect_called(
         self, record: CallRecorded, entry: TraceEntry | None, *, is_copied: bool
@@ -1173,7 +1209,8 @@ class RunState:
                 self.accusations,
                 self.proposed,
                 self.approved,
-                self.edits,
+                self.originals,
+                self.unfilled,
                 self.invalid_edits,
                 self.journals,
                 self.questions,
@@ -1209,39 +1246,69 @@ class RunState:
         if record.applied and record.id in self.commands:
             self._reject_record(f"command {record.id} was already processed")
         self.commands = _grown(self.commands, record.id)
-        if record.applied and record.kind == "answer":
-            if self.questions.get(record.step, {}).pop(record.output, None) is None:
-                self._reject_record("the answer does not match an open question")
-            self._journal(record.step).answers[record.output] = record.note
-        elif record.applied:
-            self.invalid_edits.pop(record.step, None)
-        if record.applied and record.kind == "edit":
-            self._edited(record)
-        if record.applied and record.kind == "pick":
-            self.edits.pop(record.step, None)
-            poll = self.polls[record.step]
-            poll.picked, poll.picked_by = poll.outputs[record.output], record.by
-        if record.applied and record.kind == "approve":
-            if record.output:
-                self.approved[record.step] = (record.lineage, record.output)
-            else:
-                self.approved_to_run = _grown(self.approved_to_run, (record.step, record.lineage))
-        if record.applied and record.kind != "answer" and record.output and not record.problem:
-            self._decided(record)
         # A command without effect neither resumes a waiting run nor resets its claim count.
-        if record.applied:
-            self._progress(record.at)
+        if not record.applied:
+            return
+        if record.kind == "answer":
+            self._answered(record)
+        elif record.step >= 0:
+            self._decided(record)
+        self._progress(record.at)
 
-    def _edited(self, record: CommandTaken) -> None:
-        step, shown = record.step, self.proposed[record.step].output
+    def _answered(self, record: CommandTaken) -> None:
+        if record.output not in self.questions.get(record.step, ()):
+            self._reject_record("the answer does not match an open question")
+        for refusal in self.rejections_in(record):
+            self._add_decision(refusal)
+        del self.questions[record.step][record.output]
+        self._journal(record.step).answers[record.output] = record.note
+
+    def _decided(self, record: CommandTaken) -> None:
+        step = record.step
+        self.invalid_edits.pop(step, None)
         if record.problem:
             self.invalid_edits[step] = record
-            return
-        self.edits[step] = OutputEdit(
-            record, self.edits[step].original if step in self.edits else shown
-        )
-        if (poll := self.polls.get(step)) is not None:  # The edit keeps its candidate's calls.
-            poll.picked = poll.picked or poll.outputs.get(shown.digest)
+        elif record.kind == "deny":
+            for rejection in self.rejections_in(record):
+                self._add_decision(rejection)
+            self.decisions.hinted |= {step} if record.output else set()
+        elif record.output:
+            self._accepted(record)
+        else:
+            self.approved_to_run = _grown(self.approved_to_run, (step, record.lineage))
+        if self.unfilled.pop(step, None) is not None:
+            self.histories.setdefault(step, StepHistory()).entries += 1
+            if record.problem:
+                self.unfilled[step] = self.index
+
+    def _accepted(self, record: CommandTaken) -> None:
+        step, value = record.step, Payload(record.output, 0, None)  # The next record has the data.
+        self.decisions.chosen[step] = self.decision_of(record, step, value, record.at)
+        if record.kind == "approve":
+            self.approved[step] = (record.lineage, record.output)
+        elif record.kind == "pick":
+            self.originals.pop(step, None)
+            poll = self.polls[step]
+            poll.picked, poll.picked_by = poll.outputs[record.output], record.by
+        elif step in self.proposed:
+            shown = self.proposed[step].output
+            self.originals.setdefault(step, shown)
+            if vote := self.polls.get(step):  # The edit keeps its candidate's calls.
+                vote.picked = vote.picked or vote.outputs.get(shown.digest)
+        else:  # The value takes the place of a failed step's output.
+            self.histories.setdefault(step, StepHistory()).reset_retries()
+            self._end_poll(step)
+            self.questions.pop(step, None)
+
+    def _offer_earlier_value(self, step: int) -> None:
+        """Let a step that has failed again wait, if a human has entered its output before."""
+        if (
+            self._entered_before(step)
+            and self.exhausted(step)
+            and self.plan.policies.on_undecided == "ask"
+            and not (step in self.accusations or self.has_acted(step) or self._is_copied())
+        ):
+            self.unfilled[step] = self.index
 
     def _parked(self, record: RunParked) -> None:
         if self.parked is None:  # The reasons may change during a single wait.
@@ -1268,8 +1335,10 @@ class RunState:
         self.finished = record
 
     def _reopened(self, record: RunReopened) -> None:
-        finished, self.finished, self.reopened_position = self.finished, None, self.index
-        if finished is None or (finished.outcome == "succeeded") != record.is_correction:
+        if record.is_completion and (failed := self.failed_step) is not None:
+            self.unfilled[failed] = self.index
+        finished, self.finished = self.finished, None
+        if finished is None or (finished.outcome == "succeeded" and not record.is_correction):
             self._reject_record("only a failed or cancelled run can be retried")
         else:  # The run has no owner yet, and the time since it ended does not count.
             self.parked, self.parked_at = REOPENED, finished.at
@@ -1277,6 +1346,7 @@ class RunState:
         self.reservations.clear()
         if record.is_correction:
             return
+        self.reopened_position = self.index
         if record.budget is not None:
             self.plan = self.plan.within(record.budget)
         for name, effect in self.effects.items():
@@ -1306,8 +1376,9 @@ class RunState:
         self.blocks.pop(step, None)
         self._rewind_journal(step)
         self.approved.pop(step, None)
-        self.edits.pop(step, None)
+        self.originals.pop(step, None)
         self.invalid_edits.pop(step, None)
+        self.unfilled.pop(step, None)
         # The attempt that proposed the output is over.
         if self.proposed.pop(step, None) is not None:
             history.attempt += 1
@@ -1488,8 +1559,11 @@ class RunState:
             self._reject_record(
                 f"step {self.plan.name(step)!r} is committed without a passing verdict"
             )
+        chosen = self.decisions.choice(step, certificate.output)
         if (self.needs_approval(certificate) and not approved) or (
-            spec.approve_before and (step, certificate.lineage) not in self.approved_to_run
+            spec.approve_before
+            and (step, certificate.lineage) not in self.approved_to_run
+            and (chosen is None or chosen.edited_by is None)  # A human's value needs no start.
         ):
             self._reject_record(
                 f"step {self.plan.name(step)!r} is committed without the required approval"

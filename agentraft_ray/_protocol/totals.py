@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
+from agentraft_ray._protocol.records import HumanDecision
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -33,6 +34,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         decided: The names of the steps for which decisions hold.
         is_undecided_again: Whether only votes are undecided, and they have reused all samples.
         may_have_decisions: Whether the run, its inbox or its children may hold a decision.
+        objections: See `RunState.objections`. They omit the values.
+        retried_index: The log position of the latest retry, or 0.
     """
 
     log_index: int = 0
@@ -51,6 +54,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     decided: tuple[str, ...] = ()
     is_undecided_again: bool = False
     may_have_decisions: bool = False
+    objections: tuple[HumanDecision, ...] = ()
+    retried_index: int = 0
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -62,16 +67,25 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.charged,
             state.inherited,
             versions=state.versions,
+            retried_index=state.reopened_position,
             estimated=state.estimated,
             edited_by="; ".join(
                 f"{state.plan.name(step)}: {chosen.edited_by}"
                 for step, chosen in decisions.chosen.items()
                 if chosen.edited_by is not None
             ),
-            decided=tuple(map(state.plan.name, filter(decisions.of, decisions.by_step))),
+            decided=tuple(map(state.plan.name, filter(decisions.holding, decisions.by_step))),
             is_undecided_again=bool(state.proposed)
             and all(_is_undecided_again(state, step) for step in state.proposed),
-            may_have_decisions=bool(decisions.by_step or state.proposed or state.started_children),
+            may_have_decisions=bool(
+                decisions.by_step or state.proposed or state.started_children or state.parked
+            ),
+            objections=tuple(
+                msgspec.structs.replace(it, output=msgspec.structs.replace(it.output, data=None))
+                for it in state.objections()
+            )
+            if decisions.by_step
+            else (),
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,

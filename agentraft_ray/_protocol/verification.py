@@ -10,7 +10,6 @@ from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.messages import (
-    CommandReceived,
     ComputeKeys,
     KeysReturned,
     VerdictReturned,
@@ -316,19 +315,12 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
 
 
-def correct(run: Run, edit: CommandReceived) -> None:
-    """Commit a human's value as the result of a run that was reopened for it, and end the run."""
-    state, step = run.state, run.plan.size - 1
-    output = run.stored(state.payload_of(edit.data))
-    decision = msgspec.structs.replace(
-        state.decision_of(edit, step, output, run.now),
-        is_settled=True,
-        is_approved=bool(run.plan.step(step).needs_approval),
-    )
+def correct(run: Run, decision: HumanDecision) -> None:
+    """Replace the committed result of a run with a human's value."""
+    step, output = decision.step, decision.output
     run.persist(DecisionApplied(step, decision, run.now))
-    verdict = VerificationResult.ok(verifier=HUMAN + edit.by, reasoning=edit.note)
+    verdict = VerificationResult.ok(verifier=HUMAN + decision.by, reasoning=decision.note)
     run.persist(StepCommitted(_certify(run, step, output.digest, verdict), output, FREE, run.now))
-    run.finish("succeeded", None)
 
 
 def reject(
@@ -570,13 +562,14 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
     remarks = certificate.remarks or Remarks()
     is_generic = remarks.hint in CORRECTION_HINTS.values()
     finding = remarks.reasoning or ("" if is_generic else remarks.hint)
+    is_chosen = certificate.tally is not None or certificate.step in run.state.decisions.chosen
     if certificate.is_disagreement:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
         if edit := run.state.invalid_edits.get(certificate.step):
             remarks_text += f"; invalid edit: {edit.problem}"
-    elif certificate.kind == "reject" and certificate.step in run.state.edits:
+    elif certificate.kind == "reject" and certificate.step in run.state.originals:
         summary, remarks_text = f"{certificate.verifier} rejected the edit", finding
-    elif certificate.kind == "reject" and certificate.tally is not None and not certificate.cached:
+    elif certificate.kind == "reject" and is_chosen and not certificate.cached:
         summary = f"{certificate.verifier} rejected the chosen output"
         remarks_text = finding
     elif certificate.kind == "reject":

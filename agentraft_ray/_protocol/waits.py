@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -12,7 +13,7 @@ from agentraft_ray._protocol.records import HumanDecision, Question, WaitCause
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest_of_parts
 
-CommandKind = Literal["approve", "deny", "pick", "edit", "answer", "release"]
+CommandKind = Literal["approve", "deny", "pick", "edit", "answer", "release", "amend"]
 DecisionKind = Literal["accept", "reject", "answer", "release"]
 DECISION_OF: dict[str, DecisionKind] = {
     "approve": "accept",
@@ -23,7 +24,7 @@ DECISION_OF: dict[str, DecisionKind] = {
     "release": "release",
 }
 """The decision behind each kind of command. The log records where an accepted value came from."""
-WaitSubject = Literal["output", "running", "question", "entity"]
+WaitSubject = Literal["output", "running", "question", "entity", "failure", "result"]
 
 
 class OpenWait(NamedTuple):
@@ -50,6 +51,11 @@ class OpenWait(NamedTuple):
         """The decisions that a reviewer can make."""
         return tuple(sorted({DECISION_OF[kind] for kind in self.decisions}))
 
+    @property
+    def takes_value(self) -> bool:
+        """Whether a reviewer can enter the step's output."""
+        return "edit" in self.decisions
+
     def entry(self, state: RunState) -> WaitEntry:
         # A retry revives the waits of a cancelled run, whose entries may be removed at any time.
         position = max(self.position, state.reopened_position)
@@ -68,9 +74,23 @@ def open_waits(state: RunState) -> list[OpenWait]:
     return [wait for wait in waits if ended is None or wait.about == "output"]
 
 
+def correctable(state: RunState) -> OpenWait | None:
+    """Return the result or the missing output of an ended run, which the inbox does not list."""
+    if state.finished is None or state.task.parent:
+        return None
+    if state.finished.outcome == "succeeded":
+        step = state.plan.size - 1
+        at, output = state.position(step), state.output_digest(step)
+        wait_id = _wait_id(state, step, at, output)
+        return OpenWait(wait_id, "approval", "result", step, at, ("edit",), output)
+    failed = state.failed_step
+    return None if failed is None else _failure(state, failed)._replace(decisions=("edit",))
+
+
 def find_wait(state: RunState, wait_id: str) -> OpenWait | None:
-    """Return the wait with this id, or None if it is not open."""
-    return next((wait for wait in open_waits(state) if wait.id == wait_id), None)
+    """Return the open or `correctable` wait with this id, or None."""
+    waits = [*open_waits(state), correctable(state)]
+    return next((wait for wait in waits if wait and wait.id == wait_id), None)
 
 
 def wait_entries(state: RunState) -> tuple[WaitEntry, ...]:
@@ -78,25 +98,37 @@ def wait_entries(state: RunState) -> tuple[WaitEntry, ...]:
     return tuple(wait.entry(state) for wait in open_waits(state))
 
 
-def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
-    def name(*content: object) -> str:
-        run = (state.run_id, state.admitted_at, step)
-        return digest_of_parts(*map(msgspec.msgpack.encode, (run, content))).hex()[:32]
+def _wait_id(state: RunState, step: int, *content: object) -> str:
+    run = (state.run_id, state.admitted_at, step)
+    return digest_of_parts(*map(msgspec.msgpack.encode, (run, content))).hex()[:32]
 
+
+def _failure(state: RunState, step: int) -> OpenWait:
+    history, at = state.history(step), state.unfilled.get(step, 0)
+    wait_id = _wait_id(state, step, "failure", history.attempt, history.entries)
+    error = Question(history.message)
+    return OpenWait(wait_id, "rejected", "failure", step, at, ("deny", "edit"), question=error)
+
+
+def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
+    if step in state.unfilled:
+        yield _failure(state, step)
+        return
+    name = partial(_wait_id, state, step)
     kinds: tuple[CommandKind, ...]
     for key, asked in state.questions.get(step, {}).items():
         at = state.opened[step][key]
         kinds = ("approve", "deny", "answer") if asked.cause == "approval" else ("answer",)
         wait_id = name(at, key, asked.text, asked.options)
         yield OpenWait(wait_id, asked.cause, "question", step, at, kinds, key, asked)
-    proposal, lineage = state.proposed.get(step), state.history(step).lineage
+    proposal = state.proposed.get(step)
     if proposal is not None and (verdict := proposal.certificate) is not None:
         at = state.opened[step][b""]
         kinds = ("deny", "edit") if verdict.is_disagreement else ("approve", "deny", "edit")
         kinds += ("pick",) if step in state.polls else ()
         wait_id = name(at, verdict.inputs, verdict.output, verdict.kind)
         yield OpenWait(wait_id, verdict.cause, "output", step, at, kinds, verdict.output)
-    elif state.plan.step(step).approve_before and (step, lineage) not in state.approved_to_run:
+    elif proposal is None and state.needs_start_approval(step):
         parents, inputs, *_ = state.verdict_binding(step)
         at = max((state.reopened_position, state.opened.get(step, {}).get(b"", 0), *parents))
         yield OpenWait(name(at, inputs), "approval", "running", step, at, ("approve", "deny"))
@@ -115,9 +147,12 @@ def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
 
 
 def earlier_decisions(state: RunState, wait: OpenWait) -> list[HumanDecision]:
-    """Return the decisions beside which an output waits, oldest first."""
+    """Return the decisions beside which an output or a start waits, oldest first."""
+    if wait.about == "running":
+        lost = [item for item in state.decisions.of(wait.step) if item.kind == "lost"]
+        return lost + state.decisions.refusals("running", wait.step)
     if wait.about != "output":
-        return []
+        return state.decisions.of(wait.step) if wait.about == "failure" else []
     proposal, decisions = state.proposed[wait.step], state.decisions.of(wait.step)
     if proposal.certificate is not None and proposal.certificate.is_held:
         return decisions
@@ -134,6 +169,8 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
             f"the voters of step {step!r} did not agree, so there is no output to accept. "
             f"Pass a value, fields or a candidate: agentraft review {state.run_id}"
         )
+    if kind == "approve" and wait.about in ("failure", "result"):
+        return f"step {step!r} has no output that waits. Pass a value or fields."
     if kind not in wait.decisions:
         return f"the decision must be one of {', '.join(wait.decisions)}, got {kind!r:.100}."
     if kind == "approve" and wait.cause != "approval" and not command.overrule:
@@ -146,9 +183,10 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
     if (
         kind == "approve"
         and command.is_bulk
-        and not all(decision.is_bulk for decision in earlier_decisions(state, wait))
+        and any(it.is_refusal or not it.is_bulk for it in earlier_decisions(state, wait))
     ):
-        return f"a reviewer has decided on an earlier output of step {step!r}. Review it singly."
+        what = "start" if wait.about == "running" else "output"
+        return f"a reviewer has decided on an earlier {what} of step {step!r}. Review it singly."
     if kind == "pick" and state.polls[wait.step].find(value) is None:
         known = ", ".join(candidate.id for candidate in state.polls[wait.step].candidates())
         return f"the candidate must be one of {known}, got {value!r:.100}."

@@ -131,12 +131,8 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         return int(number) if self.type == "integer" and int(number) == number else float(number)
 
     def encode(self) -> bytes:
-        """Return the parts that a value may not show, or b"" if there are none or too many."""
-        shape = self
-        if self.kind == "record" and not self.empty:
-            parts = {name: part for name, part in self.parts.items() if part != Shape(part.type)}
-            shape = replace(self, parts=parts)
-        data = b"" if shape == Shape(shape.type) else msgspec.msgpack.encode(shape)
+        """Return the stored form, or b"" if the shape is unknown or too large."""
+        data = b"" if self == UNKNOWN else msgspec.msgpack.encode(self)
         return data if len(data) <= _MAX_STORED_BYTES else b""
 
     @classmethod

@@ -12,9 +12,11 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.journal import CLARIFICATION
 from agentraft_ray._protocol.messages import AskQuestion, CallEvent, Replay
 from agentraft_ray._protocol.records import (
+    ActionKey,
     CallDetails,
     GuardCheck,
     GuardVerdict,
@@ -36,6 +38,7 @@ from agentraft_ray._worker.child_runs import (
     child_id,
     fingerprint_of_child,
 )
+from agentraft_ray._worker.effects.approval import REFUSAL_HINT
 from agentraft_ray._worker.effects.arguments import (
     EffectFunction,
     call_as_checked,
@@ -47,7 +50,6 @@ from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray._worker.effects.identity import EffectSpec
-from agentraft_ray._worker.effects.rule_check import REFUSAL_HINT
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._worker.journal.call import CallOutcome, CallSpec, StepCall
@@ -145,7 +147,7 @@ class StepJournal:
         self._children = children
         self._ctx = execution.host.ctx
         self.history = EffectHistory(execution, replay.effects)
-        self._gate = Gate(execution, replay)
+        self.gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self.pauses: tuple[type[BaseException], ...] = ()
         self._effects: dict[Scope, EffectSpec] = {}
@@ -411,7 +413,7 @@ class StepJournal:
         elif (changed := interceptor.arguments(self._ctx, scope, effect.arguments)) is not None:
             spec, effect = _with_arguments(spec, effect, changed)
         self._effects[scope] = effect
-        kind = functools.partial(EffectCall, effect=effect, history=self.history, gate=self._gate)
+        kind = functools.partial(EffectCall, effect=effect, history=self.history, gate=self.gate)
         return self._start(kind, scope, spec)
 
     def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any:
@@ -506,14 +508,17 @@ class StepJournal:
             *map(str.encode, question.options),
         )
         if approves is not None:
-            question = replace(question, cause="approval")
+            action = ActionKey(approves.name, is_tool=True)
+            question = replace(question, cause="approval", action=action)
+            if refusal := self.gate.refusal_of_tool(approves.name):
+                question = replace(question, text=f"{question.text} ({describe(refusal)})")
         trace = TraceSpec("question", "ask", lambda: {"question": question.text})
         spec = CallSpec(name=question.text[:MAX_NAME_CHARS], fn=_no_function, trace=trace)
         question_id = digest_of_parts(self._ctx.step_name.encode(), scope.path)[:16]
         kind = (
             _QuestionCall
             if approves is None
-            else functools.partial(_ApprovalCall, approves, self._gate)
+            else functools.partial(_ApprovalCall, approves, self.gate)
         )
         return self._start(functools.partial(kind, question_id, question, form), scope, spec)
 

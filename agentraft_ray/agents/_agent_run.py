@@ -20,6 +20,7 @@ from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._worker.effects.approval import REFUSAL_HINT
 from agentraft_ray._worker.effects.arguments import spelled_like
 from agentraft_ray._worker.journal.call import CallSpec
 from agentraft_ray._worker.journal.failures import explicit_causes
@@ -239,7 +240,16 @@ class AgentRun:
 
     async def perform(self, call: AgentToolCall, work: Work) -> Any:
         """Run `work`, as an effect if the tool is named as one or the call was approved."""
-        if (declared := self._declaration(call)) is not None:
+        gate, declared = self.journal.gate, self._declaration(call)
+        # The framework may require approval only for some arguments, or no longer at all.
+        refusal = None if call.is_approved else gate.refusal_of_tool(label(call.name))
+        if refusal and refusal.action and refusal.action.is_tool:
+            if not await self.approve(call.name, call.arguments):
+                raise ToolFailed(REFUSAL_HINT)
+            call = replace(call, is_approved=True)
+        if call.is_approved:
+            gate.approved_tools.add((self.journal.scope, (declared or call).name))
+        if declared is not None:
             noted = EffectToolCall(call.identifying(), call.schema.get("properties"))
             self.journal.note_tool_call(declared, noted)
             result = await work()

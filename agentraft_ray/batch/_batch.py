@@ -51,6 +51,7 @@ from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
+from agentraft_ray.batch._corrections import apply_unchecked
 from agentraft_ray.batch._display import batch_html, default_progress, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
@@ -443,6 +444,9 @@ class AsyncBatch:
                 progress(_status_of(self.name, head, is_driven=True))
 
         await send_held(self._client.logs, self.name)
+        if runner is not None:
+            with contextlib.suppress(BatchNotFound):
+                await apply_unchecked(self._client, table, runner.compiled)
         async with self._planner(table, command, version, may_stream=True) as (planner, reader):
             self._announce(await planner.plan(), on_plan)
             adds = reader is not None and command.filters is None

@@ -113,7 +113,10 @@ class Generations:
             return entry
         await require_task(logs, run_id(0), task)
         # Any other run may have been retried outside the batch, so a human confirms new effects.
-        is_read, generation = redo.status == "succeeded", entry.generation + 1
+        # The same applies if the lost log may have held a refusal.
+        decided = () if "decisions" in redo.forgets else entry.decided
+        is_read = redo.status == "succeeded" and not (decided or entry.blocked)
+        generation = entry.generation + 1
         while not await replace_expired(
             logs,
             run_id(0),
@@ -122,7 +125,7 @@ class Generations:
             task,
             self._plan,
             is_read=is_read,
-            decided=() if "decisions" in redo.forgets else entry.decided,
+            decided=decided,
         ):
             is_read, generation = False, generation + 1
         return _next_generation(entry, generation, self.version.id)
@@ -141,7 +144,7 @@ class Generations:
         )
 
     async def _changed_steps(self, entry: Entry, state: RunState) -> set[str]:
-        """Return the steps with a stored output that this version would not have produced."""
+        """Return the steps with a stored output that is wrong, or that another version produced."""
         old, new, logs = state.plan, self._plan, self.coordinator.client.logs
         version = version_after(entry, state.versions)
         edited = await self.version.changed_steps(self.table, version)
@@ -150,18 +153,23 @@ class Generations:
             for plan in (old, new)
         )
         edited |= {name for name, step in after.items() if step != before.get(name)}
-        return set(await unreadable_outputs(logs, state.run_id, self.coordinator.compiled)) | {
-            old.name(step)
-            for step in range(old.size)
-            if (state.is_committed(step) or step in state.proposed)
-            and (index := new.index_of(old.name(step))) is not None
-            and (
-                old.step(step).name in edited
-                or old.step(step).had_other_keys(new.step(index).output_keys)
-                or old.policies.verifier != new.policies.verifier
-                or step_identity(old, step) != step_identity(new, index)
-            )
-        }
+        wrong = {decision.name for decision in state.objections()}
+        return (
+            wrong
+            | set(await unreadable_outputs(logs, state.run_id, self.coordinator.compiled))
+            | {
+                old.name(step)
+                for step in range(old.size)
+                if (state.is_committed(step) or step in state.proposed)
+                and (index := new.index_of(old.name(step))) is not None
+                and (
+                    old.step(step).name in edited
+                    or old.step(step).had_other_keys(new.step(index).output_keys)
+                    or old.policies.verifier != new.policies.verifier
+                    or step_identity(old, step) != step_identity(new, index)
+                )
+            }
+        )
 
     async def _reopen(self, entry: Entry, redo: Redo, state: RunState) -> None:
         logs, end = self.coordinator.client.logs, state.finished

@@ -12,7 +12,13 @@ from typing import Any, TypedDict
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.budget import BATCH_RESOURCES, batch_stop
-from agentraft_ray._protocol.records import Wait, abbreviated, describe_waits, waits_only_for_humans
+from agentraft_ray._protocol.records import (
+    HumanDecision,
+    Wait,
+    abbreviated,
+    describe_waits,
+    waits_only_for_humans,
+)
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.totals import RunTotals
 from agentraft_ray._protocol.waits import DECISION_OF
@@ -32,6 +38,7 @@ from agentraft_ray.result import RunResult, complete, status_result_of
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
+    "CORRECTION_PENDING",
     "FINISHED",
     "Cause",
     "RunOutcome",
@@ -39,7 +46,9 @@ __all__ = [
     "decided_rows",
     "entry_with",
     "error_cause",
+    "is_unchecked_correction",
     "lost",
+    "objection_cause",
     "outcome_from",
     "read_outcome",
     "read_output",
@@ -48,13 +57,14 @@ __all__ = [
 ]
 
 FINISHED: tuple[RowStatus, ...] = ("succeeded", "failed", "cancelled")
+CORRECTION_PENDING = "CorrectionPending"
 
 _MAX_TEXT_CHARS = 2_000
 _MAX_READS = 32
 
 
 class Cause(TypedDict):
-    """The fields of an `Entry` that explain why the row has not succeeded."""
+    """The fields of an `Entry` that explain why the row has no good result."""
 
     cause_kind: str
     cause: str
@@ -178,7 +188,7 @@ def applied(
         new = replace(new, **overrides)
     head.has_effects |= bool(new.effects)
     has_ended = new.status in FINISHED and (
-        entry.status not in FINISHED or new.log_index > entry.log_index
+        entry.status not in FINISHED or outcome.result.totals.retried_index >= entry.log_index
     )
     if has_ended and (exhausted := batch_stop(outcome.result.error_fields)):
         if not new.input_changed:
@@ -193,7 +203,25 @@ def applied(
     return new
 
 
+def objection_cause(decision: HumanDecision) -> Cause:
+    """Return the cause of a row that has succeeded with an output that a human has found wrong."""
+    kind = "LabelledWrong"
+    reason = f"{decision.by or 'A reviewer'} has labelled the output of {decision.name!r} as wrong."
+    if is_unchecked_correction(decision):
+        kind, reason = CORRECTION_PENDING, f"{reason} Run the batch to apply the correct value."
+    reason = _short(f"{reason} {decision.note}".rstrip())
+    return Cause(cause_kind=kind, cause=f"{kind}:{decision.name}", reason=reason)
+
+
+def is_unchecked_correction(decision: HumanDecision) -> bool:
+    """Return True if an auditor's value replaces the result once its type has been checked."""
+    is_value = (decision.about, decision.kind) == ("label", "accept")
+    return is_value and not (decision.is_settled or decision.needs_approval)
+
+
 def _result_cause(result: RunResult) -> Cause:
+    if result.success and result.totals.objections:
+        return objection_cause(result.totals.objections[-1])
     cause, reason = _cause_of(result), result.error or ""
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]

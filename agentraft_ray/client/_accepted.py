@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.messages import CommandReceived
@@ -16,7 +18,8 @@ from agentraft_ray._values.codec import Kept, decode_output, decode_raw
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.shapes import Shape
-from agentraft_ray.checkpoint._log.edits import edit_json, has_classes_of
+from agentraft_ray.checkpoint._log.edits import edit_json, exact_json, has_classes_of
+from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._outputs import payload_data
 from agentraft_ray.errors import InvalidConfig
@@ -30,9 +33,11 @@ class Offer:
     """The encoded values from which a reviewer starts.
 
     Attributes:
-        output: The waiting output. In a disagreement, it is one of the candidates.
+        output: The waiting output. In a disagreement, it is one of the candidates. It is b"" for a
+            step that has failed.
         candidates: The distinct answers of a vote, by id.
         merged: The `Draft` of a disagreement about fields, or b"".
+        needs_value: Whether `output` cannot be approved as it is.
         shape: The declared types of the output.
         decided: The values of the earlier decisions, by id.
     """
@@ -40,7 +45,7 @@ class Offer:
     output: bytes
     candidates: dict[str, bytes]
     merged: bytes
-    is_disagreement: bool
+    needs_value: bool
     shape: Shape
     decided: dict[str, bytes] = field(default_factory=dict)
 
@@ -55,22 +60,50 @@ class Offer:
 
         is_disagreement, poll = wait.cause == "disagreement", state.polls.get(wait.step)
         count = state.disputed(wait.step) if is_disagreement else None
-        candidates = poll.candidates() if poll else []
+        candidates = poll.candidates() if poll and "pick" in wait.decisions else []
+        if wait.about == "result":
+            outputs = RunOutputs(state, types_in_log(state, []), logs.store, logs.cipher)
+            output = (await outputs.fetch((wait.step,)))[wait.step]
+        else:
+            output = await data(state.proposed[wait.step].output if wait.subject else None)
         decided = [decision.output for decision in earlier_decisions(state, wait)]
         return cls(
-            await data(state.proposed[wait.step].output),
+            output,
             {one.id: await data(one.output) for one in candidates},
             await data(count.output if count else None),
-            is_disagreement,
+            "approve" not in wait.decisions,
             Shape.decode(state.plan.step(wait.step).shape),
             {output.id: await data(output) for output in decided if output.size},
         )
 
     @property
     def draft(self) -> Draft:
-        """The merged record with its disputes, or else the waiting output."""
-        draft = Draft.decode(self.merged) if self.merged else Draft(decode_output(self.output), ())
-        return draft._replace(shape=self.shape)
+        """The merged record with its disputes, or else the output, or else an empty value."""
+        if self.merged:
+            return Draft.decode(self.merged)._replace(shape=self.shape)
+        if self._is_free_text:
+            return Draft("", ())
+        return Draft(
+            decode_output(self.output) if self.output else self.shape.blank(), (), self.shape
+        )
+
+    @property
+    def _is_free_text(self) -> bool:
+        """Whether neither a value nor the step's type names the fields."""
+        is_open = self.shape.type in ("", "object", "array") and not self.shape.parts
+        return is_open and not (self.output or self.merged)
+
+    def answered(self, fields: Mapping[str, Any]) -> Any:
+        """Return the draft with a reviewer's answers. In free text, a record or list is JSON."""
+        if self._is_free_text and "" not in fields:
+            raise InvalidConfig("The step does not declare its fields. Pass the whole value.")
+        value = self.draft.answered(fields)
+        if not (self._is_free_text and isinstance(value, str) and value.lstrip()[:1] in ("{", "[")):
+            return value
+        try:
+            return exact_json(value)
+        except (msgspec.DecodeError, RecursionError) as error:
+            raise InvalidConfig(f"A record or list must be JSON: {error}") from None
 
     def narrowed(self, candidate: str) -> Offer:
         """Return the offer of one candidate or decided value, or raise InvalidConfig."""
@@ -80,13 +113,13 @@ class Offer:
                     "The earlier value has another class. Edit or reject the output."
                 )
             draft = Draft(decode_output(earlier), ()).encode()
-            return Offer(self.output, self.candidates, draft, self.is_disagreement, self.shape)
+            return Offer(self.output, self.candidates, draft, self.needs_value, self.shape)
         if (data := self.candidates.get(candidate)) is None:
             raise InvalidConfig(
                 f"the candidate must be one of {list(self.candidates)}, got {candidate!r:.100}."
             )
         return Offer(
-            data, {candidate: data}, b"", self.is_disagreement or data != self.output, self.shape
+            data, {candidate: data}, b"", self.needs_value or data != self.output, self.shape
         )
 
     def accepting(self, value: Any, command: CommandReceived) -> CommandReceived:
@@ -97,15 +130,15 @@ class Offer:
         def is_same(data: bytes) -> bool:
             return _sorted(_as_json(data)) == wanted and has_classes_of(value, decode_raw(data))
 
-        if not self.is_disagreement and is_same(self.output):
+        if not self.needs_value and is_same(self.output):
             return command
         picked = [name for name, data in self.candidates.items() if is_same(data)]
         if len(picked) == 1:
             return replace(command, kind="pick", value=picked[0])
-        if picked or not has_classes_of(value, decode_raw(self.output)):
+        if picked or (self.output and not has_classes_of(value, decode_raw(self.output))):
             raise InvalidConfig(
-                "An edit cannot select the class of a value. Accept a candidate by its id, or "
-                "reject the output."
+                "An edit cannot select the class of a value. Pass its fields as a dict, accept a "
+                "candidate by its id, or reject the output."
             )
         limit = _MAX_ADDED_CHARS + _MAX_CHARS_PER_BYTE * len(self.merged or self.output)
         if len(text) > limit:
@@ -116,7 +149,7 @@ class Offer:
 
 
 def _class_of(data: bytes) -> object:
-    raw = decode_raw(data)
+    raw = data and decode_raw(data)
     return raw.content[0] if isinstance(raw, Kept) and raw.kind == "instance" else None
 
 

@@ -17,6 +17,8 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     Certificate,
     CommandTaken,
+    DecisionDeferred,
+    HumanDecision,
     OutputProposed,
     Payload,
     Record,
@@ -119,10 +121,10 @@ class _Reader:
     def note_trace(self, state: RunState, record: Record) -> None:
         """Remember the calls that led to the output in `record`. `state` precedes the record."""
         if isinstance(record, CommandTaken) and record.applied and record.kind == "edit":
-            if record.step not in state.edits:
+            if record.step in state.proposed and record.step not in state.originals:
                 shown = state.proposed[record.step].output
                 self._corrected[record.step] = self._key(record.step, shown.digest)
-        elif isinstance(record, StepCommitted) and record.certificate.step not in state.edits:
+        elif isinstance(record, StepCommitted) and record.certificate.step not in state.originals:
             self._corrected.pop(record.certificate.step, None)
         if isinstance(record, OutputProposed | StepCommitted | AttemptRejected):
             about = record if isinstance(record, OutputProposed) else record.certificate
@@ -155,6 +157,14 @@ class _Reader:
                 self._roll_back(record)
             case CommandTaken(applied=True) if record.output:
                 self._command(record)
+            case DecisionDeferred(decision=HumanDecision(about="label") as made):
+                self._audited(self._key(record.step, made.output.digest), made)
+
+    def _audited(self, key: tuple[int, bytes], label: HumanDecision) -> None:
+        if label.kind == "reject":
+            self._labels[key] = _DENIED
+        elif label.kind == "discarded":
+            self._labels.pop(key, None)
 
     async def _keep_candidates(self, state: RunState, shown: OutputProposed) -> None:
         """Keep each candidate with its own calls. The calls of the shown output stay current."""

@@ -520,7 +520,7 @@ class Client(DecisionVerbs):
         run = await RunDecisions.read(self.logs, run_id, self._folds)
         _index_of(run.state, step)
         for wait in [wait_view(run.state, run.wait(wait_id))] if wait_id else waits_of(run.state):
-            if wait.step == step and wait.about in ("output", "running"):
+            if wait.step == step and wait.about in ("output", "running", "failure"):
                 return wait
         raise AgentRaftError(
             f"run {run_id} has finished; there is nothing left to decide"

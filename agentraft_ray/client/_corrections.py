@@ -1,76 +1,76 @@
-"""The correction of a shipped result. One append reopens the run, commits and ends it again."""
+"""The rules for a human's value for a run that has ended: its result, or a failed step's output."""
 
 from __future__ import annotations
 
 import time
-import uuid
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol import verification
-from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import CommandReceived
-from agentraft_ray._protocol.records import RunReopened
+from agentraft_ray._protocol.records import CallRecorded, HumanDecision
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._values.codec import decode_raw
+from agentraft_ray._protocol.waits import OpenWait
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS, MAX_TEXT_CHARS
-from agentraft_ray.checkpoint._log.edits import edit_json, has_classes_of, typed_edit
-from agentraft_ray.checkpoint._log.outputs import RunOutputs
-from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
-from agentraft_ray.checkpoint._log.sanitize import plain_text
-from agentraft_ray.checkpoint._run_store import AnswerKind
-from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.checkpoint._log.edits import typed_edit
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
-__all__ = ["correct_result"]
+__all__ = ["NO_PIPELINE", "checked_edit", "correction", "refusals_of_failed_step"]
+
+NO_PIPELINE = (
+    "This process cannot load the pipeline, which has the result's type. Call Coordinator.correct "
+    "in its program, or move the pipeline to an importable module."
+)
 
 
-async def correct_result(
-    logs: RunLogs, compiled: CompiledPipeline, run_id: str, value: object, by: str, note: str
-) -> None:
-    """Replace the result of a run in its log. See `Coordinator.correct`."""
-    state = await logs.fold(run_id)
-    last, previous = state.plan.size - 1, state.token
-    if problem := _obstacle(state, compiled):
-        raise AgentRaftError(f"run {run_id} cannot be corrected: {problem}", run_id=run_id)
-    outputs = RunOutputs(state, compiled.output_types, logs.store, logs.cipher)
-    command = CommandReceived(
-        uuid.uuid4().hex,
-        "edit",
-        value=edit_json(value),
-        by=plain_text(by, MAX_BY_CHARS),
-        note=plain_text(note, MAX_TEXT_CHARS),
-        data=(await outputs.fetch((last,)))[last],
-    )
-    if not has_classes_of(value, decode_raw(command.data)):
-        problem = "a correction cannot select the class of a value. Pass its fields as a dict."
-        raise AgentRaftError(f"run {run_id} was not corrected: {problem}", run_id=run_id)
-    command = typed_edit(command, compiled.output_types[-1], compiled.limits.max_payload_bytes)
-    if command.problem:
-        raise AgentRaftError(f"run {run_id} was not corrected: {command.problem}", run_id=run_id)
-    machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
-    machine.now, owner = time.time(), f"correction-{command.id[:16]}"
-    machine.persist(
-        RunReopened(previous.epoch + 1, owner, machine.now, by=command.by, is_correction=True)
-    )
-    verification.correct(machine, command)
-    ready = machine.take_ready()
-    assert ready is not None
-    entry = append_entry(run_id, ready, logs.cipher)
-    entry = replace(entry, token=state.token, claim=previous, reopens=True)
-    if (await logs.store.append(entry)).kind is not AnswerKind.APPENDED:
+async def refusals_of_failed_step(logs: RunLogs, state: RunState, step: int) -> list[HumanDecision]:
+    """Return the refusals and rejections that a value for a failed step would override.
+
+    Raises:
+        AgentRaftError: The step or one of its child runs has started an effect.
+    """
+    if state.has_acted(step):
         raise AgentRaftError(
-            f"run {run_id} was not corrected, because it has just changed. Check its result.",
-            run_id=run_id,
+            f"step {state.plan.name(step)!r} of run {state.run_id} has started an effect, which "
+            "an entered output could contradict. Retry the run instead.",
+            run_id=state.run_id,
         )
+    found = [item for item in state.decisions.holding(step) if item.kind != "accept"]
+    for started in list(state.started_children.values()):
+        if started.step in (step, None):
+            record = await logs.record(state.run_id, started.position)
+            assert isinstance(record, CallRecorded)
+            child = await logs.fold(record.name)
+            for inner in range(child.plan.size):
+                found += await refusals_of_failed_step(logs, child, inner)
+    return found
 
 
-def _obstacle(state: RunState, compiled: CompiledPipeline) -> str:
-    if state.finished is None or state.finished.outcome != "succeeded":
-        return "it has no result. Review or retry it."
-    if state.task.parent:
-        return f"its parent has used the result. Correct run {state.task.parent}."
-    own, given = (
-        f"{plan.spec.name}/{plan.name(plan.size - 1)}" for plan in (state.plan, compiled.plan)
+def checked_edit(
+    state: RunState, step: int, edit: CommandReceived, compiled: CompiledPipeline
+) -> bytes:
+    """Return the encoded value of an edit in the type of its step, or raise InvalidConfig."""
+    name, plan = state.plan.name(step), compiled.plan
+    if (index := plan.index_of(name)) is None or plan.spec.name != state.plan.spec.name:
+        problem = f"the pipeline must be {state.plan.spec.name!r} and have the step {name!r}."
+    else:
+        declared = compiled.output_types[index % plan.width]
+        edit = typed_edit(edit, declared, compiled.limits.max_payload_bytes)
+        problem = edit.problem
+    if problem:
+        raise InvalidConfig(f"run {state.run_id} was not corrected: {problem}")
+    return edit.data
+
+
+def correction(
+    state: RunState, result: OpenWait, edit: CommandReceived, compiled: CompiledPipeline | None
+) -> HumanDecision:
+    """Return the decision that replaces a result with an edit, or raise InvalidConfig."""
+    if compiled is None:
+        raise InvalidConfig(NO_PIPELINE)
+    output = state.payload_of(checked_edit(state, result.step, edit, compiled))
+    return replace(
+        state.decision_of(edit, result.step, output, time.time()),
+        is_settled=True,
+        is_approved=bool(state.plan.step(result.step).needs_approval),
     )
-    return "" if own == given else f"the last step must be {own!r}, got {given!r}."

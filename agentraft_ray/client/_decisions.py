@@ -1,4 +1,7 @@
-"""The one path on which a reviewer's decision reaches a run."""
+"""The one path on which a human's decision reaches a run. `send_decision` is the sequence.
+
+The run takes the command in `_protocol/commands.py`, and keeps it as a `HumanDecision`.
+"""
 
 from __future__ import annotations
 
@@ -14,30 +17,35 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._engine.entities.table import release_unknown
+from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import CommandTaken
 from agentraft_ray._protocol.waits import (
     DECISION_OF,
     DecisionKind,
     OpenWait,
+    correctable,
     find_wait,
     objection,
     open_waits,
 )
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.commands import (
     MAX_ANSWER_CHARS,
+    MAX_TEXT_CHARS,
     command_event,
     push,
     stored_command,
     wake_parent,
 )
-from agentraft_ray.checkpoint._log.reopening import reopen
+from agentraft_ray.checkpoint._log.reopening import amend, reopen
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
+from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
 from agentraft_ray.client._held import Held, HeldDecisions
 from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreError, WaitEnded
@@ -94,13 +102,20 @@ class RunDecisions:
 
     @classmethod
     async def read(cls, logs: RunLogs, run_id: str, folds: FoldCache | None = None) -> RunDecisions:
-        """Read a run. A state from `folds` is shared, and may advance during any `await`."""
+        """Read a run. A state from `folds` is shared, and may advance during any `await`.
+
+        The state includes the labels that the run has not taken yet.
+        """
         # Read the commands before the log, because they move to the log.
         commands = await logs.store.inbox(check_run_id(run_id))
         fold = await (folds or FoldCache(logs, 0)).current(run_id)
         pending = [command_event(run_id, item, logs.cipher) for item in commands]
+        if labels := [made for item in pending for made in item.decisions]:
+            fold = await FoldCache(logs, 0).current(run_id)  # This state is not shared.
+            for made in labels if fold.state.finished is None else ():
+                fold.state.decisions.add(made)
         # A batch cancels the run that it replaces, but cannot cancel a failed run.
-        has_failed = fold.state.finished is not None and bool(open_waits(fold.state))
+        has_failed = fold.state.finished is not None and fold.state.finished.outcome == "failed"
         return cls(logs, fold, pending, replaced=has_failed and await is_replaced(logs, run_id))
 
     def has(self, command_id: str) -> bool:
@@ -129,6 +144,11 @@ class RunDecisions:
             if not self.about(wait.id) and not (wait.about == "entity" and self._is_pending("wake"))
         ]
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether the run waits, and no pending command can end it before it takes another."""
+        return self.state.parked is not None and all(it.kind == "amend" for it in self._pending)
+
     def _is_pending(self, kind: str) -> bool:
         return any(
             item.kind == kind and item.id not in self.state.commands for item in self._pending
@@ -146,6 +166,28 @@ class RunDecisions:
         if wait is None or self.about(wait_id) or self._obsolete_reason():
             raise self.ended(wait_id)
         return wait
+
+    def to_correct(self) -> OpenWait:
+        """Return the result, or the output at which the run has failed, or raise AgentRaftError."""
+        state, run_id = self.state, self.state.run_id
+        if state.task.parent:
+            problem = f"its parent has used the result. Correct run {state.task.parent}."
+        elif wait := correctable(state) or next(
+            (it for it in open_waits(state) if state.finished or it.about == "failure"), None
+        ):
+            return wait
+        else:
+            problem = "it has no result. Review or retry it."
+        raise AgentRaftError(f"run {run_id} cannot be corrected: {problem}", run_id=run_id)
+
+    async def overruled_by(self, command: CommandReceived) -> str:
+        """Describe the check or refusal that a command overrides, or return ""."""
+        wait = self.wait(command.wait)
+        if (command.kind, wait.about) == ("edit", "failure"):
+            refusals = await refusals_of_failed_step(self._logs, self.state, wait.step)
+            return "; ".join(map(describe, refusals[-1:]))
+        is_unverified = (command.kind, wait.cause) == ("approve", "rejected") and wait.subject
+        return "no verifier has passed the value" if is_unverified else ""
 
     def ended(self, wait_id: str, *held: CommandReceived) -> WaitEnded:
         """Return the error for a decision that comes too late."""
@@ -171,8 +213,8 @@ class RunDecisions:
             _COMMANDS.get(decision.kind, decision.kind),
             wait.id,
             plain_text(decision.value) if decision.kind == "answer" else "",
-            decision.by,
-            decision.note,
+            plain_text(decision.by, MAX_TEXT_CHARS),
+            plain_text(decision.note, MAX_TEXT_CHARS),
             overrule=bool(decision.note.strip()),
             is_bulk=decision.is_bulk,
             needs_approval=decision.needs_approval,
@@ -180,6 +222,10 @@ class RunDecisions:
         if decision.kind == "accept" and _has_value(decision):
             offer = await Offer.read(self._logs, self.state, wait)
             command = _accepting(offer, decision, command)
+        refusal = await self.overruled_by(command) if wait.about == "failure" else ""
+        if refusal and not command.overrule:
+            message = f"run {run_id}: {refusal}. Give the reason for overriding that as a note."
+            raise AgentRaftError(message, run_id=run_id)
         # The state may have advanced during the read.
         if problem := objection(self.state, self.wait(wait.id), command):
             raise AgentRaftError(f"run {run_id}: {problem}", run_id=run_id)
@@ -200,7 +246,7 @@ def _misfit(decision: Decision, wait: OpenWait) -> str:
     if value is not ... and (decision.fields or decision.candidate):
         return "a value cannot be combined with fields or a candidate."
     if kind != "answer":
-        is_unused = _has_value(decision) and (kind, wait.about) != ("accept", "output")
+        is_unused = _has_value(decision) and not (kind == "accept" and wait.takes_value)
         return f"{kind} takes no value here." if is_unused else ""
     if not isinstance(value, str):
         return f"the answer must be text, got {type(value).__name__}."
@@ -214,29 +260,80 @@ def _accepting(offer: Offer, decision: Decision, command: CommandReceived) -> Co
         return offer.accepting(decision.value, command)
     if decision.candidate:
         offer = offer.narrowed(decision.candidate)
-    elif offer.is_disagreement and not offer.merged:
+    elif offer.candidates and offer.needs_value and not offer.merged:
         raise InvalidConfig("The vote has no disputed fields. Pass a value or a candidate.")
-    return offer.accepting(offer.draft.answered(decision.fields or {}), command)
+    return offer.accepting(offer.answered(decision.fields or {}), command)
 
 
 async def send_decision(
-    logs: RunLogs, folds: FoldCache, decision: Decision, command_id: str, reviewers: int
+    logs: RunLogs,
+    folds: FoldCache,
+    decision: Decision,
+    command_id: str = "",
+    reviewers: int = 1,
+    compiled: CompiledPipeline | None = None,
 ) -> int:
-    """Send a decision to its run. See `Client.decide`."""
-    run_id = decision.run_id
-    run = await RunDecisions.read(logs, run_id, folds)
+    """Send a decision to its run. See `Client.decide`. A correction needs the pipeline."""
+    # Read the run, and recognize a repeated request.
+    run = await RunDecisions.read(logs, decision.run_id, folds)
+    state = run.state
     for earlier in run.about(decision.wait_id)[:1]:  # Its sender may have failed before this.
-        await wake_parent(logs, run.state.task.parent, run_id, earlier.id)
+        await wake_parent(logs, state.task.parent, state.run_id, earlier.id)
     if run.has(command_id):
         return 0
-    command, store = await run.command(decision, command_id), HeldDecisions(logs)
-    held = (await store.read()).get(command.wait)
+
+    # Check the decision against its wait, and its value against the type if that is known here.
+    command, wait = await run.command(decision, command_id), run.wait(decision.wait_id)
+    if wait.about == "result":
+        made = correction(state, wait, command, compiled)
+        command = replace(command, kind="amend", decisions=(made,))
+    elif command.kind == "edit" and compiled is not None:
+        checked_edit(state, wait.step, command, compiled)
+
+    # Hold it during its undo period, after which `send_held` continues the sequence.
+    store = HeldDecisions(logs)
+    held = (await store.read()).get(wait.id)
     if decision.undo_s and reviewers == 1:
-        held = await store.add(Held(run_id, command, time.time() + decision.undo_s))
-    if held is None:
-        return await _send(logs, folds, run, command, reviewers)
-    if held.command.id != command.id:
-        raise run.ended(command.wait, held.command)
+        held = await store.add(Held(state.run_id, command, time.time() + decision.undo_s))
+    if held is not None and held.command.id != command.id:
+        raise run.ended(wait.id, held.command)
+    return 0 if held else await deliver(logs, folds, run, command, reviewers)
+
+
+async def deliver(
+    logs: RunLogs, folds: FoldCache, run: RunDecisions, command: CommandReceived, reviewers: int = 1
+) -> int:
+    """Store a checked command, and return the number of reviewers who must still agree."""
+    # A correction or a label ends no wait, so an ended run stays ended.
+    state, run_id = run.state, run.state.run_id
+    if command.kind == "amend":
+        if state.finished is not None:
+            await amend(logs, state, command)
+        elif not run.is_idle or not await push(logs, run_id, stored_command(command)):
+            raise WaitEnded(f"run {run_id} is about to change. Let it continue.", run_id=run_id)
+        return 0
+
+    # Reopen a failed run, and collect the other reviewers' support.
+    wait = run.wait(command.wait)
+    entries, is_completion = {wait.entry(state)}, wait.about == "failure"
+    if state.finished is not None:
+        await reopen(logs, run_id, by=command.by, anew=is_completion, is_completion=is_completion)
+    if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
+        return missing
+    if command.kind == "release":
+        await release_unknown(logs, wait.lease, command.by)
+        return 0
+
+    # Queue the command. The first one that names the wait is the one that applies.
+    await push(logs, run_id, stored_command(command))
+    run = await RunDecisions.read(logs, run_id, folds)
+    if [item.id for item in run.about(wait.id)[:1]] != [command.id]:
+        if find_wait(run.state, wait.id) and not run.about(wait.id):
+            raise AgentRaftError(f"run {run_id} could not apply the decision. Resume it first.")
+        raise run.ended(wait.id)
+    with contextlib.suppress(StoreError):  # Readers remove the entries otherwise.
+        entries.add(wait.entry(run.state))
+        await logs.store.unlist_waits(index_entries(logs.cipher, run_id, entries, all_keys=True))
     return 0
 
 
@@ -275,36 +372,11 @@ async def _send_final(logs: RunLogs, held: Held) -> None:
         if run.has(held.command.id):  # Another sender may have failed before this.
             await wake_parent(logs, run.state.task.parent, held.run_id, held.command.id)
         else:
-            await _send(logs, FoldCache(logs, 0), run, held.command, 1)
+            await deliver(logs, FoldCache(logs, 0), run, held.command)
     except AgentRaftError as error:
         if isinstance(error, StoreError) and not isinstance(error, LogCorrupted):
             raise
         _log.warning("A decision had no effect: %s", error, extra={"run_id": held.run_id})
-
-
-async def _send(
-    logs: RunLogs, folds: FoldCache, run: RunDecisions, command: CommandReceived, reviewers: int
-) -> int:
-    run_id, wait = run.state.run_id, run.wait(command.wait)
-    entries = {wait.entry(run.state)}
-    if run.state.finished is not None:  # The run failed because of on_undecided="fail".
-        await reopen(logs, run_id, by=command.by, anew=False)
-    if reviewers > 1 and (missing := reviewers - await _endorse(logs, folds, run_id, command)) > 0:
-        return missing
-    if command.kind == "release":
-        await release_unknown(logs, wait.lease, command.by)
-        return 0
-    await push(logs, run_id, stored_command(command))
-    # Commands are taken in order, so the first one that names the wait is the one that applies.
-    run = await RunDecisions.read(logs, run_id, folds)
-    if [item.id for item in run.about(wait.id)[:1]] != [command.id]:
-        if find_wait(run.state, wait.id) and not run.about(wait.id):
-            raise AgentRaftError(f"run {run_id} could not apply the decision. Resume it first.")
-        raise run.ended(wait.id)
-    with contextlib.suppress(StoreError):  # Readers remove the entries otherwise.
-        entries.add(wait.entry(run.state))
-        await logs.store.unlist_waits(index_entries(logs.cipher, run_id, entries, all_keys=True))
-    return 0
 
 
 async def _endorse(logs: RunLogs, folds: FoldCache, run_id: str, command: CommandReceived) -> int:

@@ -247,8 +247,13 @@ class ReviewInbox:
             True if the reviewer now holds the claim.
         """
         # Table names are not encrypted, and the id of a wait depends on its content.
-        name = digest(f"{wait.run_id}:{wait.position}:{wait.step}".encode()).hex()[:32]
-        holder = StoredValue(self._logs, f"review-{name}", "claim", list[str])
-        if await holder.read() not in (None, [], [reviewer]):
-            return False
-        return await holder.write([] if release else [reviewer], CLAIM_S) and not release
+        item = f"{wait.run_id}:{wait.position}:{wait.step}"
+        return await claim_item(self._logs, item, reviewer, release=release)
+
+
+async def claim_item(logs: RunLogs, item: str, reviewer: str, *, release: bool = False) -> bool:
+    """Take or release the claim on an item of the inbox or of an audit. See `ReviewInbox.claim`."""
+    holder = StoredValue(logs, f"review-{digest(item.encode()).hex()[:32]}", "claim", list[str])
+    if await holder.read() not in (None, [], [reviewer]):
+        return False
+    return await holder.write([] if release else [reviewer], CLAIM_S) and not release

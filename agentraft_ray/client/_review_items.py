@@ -187,9 +187,9 @@ async def review_item(
     entry = replace(await review_entry(logs, state, wait), goal=state.task.goal)
     task = await located_task(logs, state)
     proposal = state.proposed[wait.step] if wait.about == "output" else None
-    offer = await Offer.read(logs, state, wait) if proposal else None
+    offer = await Offer.read(logs, state, wait) if wait.takes_value else None
     output = offer.output if offer else b""
-    original = await read(state.edits[wait.step].original) if wait.step in state.edits else b""
+    original = await read(state.originals[wait.step]) if wait.step in state.originals else b""
     poll = state.polls[wait.step] if "pick" in wait.decisions else None
     votes = (
         [

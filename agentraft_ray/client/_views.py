@@ -12,6 +12,7 @@ from typing import Any, Literal, TypeVar
 
 import msgspec
 
+from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.plan import BudgetSpec, Plan, plan_of
 from agentraft_ray._protocol.records import (
     AttemptFailed,
@@ -282,13 +283,13 @@ class WaitView:
             abstained on, a "disagreement" among voters, an "unknown_effect", or a "question".
         run_id: The id of the waiting run.
         step: The name of the waiting step.
-        about: An "output", "running" the step, a "question", or an "entity" that the unknown effect
-            of another run holds.
+        about: An "output", "running" the step, a "question", an "entity" that the unknown effect
+            of another run holds, or the "failure" of a step whose output a human can enter.
         decisions: The kinds of `Decision` that apply.
         position: The log position at which the wait began. `Client.output` finds the output there.
         size_bytes: The encoded size of the output.
         verdict: The verifier's verdict on the output.
-        question: The text of the question.
+        question: The text of the question, or the error of the failed step.
         options: The allowed answers. An empty tuple allows any text.
         form: The JSON Schema of the answer, or None if the answer is text.
         edited_by: The reviewer who wrote the output, or None if the step did.
@@ -764,6 +765,10 @@ def _sample_kept(_: Plan, record: SampleKept) -> dict[str, Any]:
 
 def _decided(_: Plan, record: DecisionApplied | DecisionDeferred) -> dict[str, Any]:
     made = record.decision
+    if made.is_refusal:
+        return {"detail": describe(made)}
+    if made.kind == "discarded":
+        return {"detail": f"{made.by or 'a reviewer'} has withdrawn a label"}
     effect = "is the output" if isinstance(record, DecisionApplied) else "is remembered"
     note = f": {made.note}" if made.note else ""
     return {"detail": f"the value that {made.by or 'a reviewer'} has {made.kind}ed {effect}{note}"}
@@ -899,7 +904,8 @@ def _reopened(plan: Plan, record: RunReopened) -> dict[str, Any]:
         f"by {record.by}" if record.by else "",
         f"{restarted} starts again" if restarted else "",
         "with a new budget" if record.budget else "",
-        "to correct the result" if record.is_correction else "",
+        "for a correction or label" if record.is_correction else "",
+        "to enter the failed step's output" if record.is_completion else "",
         *(f"discarding {name}" for name in record.discards),
     ]
     return {

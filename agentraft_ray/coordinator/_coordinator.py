@@ -30,15 +30,14 @@ from agentraft_ray._values.disputes import Dispute
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._batch import AsyncBatch, Batch
-from agentraft_ray.batch._corrected_rows import updating_row
+from agentraft_ray.batch._corrections import correct
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.checkpoint._batches.table import checked_settings
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.checkpoint._log.run_log import run_id_of
 from agentraft_ray.client import CandidateView, Decision
 from agentraft_ray.client._client import Client
-from agentraft_ray.client._corrections import correct_result
-from agentraft_ray.client._decisions import send_held
+from agentraft_ray.client._decisions import RunDecisions, send_held
 from agentraft_ray.client._verbs import DecisionVerbs, Send
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, RunExpired, RunWaiting, StoreError
 from agentraft_ray.events import Event
@@ -509,28 +508,31 @@ class Coordinator(DecisionVerbs):
         return await self.connection.call(self.client.candidates(run_id, step))
 
     async def correct(self, run_id: str, value: object, *, by: str = "", note: str = "") -> None:
-        """Replace the result of a run that has succeeded, and the result of its batch row.
+        """Replace the result of a run and its batch row, or enter the output of its failed step.
 
-        The log keeps the earlier result. The value is checked against the type of the last step,
-        but is not verified. If the step runs again, it counts as an accepted value. If the call is
-        interrupted, repeat it.
+        The log keeps an earlier result. Its correction is checked against the type of the last
+        step, but is not verified. A failed run continues from the value when it is resumed, and
+        the step's checks, its approval and the later steps still run. If the step runs again, the
+        value counts as accepted. If the call is interrupted, repeat it.
 
         Args:
             run_id: The id of the run, such as `BatchRow.run_id`.
             value: The whole correct output, in the step's type or as plain data.
             by: The reviewer's name, for the log.
-            note: A comment for the log.
+            note: The reason, which is required to override a refusal or rejection.
 
         Raises:
-            AgentRaftError: The value is invalid, the run has no result or has a parent, or its row
-                has been retried since.
+            AgentRaftError: The value is invalid, the run has not ended or has a parent, its failed
+                step has started an effect, or its row has been retried since.
         """
 
         async def write() -> None:
-            async with updating_row(self.client, check_run_id(run_id)):
-                await correct_result(self.client.logs, self.compiled, run_id, value, by, note)
+            wait = (await RunDecisions.read(self.client.logs, run_id)).to_correct()
+            decision = Decision(run_id, wait.id, "accept", value, by=by, note=note)
+            await correct(self.client, decision, self.compiled)
 
         await self.connection.call(write())
+        await self.connection.changed(run_id)
 
     async def cancel(self, run_id: str, *, by: str = "", by_parent: bool = False) -> None:
         """Cancel a run of any pipeline. A finished run is left unchanged.

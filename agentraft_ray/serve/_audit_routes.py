@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import Annotated, Any
 
-from fastapi import APIRouter, Path
+from fastapi import APIRouter, Path, Query
 
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, AuditEstimate, AuditItem
 from agentraft_ray.evaluation._audit.sample import Judgment
-from agentraft_ray.serve._auth import Principal, check_pipeline_access
+from agentraft_ray.serve._auth import Principal, check_may_correct, check_pipeline_access
 from agentraft_ray.serve._form import Form, field_of, form_of
 from agentraft_ray.serve._routes import HeavySlot, Operator, Reader, Serving
 from agentraft_ray.serve._schemas import FormAnswers, RunId, problems
@@ -27,6 +29,9 @@ audit_router = APIRouter(
 )
 
 _Name = Annotated[str, Path(pattern=r"^[A-Za-z0-9_-]{1,64}$", description="The name of the batch.")]
+_Session = Annotated[
+    str, Query(max_length=100, description="Distinguishes auditors who share a token.")
+]
 
 
 class AuditLabel(FormAnswers):
@@ -69,10 +74,14 @@ async def _audit(name: str, services: Serving, principal: Principal) -> Audit:
 
 
 @audit_router.get("", response_model=AuditView)
-async def read_audit(name: _Name, services: Serving, principal: Reader, _: HeavySlot) -> AuditView:
-    """Return the measured errors of a batch, and the next row to label."""
+async def read_audit(
+    name: _Name, services: Serving, principal: Reader, _: HeavySlot, session: _Session = ""
+) -> AuditView:
+    """Return the measured errors of a batch, and the next row that no other auditor holds."""
     audit = await _audit(name, services, principal)
-    return await _view(audit, services) if await audit.is_drawn() else AuditView()
+    return (
+        await _view(audit, services, principal, session) if await audit.is_drawn() else AuditView()
+    )
 
 
 @audit_router.post("", response_model=AuditView)
@@ -83,27 +92,55 @@ async def draw_audit_sample(
     _: HeavySlot,
     again: bool = False,
     size: int | None = None,
+    session: _Session = "",
 ) -> AuditView:
     """Draw a sample, or extend it to `size` rows. With `again`, the sample is replaced."""
     audit = await _audit(name, services, principal)
     await audit.draw(again=again, size=size)
-    return await _view(audit, services)
+    return await _view(audit, services, principal, session)
 
 
 @audit_router.post("/labels", response_model=AuditView)
 async def label_audited_output(
-    name: _Name, body: AuditLabel, services: Serving, principal: Operator, _: HeavySlot
+    name: _Name,
+    body: AuditLabel,
+    services: Serving,
+    principal: Operator,
+    _: HeavySlot,
+    session: _Session = "",
 ) -> AuditView:
-    """Record the label of a sampled row. A new label replaces an earlier one."""
+    """Record the label of a sampled row. Only its author can revise it.
+
+    A value corrects the row's result, so it needs the scope `overrule`.
+    """
     audit = await _audit(name, services, principal)
     value = body.value if "value" in body.model_fields_set else ...
-    await audit.label(body.run_id, body.label, value=value, fields=body.answers)
-    return await _view(audit, services)
+    client, labelling = services.client, audit
+    async with AsyncExitStack() as stack:
+        if body.label is None:
+            check_may_correct(services.approvers, principal)
+            with suppress(RunExpired, RunNotFound):
+                if compiled := await services.pipeline_of(body.run_id):
+                    coordinator = coordinator_of(compiled, client.store, client.logs.cipher)
+                    labelling = Audit(await stack.enter_async_context(coordinator), name)
+        await labelling.label(
+            body.run_id,
+            body.label,
+            value=value,
+            fields=body.answers,
+            by=principal.name,
+            session=session,
+        )
+    return await _view(audit, services, principal, session)
 
 
-async def _view(audit: Audit, services: Serving) -> AuditView:
-    estimate, items = await audit.estimate(), await audit.unlabelled()
-    item = await _item_view(items[0], services) if items else None
+async def _view(audit: Audit, services: Serving, principal: Principal, session: str) -> AuditView:
+    estimate = await audit.estimate()
+    if "operate" in principal.scopes:
+        row = await audit.claim_next(principal.name, session)
+    else:
+        row = next(iter(await audit.unlabelled()), None)
+    item = await _item_view(row, services) if row else None
     return AuditView(estimate, "\n".join(estimate.summary()), item)
 
 

@@ -215,10 +215,10 @@ class Approvers:
         return needed
 
 
-async def decide(
+async def authorized(
     client: Client, approvers: Approvers, principal: Principal, decision: Decision, command_id: str
-) -> int:
-    """Record a client's decision, and return the number of reviewers who must still agree.
+) -> tuple[Decision, int]:
+    """Return a client's decision with its author, and the number of reviewers who must agree.
 
     Permissions are checked against the waiting run, so its parent run grants no extra access.
     Raises Refusal and the errors of `Client.decide`.
@@ -229,7 +229,9 @@ async def decide(
     decision = replace(decision, by=principal.name)
     if not run.has(command_id) and (command := await run.command(decision)).kind != "deny":
         wait, output = run.wait(decision.wait_id), None
-        if (command.kind, wait.cause) == ("approve", "rejected"):
+        if wait.about == "result":
+            check_may_correct(approvers, principal)
+        elif await run.overruled_by(command):
             check_scope(principal, "overrule")
         # The rule must see an edit in its final form, which only the run's owner can compute.
         if command.kind == "edit" and not approvers.is_default:
@@ -240,7 +242,7 @@ async def decide(
             output = decode_output(
                 await payload_data(client.logs, state.run_id, payload, wait.position)
             )
-        elif wait.about != "running":
+        elif wait.about in ("question", "entity"):
             answer = command.value if wait.about == "question" else command.kind
             output = {"question": wait.question.text, "answer": answer}
         needed = await approvers.needed(
@@ -252,9 +254,22 @@ async def decide(
                 output=output,
             )
         )
-    return await client.decide(
-        decision, command_id=command_id, reviewers=1 if decision.needs_approval else needed
-    )
+    return decision, 1 if decision.needs_approval else needed
+
+
+def check_may_correct(approvers: Approvers, principal: Principal) -> None:
+    """Raise Refusal unless a client may replace a result, which no verifier checks."""
+    check_scope(principal, "overrule")
+    if not approvers.is_default:
+        raise Refusal(403, "not-allowed", "A correction would bypass the server's approvers rule.")
+
+
+async def decide(
+    client: Client, approvers: Approvers, principal: Principal, decision: Decision, command_id: str
+) -> int:
+    """Record an `authorized` decision, and return the number of reviewers who must still agree."""
+    decision, reviewers = await authorized(client, approvers, principal, decision, command_id)
+    return await client.decide(decision, command_id=command_id, reviewers=reviewers)
 
 
 def check_scope(principal: Principal, scope: Scope) -> None:

@@ -282,7 +282,7 @@ def _add_offer(row: RowView, offer: Offer) -> None:
     record, disputes, _ = offer.draft
     row.output = _preview(record)
     names = {str(name) for dispute in disputes for name in dispute.path[:1]}
-    if offer.is_disagreement:
+    if offer.needs_value:
         row.disputed = sorted(names if names and isinstance(record, dict) else row.output)
 
 

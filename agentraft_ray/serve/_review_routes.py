@@ -206,7 +206,7 @@ async def _with_form(logs: RunLogs, item: ReviewItem) -> FormItem:
 
 async def _form(logs: RunLogs, item: ReviewItem) -> Form:
     run_id = item.wait.run_id
-    if item.wait.about != "output":
+    if item.wait.about not in ("output", "failure"):
         return await form_of(logs, run_id, None)
     run = await RunDecisions.read(logs, run_id)
     offer = await Offer.read(logs, run.state, run.wait(item.wait.id))
@@ -215,13 +215,15 @@ async def _form(logs: RunLogs, item: ReviewItem) -> Form:
         len({*map(equality_digest, one.values)}) == len(one.values) for one in item.disputes
     ):
         return await form_of(logs, run_id, Draft(item.merged, item.disputes, offer.shape))
-    form = await form_of(logs, run_id, Draft(item.merged, (), offer.shape), offer.output)
+    form = await form_of(logs, run_id, offer.draft._replace(disputes=()), offer.output)
     return await runtime_threads.run(_with_candidates, form, item, offer)
 
 
 def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
     assert form.value is not None
-    if not offer.is_disagreement and (item.original or len(item.candidates) < 2):
+    if not item.candidates or (
+        not offer.needs_value and (item.original or len(item.candidates) < 2)
+    ):
         return form
     choices = tuple(
         FormChoice(
@@ -231,7 +233,7 @@ def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
         )
         for one in item.candidates
     )
-    value = replace(form.value, choices=choices, is_disputed=offer.is_disagreement)
+    value = replace(form.value, choices=choices, is_disputed=offer.needs_value)
     return replace(form, value=value)
 
 

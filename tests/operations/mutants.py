@@ -22,7 +22,7 @@ from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.effects.write_requests import WriteRequests
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.step_journal import StepJournal
-from agentraft_ray.batch import _batch, _corrected_rows, _generations, _planner
+from agentraft_ray.batch import _batch, _corrections, _generations, _planner
 from agentraft_ray.batch._export import Exporter
 from agentraft_ray.checkpoint import _holds
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
@@ -410,7 +410,7 @@ BUGS |= {
         "decision", (inherited_decisions, "heirs", always([])), ACCEPT, call("edit_step", "step")
     ),
     "correction_not_exported": in_review(
-        "decision", (_corrected_rows, "refresh", returns_later(None)), call("correct", 30)
+        "decision", (_corrections, "refresh", returns_later(None)), call("correct", 30)
     ),
     "fork_votes_again": in_review(
         "sample", (forking, "copied_samples", always([])), call("retry_undecided")

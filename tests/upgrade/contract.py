@@ -15,6 +15,7 @@ from agentraft_ray import Pipeline, Step, Vote, keys, llm, verifier, wrap
 from agentraft_ray._engine.budgets.account import Account
 from agentraft_ray._engine.definitions import Definition
 from agentraft_ray._engine.entities.table import Entity
+from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import Record
 from agentraft_ray._util.source_digests import source_digest
 from agentraft_ray._values.shapes import Shape
@@ -24,7 +25,6 @@ from agentraft_ray.checkpoint._archive.files import FileIndex
 from agentraft_ray.checkpoint._batches.counters import Increment
 from agentraft_ray.checkpoint._batches.statuses import ROW_STATUSES
 from agentraft_ray.checkpoint._batches.table import Entry, Head
-from agentraft_ray.checkpoint._log.commands import _Body
 from agentraft_ray.checkpoint._log.labels import RunLabel
 from agentraft_ray.checkpoint._log.lineage import _Lineage
 from agentraft_ray.checkpoint.redis._archive_catalog import FileEntry
@@ -35,7 +35,7 @@ from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.pipeline import ErrorBound
 
 STORED = (
-    *(Record, Shape, RunLabel, _Lineage, _Body, Held, Definition),
+    *(Record, Shape, RunLabel, _Lineage, Held, Definition),
     *(Head, Entry, Increment, Layout, Account, Entity),
     *(Sample, AuditRow, ErrorBound, FileIndex, FileEntry, ErasureScope, _Cursor),
 )
@@ -53,6 +53,12 @@ def layouts() -> dict[str, list[str]]:
             f"{position}:" * is_array + field.encode_name + _default(kind.cls, field)
             for position, field in enumerate(kind.fields)
         ]
+    # An inbox stores a command by the names of its fields, without its id and its defaults.
+    _, kind, *others = msgspec.structs.fields(CommandReceived)
+    found["_Body"] = [kind.name] + [
+        f"{field.name}=" + repr(field.default) * isinstance(field.default, str | int)
+        for field in others
+    ]
     return found
 
 

@@ -30,6 +30,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.validation import Source
+from agentraft_ray._worker.effects.approval import Approval
 from agentraft_ray._worker.effects.entity_lease import EntityLease
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import MAX_LIST_CHARS, POLL_S, EffectHistory
@@ -78,8 +79,10 @@ class EffectCall(StepCall):
         super().__init__(*arguments)
         self._effect, self._history, self._gate = effect, history, gate
         self._outer = self.scope.enclosing_effect()
-        self._rules = None if effect.declared is None else RuleCheck(self, effect, gate)
         self._lease = EntityLease(self.execution, self.scope, effect, next(gate.lease_numbers))
+        entities = self._lease.keys if self._lease.is_named else ()
+        self._approval = approval = Approval(self, effect, gate, entities)
+        self._rules = None if effect.declared is None else RuleCheck(self, effect, gate, approval)
         self._ledger: LedgerView | None = None
         self._backoff = Backoff()
         self._writes: WriteRequests | None = None  # None unless the function was called
@@ -107,7 +110,7 @@ class EffectCall(StepCall):
             if not self._is_executing:  # Otherwise the effect continues without its caller.
                 self._lease.abandon()
             self._gate.leave(self.scope)
-            self._rules = None  # This breaks a reference cycle.
+            del self._rules, self._approval  # This breaks reference cycles.
         return outcome
 
     async def _try(self) -> CallOutcome | None:
@@ -132,13 +135,14 @@ class EffectCall(StepCall):
 
         # Lease the entities and check the rules. A human's refusal needs neither.
         holder = None
-        check = None if self._rules is None else await self._rules.refusal(position)
+        check = await self._approval.refusal(position)
         if check is None:
             lease = await self._lease.acquire(is_retry=resumed is not None)
             holder = lease.holder
             if self._rules is not None and holder is None:
                 check = await self._rules.check(position, resumed, lease, ledger)
-        if holder or is_changed or (check and not check.allows(self.spec.arguments)):
+        needs_human = resumed is None and self._approval.is_missing(position, ledger, check)
+        if holder or is_changed or needs_human or (check and not check.allows(self.spec.arguments)):
             return await self._give_way(ledger, status, holder, check, is_changed=is_changed)
 
         # Record the start, run the function, and record the end.
@@ -167,8 +171,10 @@ class EffectCall(StepCall):
         elif is_changed:
             self._gate.leave(self.scope)
             await self._history.account_for(self.scope, repr(self.spec.name))
-        elif self._rules is not None:
-            await self._rules.wait(status.position)
+        elif self._rules and check and not check.allows(self.spec.arguments):
+            await self._rules.wait(status.position, ledger)
+        else:
+            await self._approval.ask(status.position, ledger)
         return None
 
     async def _enter(self) -> LedgerView:

@@ -8,6 +8,7 @@ from itertools import count
 
 from agentraft_ray._protocol.journal import SEGMENT_BYTES
 from agentraft_ray._protocol.messages import CallEvent, Replay
+from agentraft_ray._protocol.records import HumanDecision
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.errors import NonRetryableError
@@ -25,17 +26,19 @@ class Gate:
     Attributes:
         asked: The ids of the step's questions that are open or answered.
         approved: The ids of the questions with which a human has approved a call.
-        refused: The ids of the questions with which a human has refused a call, in any attempt.
+        approved_tools: The scope and the effect of each tool call that a human has approved.
+        refusals: See `Replay`.
         lease_numbers: The source of `LeaseRequest.number`.
     """
 
     def __init__(self, execution: Execution, replay: Replay) -> None:
         self.asked = set(replay.questions)
         self.approved: set[bytes] = set()
-        self.refused = set(replay.blocks)
+        self.approved_tools: set[tuple[Scope, str]] = set()
+        self.refusals = replay.refusals
         self.lease_numbers = count()
         self._execution = execution
-        self._blocks = count(len(replay.blocks) + 1)
+        self._blocks = count(replay.blocks + 1)
         self._checks = count()
         # The first call of a queue may have no future, because it did not have to wait.
         self._queues = defaultdict[Scope | None, dict[Scope, asyncio.Future[None] | None]](dict)
@@ -55,6 +58,11 @@ class Gate:
             turn.cancel()
         if (turn := next(iter(queue.values()), None)) is not None and not turn.done():
             turn.set_result(None)
+
+    def refusal_of_tool(self, name: str) -> HumanDecision | None:
+        """Return the latest refusal of a tool's call before this attempt, or None."""
+        earlier = (it.decision for it in reversed(self.refusals) if it.origin != "attempt")
+        return next((it for it in earlier if it.action and it.action.name == name), None)
 
     def fresh_scope(self, effect: Scope) -> Scope:
         """Return a new scope for the calls of one guard check, so that they are never replayed."""

@@ -17,16 +17,15 @@ from agentraft_ray._protocol.records import (
     GuardCheck,
     GuardVerdict,
 )
-from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._worker.effects.approval import Approval
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.identity import EffectSpec
 from agentraft_ray._worker.effects.lease_messages import LeaseReply
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.call import StepCall, history_of
 from agentraft_ray._worker.journal.execution import Backoff
-from agentraft_ray._worker.journal.questions import as_json, checked_question
 from agentraft_ray._worker.journal.recording import (
     bound_arguments,
     encode_arguments,
@@ -40,46 +39,29 @@ from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
 from agentraft_ray.taxonomy import FREE, MAX_HINT_CHARS
 from agentraft_ray.trace import TracedCall
 
-__all__ = ["REFUSAL_HINT", "RuleCheck"]
+__all__ = ["RuleCheck"]
 
 _log = logging.getLogger("agentraft_ray")
 
-REFUSAL_HINT = "A reviewer refused it."
 _MAX_NAME_CHARS = 200
 
 
 class RuleCheck:
     """The verdicts on one call of a declared effect. The public methods run on the host's loop.
 
-    Their `position` is that of the effect's latest record, or -1. It makes a human's approval
-    specific to one execution of the effect.
+    See `Approval` for their `position`.
     """
 
-    def __init__(self, call: StepCall, effect: EffectSpec, gate: Gate) -> None:
+    def __init__(self, call: StepCall, effect: EffectSpec, gate: Gate, approval: Approval) -> None:
         assert effect.declared is not None
         self._call, self._execution, self._gate = call, call.execution, gate
         self._guard, self._tool = effect.declared.guard, effect.declared.name
-        self._arguments = effect.arguments
+        self._arguments, self._approval = effect.arguments, approval
         self._unchecked = GuardCheck(
             call.public_name, self._guard.rule_names(self._tool), is_shadow=self._guard.shadow
         )
         self._backoff = Backoff()
         self._undecided: RuleVerdict | None = None  # The verdict that `wait` waits for.
-
-    async def refusal(self, position: int) -> GuardCheck | None:
-        """Return a human's refusal of the call, which stands even if the rule would now pass."""
-        gate, check = self._gate, self._unchecked
-        for rule in check.rules if (gate.asked or gate.refused) and not check.is_shadow else ():
-            # A refusal also applies to every restart of the effect.
-            first, question = self._question_id(rule, -1), self._question_id(rule, position)
-            if first in gate.refused or (
-                question in gate.asked and await self._ask(question, rule, "") == "no"
-            ):
-                gate.refused.add(first)
-                digest = self._call.spec.arguments
-                verdict = GuardVerdict(rule, "refused", digest, REFUSAL_HINT, first)
-                return replace(check, verdicts=(verdict,))
-        return None
 
     async def check(
         self, position: int, resumed: CallRecorded | None, lease: LeaseReply, ledger: LedgerView
@@ -108,13 +90,13 @@ class RuleCheck:
                 self._undecided = verdict
         return replace(self._unchecked, verdicts=tuple(recorded))
 
-    async def wait(self, position: int) -> None:
+    async def wait(self, position: int, ledger: LedgerView) -> None:
         """Wait for the service or the human that the latest check needs."""
         verdict = self._undecided
         if verdict is None:  # A rule was added since the call began.
             self._unchecked = replace(self._unchecked, rules=self._guard.rule_names(self._tool))
         elif verdict.outage is None:
-            await self._ask(self._question_id(verdict.rule, position), verdict.rule, verdict.hint)
+            await self._approval.ask(position, ledger, verdict.rule, verdict.hint)
         else:
             error = verdict.error or VerifierUnavailable(
                 f"the rule {verdict.rule!r} is unavailable ({verdict.outage.kind.value})"
@@ -160,33 +142,11 @@ class RuleCheck:
     def _recorded(self, verdict: RuleVerdict, position: int) -> GuardVerdict:
         digest = self._call.spec.arguments
         if verdict.outcome == "abstain" and not self._unchecked.is_shadow:
-            question = self._question_id(verdict.rule, position)
+            question = self._approval.question_id(verdict.rule, position)
             if question in self._gate.approved:
                 return GuardVerdict(verdict.rule, "approved", digest, question=question)
         hint = verdict.hint and plain_text(verdict.hint, MAX_HINT_CHARS)
         return GuardVerdict(verdict.rule, verdict.outcome, digest, hint)
-
-    def _question_id(self, rule: str, position: int) -> bytes:
-        """Return the id of the question in which a rule asks a human to approve this call.
-
-        It omits the rule's reason, which can differ in each check.
-        """
-        call = self._call
-        parts = (call.ctx.step_name.encode(), call.id, call.spec.arguments, rule.encode())
-        return digest_of_parts(b"guard", *parts, b"%d" % position)[:16]
-
-    async def _ask(self, question_id: bytes, rule: str, reason: str) -> str:
-        text = (
-            f"May {self._tool} run with {as_json(self._arguments)}? The rule {rule} could not "
-            f"decide. {reason[:MAX_HINT_CHARS]}"
-        )
-        max_chars = self._execution.limits.max_payload_bytes
-        question = checked_question(text.rstrip(), ("yes", "no"), None, None, None, max_chars)
-        self._gate.asked.add(question_id)
-        answer = await self._execution.answer(self._call.scope, question_id, question)
-        if answer == "yes":
-            self._gate.approved.add(question_id)
-        return answer
 
     def _read(self, read: Read) -> Any:
         return self._execution.host.enter(partial(self._recorded_read, read))

@@ -70,18 +70,8 @@ _ADDED_PARENT = "parent "
 _ENDING = "ending"
 
 
-class _Body(msgspec.Struct, frozen=True, omit_defaults=True):
-    kind: str
-    wait: str = ""
-    value: str = ""
-    by: str = ""
-    note: str = ""
-    by_parent: bool = False
-    overrule: bool = False
-    is_bulk: bool = False
-    needs_approval: bool = False
-    data: bytes = b""
-    is_deferred: bool = False
+# An inbox stores a command as a map of the fields that differ from these defaults.
+_DEFAULTS = msgspec.structs.asdict(CommandReceived("", ""))
 
 
 async def push(logs: RunLogs, run_id: str, command: Command, *, wakes_parent: bool = True) -> bool:
@@ -125,8 +115,8 @@ async def add_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
     """
     if (await logs.first_record(run_id)).task.parent == parent:
         return False
-    command = Command(
-        _ADDED_PARENT + parent, msgspec.msgpack.encode(_Body("share", by=parent, by_parent=True))
+    command = stored_command(
+        CommandReceived(_ADDED_PARENT + parent, "share", by=parent, by_parent=True)
     )
     return await push(logs, run_id, command, wakes_parent=False)
 
@@ -146,8 +136,7 @@ async def added_parents(logs: RunLogs, run_id: str) -> list[str]:
 
 def wake_command(by: str = "") -> Command:
     """Return a command that resumes the steps of a run that are waiting for other runs."""
-    body = _Body("wake", by=plain_text(by, MAX_TEXT_CHARS))
-    return Command(f"wake-{uuid.uuid4().hex}", msgspec.msgpack.encode(body))
+    return stored_command(CommandReceived(f"wake-{uuid.uuid4().hex}", "wake", by=by))
 
 
 def _blob_name(command: Command) -> bytes:
@@ -160,12 +149,11 @@ def command_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
     An unreadable command becomes an event without effect, so that it still leaves the inbox.
     """
     try:
-        body = msgspec.msgpack.decode(
-            cipher.decrypt_blob(run_id, _blob_name(command), command.body), type=_Body
-        )
-    except (msgspec.MsgspecError, ValueError, LogCorrupted):
-        body = _Body("unreadable")
-    return CommandReceived(command.id, **msgspec.structs.asdict(body))
+        body = cipher.decrypt_blob(run_id, _blob_name(command), command.body)
+        unchecked = CommandReceived(command.id, **msgspec.msgpack.decode(body))
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(unchecked), type=CommandReceived)
+    except (msgspec.MsgspecError, TypeError, ValueError, LogCorrupted):
+        return CommandReceived(command.id, "unreadable")
 
 
 def untyped_event(run_id: str, command: Command, cipher: Cipher) -> CommandReceived:
@@ -182,7 +170,8 @@ def untyped_event(run_id: str, command: Command, cipher: Cipher) -> CommandRecei
 def stored_command(event: CommandReceived) -> Command:
     """Return the command that `command_event` converts to an event, with its texts shortened."""
     by, note = plain_text(event.by, MAX_TEXT_CHARS), plain_text(event.note, MAX_TEXT_CHARS)
-    body = msgspec.convert(replace(event, by=by, note=note), _Body, from_attributes=True)
+    fields = msgspec.structs.asdict(replace(event, id="", by=by, note=note))
+    body = {name: value for name, value in fields.items() if value != _DEFAULTS[name]}
     return Command(event.id, msgspec.msgpack.encode(body))
 
 
@@ -191,12 +180,8 @@ def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
 
     `by_parent` marks the cancellation of a child run whose parent has ended.
     """
-    body = _Body(
-        "cancel",
-        by="its parent" if by_parent else plain_text(by, MAX_TEXT_CHARS),
-        by_parent=by_parent,
-    )
-    return Command(uuid.uuid4().hex, msgspec.msgpack.encode(body))
+    by = "its parent" if by_parent else by
+    return stored_command(CommandReceived(uuid.uuid4().hex, "cancel", by=by, by_parent=by_parent))
 
 
 async def _has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
@@ -258,7 +243,7 @@ async def cancel_children(logs: RunLogs, parent: RunState) -> None:
             )
 
     if parent.children:
-        mark = Command(uuid.uuid4().hex, msgspec.msgpack.encode(_Body(_ENDING, by_parent=True)))
+        mark = stored_command(CommandReceived(uuid.uuid4().hex, _ENDING, by_parent=True))
         await push(logs, parent.run_id, mark, wakes_parent=False)
         await asyncio.gather(*map(cancel, parent.children))
 

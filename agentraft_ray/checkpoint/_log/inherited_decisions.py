@@ -73,7 +73,8 @@ async def _with_pending(logs: RunLogs, state: RunState) -> list[HumanDecision]:
     made = state.decisions.all()
     for command in await logs.store.inbox(state.run_id) if state.finished is None else ():
         event = untyped_event(state.run_id, command, logs.cipher)
-        made += unapplied_decisions(state, event, made, time.time())
+        new = unapplied_decisions(state, event, made, time.time())
+        made = [old for old in made if all(old.id != revised.id for revised in new)] + new
     return made
 
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.messages import LedgerView
+from agentraft_ray._protocol.messages import LedgerView, Refusal
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
     ORPHANED,
@@ -164,13 +164,15 @@ async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> Le
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     table, run_id = _Table.of(logs, state), state.run_id
     replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
-    root_task = await _root_task(logs, state.task.parent) if reads_logs else None
+    ancestors = await logs.ancestors(state.task.parent) if reads_logs else []
+    root_task = next((first.task for first in ancestors if not first.task.parent), None)
+    refusals = tuple(Refusal(it) for first in ancestors for it in first.decisions if it.is_refusal)
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
         if lineage.excludes(state.task):
             replaced_by = CORRECTED
         if not lineage.origins or not reads_logs:
-            return LedgerView(lineage.term, replaced_by, root_task=root_task)
+            return LedgerView(lineage.term, replaced_by, root_task=root_task, refusals=refusals)
         active = await _active_run(logs, lineage)
         if active == run_id and lineage.holder != run_id:
             if run_id == table.root:  # Its forks will need the effects that it starts now.
@@ -190,14 +192,9 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             await _missing_effects(logs, run_id, filter(None, others.values())),
             tuple(expired),
             root_task,
+            refusals,
         )
     raise table.contention()
-
-
-async def _root_task(logs: RunLogs, parent: str) -> TaskRecord | None:
-    """Return the task of a run's outermost ancestor, or None if it has none or that has expired."""
-    ancestors = await logs.ancestors(parent)
-    return next((first.task for first in ancestors if not first.task.parent), None)
 
 
 async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:

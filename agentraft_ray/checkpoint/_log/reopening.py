@@ -1,4 +1,4 @@
-"""The retry of a failed or cancelled run, which reopens its log."""
+"""The reopening of an ended run's log, for a retry or for a human's decision."""
 
 from __future__ import annotations
 
@@ -7,6 +7,9 @@ import uuid
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.commands import take_command
+from agentraft_ray._protocol.machine import RunMachine
+from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     RunReopened,
@@ -23,18 +26,19 @@ from agentraft_ray.checkpoint._log.inherited_decisions import (
     discarded,
     lineage_decisions,
 )
-from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry
 from agentraft_ray.errors import (
     AgentRaftError,
     RunExpired,
+    WaitEnded,
 )
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE
 
-__all__ = ["reopen"]
+__all__ = ["amend", "reopen"]
 
 
 async def reopen(
@@ -47,6 +51,7 @@ async def reopen(
     fresh: bool = False,
     may_skip_effects: bool = False,
     discard: Discard = (),
+    is_completion: bool = False,
 ) -> None:
     """Reopen a failed or cancelled run so that it can be resumed with its committed steps.
 
@@ -59,6 +64,7 @@ async def reopen(
         fresh: Whether to discard recorded calls instead of replaying them.
         may_skip_effects: See `RunReopened`.
         discard: See `Coordinator.retry`.
+        is_completion: Whether the failed step waits for a human's value instead of running.
 
     Raises:
         AgentRaftError: The run has succeeded, or is running or waiting.
@@ -75,6 +81,8 @@ async def reopen(
                 decisions, set(filter(state.is_committed, range(state.plan.size)))
             )
         steps = tuple(sorted(state.ready)) if discards else state.steps_to_restart()
+        if is_completion:
+            steps = tuple(step for step in steps if step != state.failed_step)
         owner = OwnerToken(state.token.epoch + 1, f"retry-{uuid.uuid4().hex[:16]}")
         record = RunReopened(
             owner.epoch,
@@ -89,6 +97,7 @@ async def reopen(
             may_skip_effects,
             decisions,
             discards,
+            is_completion=is_completion,
         )
         stored = logs.cipher.encrypt(run_id, state.index, encode_record(record), state.head)
         head = chain(state.head, stored)
@@ -117,6 +126,32 @@ async def reopen(
                 run_id=run_id,
                 outcome="",
             )
+
+
+async def amend(logs: RunLogs, seen: RunState, command: CommandReceived) -> None:
+    """Reopen an ended run, apply a command and end the run again, all in one append.
+
+    Raises:
+        WaitEnded: The log is no longer in the state `seen`.
+    """
+    run_id, head = seen.run_id, seen.head
+    state = await logs.fold(run_id)
+    if (end := state.finished) is not None and state.head == head:
+        machine = RunMachine(state, encrypt=logs.cipher.encrypt, listening=False)
+        machine.now, previous = time.time(), state.token
+        owner = f"correction-{uuid.uuid4().hex[:16]}"
+        machine.persist(
+            RunReopened(previous.epoch + 1, owner, machine.now, by=command.by, is_correction=True)
+        )
+        take_command(machine, command)
+        machine.finish(end.outcome, end.error)
+        ready = machine.take_ready()
+        assert ready is not None
+        entry = append_entry(run_id, ready, logs.cipher)
+        entry = replace(entry, token=state.token, claim=previous, reopens=True)
+        if (await logs.store.append(entry)).kind is AnswerKind.APPENDED:
+            return
+    raise WaitEnded(f"run {run_id} has just changed. Check its result.", run_id=run_id)
 
 
 def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:

@@ -9,23 +9,28 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, get_args
 
+from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.disputes import Draft
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.batch._answers import Compare
+from agentraft_ray.batch._corrections import send_label
 from agentraft_ray.batch._input import encoded_answer, text_of_id
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
+from agentraft_ray.checkpoint._log.commands import MAX_BY_CHARS
+from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.client._client import Client
+from agentraft_ray.client._review_inbox import claim_item
 from agentraft_ray.coordinator._coordinator import Coordinator
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, WaitEnded
 from agentraft_ray.evaluation._audit.certification import (
     REVIEW_COST,
     LabelledResult,
     PolicyOutcomes,
 )
-from agentraft_ray.evaluation._audit.drawing import MAX_SIZE, ROWS_PER_WRITE, Drawing, progress_of
+from agentraft_ray.evaluation._audit.drawing import MAX_SIZE, ROWS_PER_WRITE, Drawing, is_outdated
 from agentraft_ray.evaluation._audit.estimate import (
     AuditEstimate,
     ShadowResult,
@@ -58,7 +63,7 @@ class Audit:
 
     Args:
         client: The client of the batch's store. Pass a coordinator instead to compare labels by
-            its step's output type and `Vote.key`.
+            its step's output type and `Vote.key`, and to apply corrections immediately.
         name: The name of the batch.
     """
 
@@ -163,6 +168,20 @@ class Audit:
         wanted = itertools.islice((row for row in rows if row.needs_label), count)
         return [await self._reader.item(row) for row in wanted]
 
+    async def claim_next(self, by: str, session: str = "") -> AuditItem | None:
+        """Return the next row to label that no other auditor holds, and hold it for five minutes.
+
+        Args:
+            by: The auditor's name.
+            session: A text that distinguishes auditors who share a name.
+        """
+        sample, rows = await self._read()
+        for row in rows:
+            item = f"{sample.id}:{row.position}"
+            if row.needs_label and await claim_item(self._client.logs, item, f"{by} {session}"):
+                return await self._reader.item(row)
+        return None
+
     async def label(
         self,
         run_id: str,
@@ -170,8 +189,14 @@ class Audit:
         *,
         value: Any = ...,
         fields: Mapping[str, Any] | None = None,
+        by: str = "",
+        session: str = "",
     ) -> None:
-        """Durably record a row's label, which overrides an earlier label or a known answer.
+        """Durably record a row's label, which overrides its author's last label or a known answer.
+
+        A changed value of the last step corrects the row's result. Without a coordinator, that
+        happens when the batch next runs. Any other wrong output is marked in the row's reason, and
+        the step's later outputs wait for review. Estimates use the uncorrected result.
 
         Args:
             run_id: The `AuditItem.run_id` of the row.
@@ -179,8 +204,11 @@ class Audit:
                 all outputs of the row count as wrong.
             value: The correct output, instead of `label`. The item's output is wrong if it differs.
             fields: The correct values of the wrong fields, by paths such as ``lines[2].price``.
+            by: The auditor's name, for the log.
+            session: See `claim_next`.
 
         Raises:
+            WaitEnded: Another auditor has labelled the row, or the row is being run again.
             InvalidConfig: The label is invalid, the run is not in the sample, or a value was given
                 for a run with effects.
         """
@@ -191,15 +219,60 @@ class Audit:
                 f"a label must be one of right, wrong and unsure, got {label!r:.50}. Pass a "
                 "correct output as value=."
             )
-        known, positions = await self._store.sample(), await self._positions([run_id])
+        logs, labeller = self._client.logs, (plain_text(by, MAX_BY_CHARS), session)
+        # The label is written to the run and to the sample, so two authors must not overlap.
+        if not await claim_item(logs, f"label {run_id}", repr(labeller)):
+            raise WaitEnded(f"Another auditor is labelling run {run_id}.", run_id=run_id)
+        try:
+            sample, row = await self._row_to_label(run_id, labeller)
+            entered = None if label else _encoded_value(value, fields, row)
+            await self._label(sample, row, label, entered, labeller)
+        finally:
+            await claim_item(logs, f"label {run_id}", repr(labeller), release=True)
+
+    async def _row_to_label(
+        self, run_id: str, labeller: tuple[str, str]
+    ) -> tuple[Sample, AuditRow]:
+        sample = await self._store.sample()
+        rows = await self._store.rows(await self._positions([run_id]))
+        row = next((row for row in rows.values() if row.shown and row.run_id == run_id), None)
+        if row is None or not sample.id or row.sample != sample.id:
+            raise InvalidConfig(f"run_id must be in the audit sample, got {run_id!r:.150}.")
+        if row.labeller is not None and row.labeller != labeller:
+            raise WaitEnded(
+                f"{row.labeller[0] or 'Another auditor'} has already labelled run {run_id}. Only "
+                "the author can revise a label.",
+                run_id=run_id,
+            )
+        return sample, row
+
+    async def _label(
+        self,
+        known: Sample,
+        row: AuditRow,
+        judgment: Judgment | None,
+        value: bytes | None,
+        labeller: tuple[str, str],
+    ) -> None:
+        """Send a label's decision, and then store the label, so that a crash loses no decision."""
+        table, positions = self._table, [row.position]
+        [before], was_wrong = await table.entries(positions), row.is_labelled_wrong
+        row.judgment, row.value = judgment, value
+        await self._grader.grade(row, before, known)
+        corrected = value if row.is_labelled_wrong and row.is_last_step else None
+        if row.is_labelled_wrong or was_wrong:
+            made = await self._reader.decision(row, labeller[0])
+            await send_label(self._client, table, before, made, corrected, self._grader.compiled)
 
         async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
-            row = next((row for row in rows.values() if row.shown and row.run_id == run_id), None)
-            if row is None or not sample.id or row.sample != sample.id:
-                raise InvalidConfig(f"run_id must be in the audit sample, got {run_id!r:.150}.")
-            row.judgment, row.value = label, None if label else _encoded_value(value, fields, row)
-            await self._grader.grade(row, (await self._table.entries(positions))[0], sample)
-            sample.see(positions, await self._table.head())
+            for stored in rows.values():
+                stored.judgment, stored.value, stored.labeller = judgment, value, labeller
+                if corrected and row.is_result and stored.uncorrected is None:
+                    sample.corrected += before.accepted != BY_HUMAN
+                if corrected and row.is_result:
+                    stored.uncorrected = table.run_id(before), row.outputs[row.shown]
+                await self._grader.grade(stored, before, sample)
+            sample.see(positions, await table.head())
 
         await self._store.change(known, store, positions)
 
@@ -269,7 +342,7 @@ class Audit:
             errors=breakdown_of(graded),
             uncompared=sum(row.needs_label for row in rows if row.known_answer),
             can_grow=sample.size < len(sample.order),
-            is_outdated=sample.progress != progress_of(await self._table.head()),
+            is_outdated=is_outdated(sample, await self._table.head()),
             shadow=None if shadow is None else await self._shadow(shadow, sample, results),
         )
 

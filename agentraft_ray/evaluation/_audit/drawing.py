@@ -19,7 +19,7 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.rows import AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample, SampleStore
 
-__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "progress_of"]
+__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "is_outdated"]
 
 MAX_SIZE = 10_000
 _SIZE = 500
@@ -27,9 +27,15 @@ ROWS_PER_WRITE = 50
 _REDRAW = "Draw a new sample with --redraw (again=True)."
 
 
-def progress_of(head: Head) -> tuple[int, ...]:
+def _progress_of(head: Head) -> tuple[int, ...]:
     """Return the value of `Sample.progress`."""
     return head.size, head.counts["succeeded"], head.ended, head.outcomes["accepted_by_human"]
+
+
+def is_outdated(sample: Sample, head: Head) -> bool:
+    """Return True if the batch has changed since the draw, other than by the audit itself."""
+    (*old, was_decided), (*new, decided) = sample.progress, _progress_of(head)
+    return old != new or not 0 <= decided - was_decided <= sample.corrected
 
 
 @dataclass(frozen=True)
@@ -60,9 +66,9 @@ class Drawing:
             sample.ledger.tries += sample.has_labels
             sample.ledger.tested, sample.has_labels = None, False
             sample.id, sample.step, sample.order, sample.size = secrets.token_hex(8), step, order, 0
-            sample.version, sample.progress = head.version, progress_of(head)
+            sample.version, sample.progress = head.version, _progress_of(head)
             sample.is_whole = head.is_read and not (status.pending or status.running)
-            sample.digests, sample.candidates = {}, None
+            sample.digests, sample.candidates, sample.corrected = {}, None, len(head.unchecked)
             sample.ledger.measure(version=head.version)
             return sample
 
@@ -169,6 +175,7 @@ class Drawing:
         async def save(sample: Sample, rows: dict[int, AuditRow]) -> None:
             if (stored := rows.get(row.position)) is not None and stored.results is None:
                 row.judgment, row.value, row.answer = stored.judgment, stored.value, stored.answer
+                row.labeller, row.uncorrected = stored.labeller, stored.uncorrected
                 rows[row.position] = row
                 if row.results:
                     await self.grader.grade(row, entry, sample)

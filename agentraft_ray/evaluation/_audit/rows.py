@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 from msgspec import structs
 
+from agentraft_ray._protocol.records import HumanDecision, Payload
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
@@ -82,6 +85,10 @@ class AuditReader:
             output = (output if row.is_last_step else None) or log.committed
         elif sample.step:  # The table holds only the output of the last step.
             output = None
+        # Repairing the errors that an audit has found must not lower its estimate.
+        row.uncorrected = old.uncorrected if old else None
+        if output and row.is_last_step and row.uncorrected and row.uncorrected[0] == run_id:
+            output = row.uncorrected[1]
         row.is_result = output is not None
         if shown := output or next((one.data for one in reversed(replies) if one.data), None):
             row.add(shown)
@@ -94,6 +101,24 @@ class AuditReader:
         if old is not None:
             _inherit(row, old)
         return row
+
+    async def decision(self, row: AuditRow, by: str) -> HumanDecision:
+        """Return the decision of a row's label. Only a wrong output binds later runs."""
+        data, inputs = row.outputs[row.shown], b""
+        if (log := await self._log(row)) is not None and log.index is not None:
+            inputs = log.state.context_digest(log.index)
+        return HumanDecision(
+            id=digest_of_parts(row.step.encode(), row.content, row.shown).hex()[:32],
+            kind="reject" if row.is_labelled_wrong else "discarded",
+            step=-1,  # The row's current run may have another plan.
+            name=row.step,
+            inputs=inputs,
+            output=Payload(row.shown, len(data), data),
+            by=by,
+            at=time.time(),
+            run=row.run_id,
+            about="label",
+        )
 
     async def item(self, row: AuditRow) -> AuditItem:
         """Return the item of a row that has an output."""
@@ -164,7 +189,7 @@ def _inherit(row: AuditRow, old: AuditRow) -> None:
     if row.content != old.content or not is_same_step:
         return
     if (row.shown, row.effects) == (old.shown, old.effects):
-        row.judgment, row.value = old.judgment, old.value
+        row.judgment, row.value, row.labeller = old.judgment, old.value, old.labeller
         # Keep the grades for a process without the pipeline. Its key may have changed.
         row.outputs, row.graded = old.outputs, old.graded
         row.grades = old.grades and structs.replace(old.grades, is_final=False)

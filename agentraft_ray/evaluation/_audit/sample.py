@@ -78,6 +78,7 @@ class Sample(msgspec.Struct):
         has_compare: Whether known answers require the user's function instead of the key.
         digests: See `ErrorBound.digests`. They are empty until the audit receives the pipeline.
         candidates: The policies to test, which never change as the sample grows.
+        corrected: The number of automatic results that the sample's labels have corrected.
     """
 
     ledger: Ledger = field(default_factory=Ledger)
@@ -93,6 +94,7 @@ class Sample(msgspec.Struct):
     digests: dict[str, str] = {}
     thresholds: list[float] = []
     candidates: Candidates | None = None
+    corrected: int = 0
 
     @property
     def positions(self) -> list[int]:
@@ -150,6 +152,8 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
         results: The result of each policy. The list is empty if the row cannot certify, and None
             until the policies have been replayed.
         fleet: The versions of the deployed verifiers that passed the output.
+        labeller: The author and the session of the label, or None if they are unknown.
+        uncorrected: The run whose result an audit has corrected, and the earlier result.
     """
 
     position: int
@@ -173,6 +177,13 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
     draws: list[Draw] = []
     results: list[Replayed] | None = None
     fleet: tuple[str, ...] = ()
+    labeller: tuple[str, str] | None = None
+    uncorrected: tuple[str, bytes] | None = None
+
+    @property
+    def is_labelled_wrong(self) -> bool:
+        is_changed = self.value and self.grades and self.shown in self.grades.wrong
+        return self.judgment == "wrong" or bool(is_changed)
 
     @property
     def needs_label(self) -> bool:

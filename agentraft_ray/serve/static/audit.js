@@ -4,6 +4,7 @@ import { get, post, session } from "./api.js";
 import { table } from "./boards.js";
 import { h, notice, number, replace } from "./dom.js";
 import { labelOf, RecordForm } from "./record-form.js";
+import { TAB } from "./review.js";
 
 const MORE_ROWS = 250;
 const MAX_ROWS = 10_000;
@@ -11,7 +12,7 @@ const MAX_ROWS = 10_000;
 export async function auditPage(main, signal, name) {
   const page = new AuditPage(main, signal, name);
   document.addEventListener("keydown", (event) => page.press(event), { signal });
-  page.draw(await get(page.path, signal));
+  page.draw(await get(`${page.path}?session=${TAB}`, signal));
 }
 
 class AuditPage {
@@ -34,7 +35,7 @@ class AuditPage {
     if (this.isSending) return;
     this.isSending = true;
     try {
-      const view = await post(this.path + target, body);
+      const view = await post(`${this.path}${target}${target.includes("?") ? "&" : "?"}session=${TAB}`, body);
       if (!this.signal.aborted) this.draw(view, body.run_id && this.view.next);
     } catch (error) {
       notice(this.alert, error.message);
@@ -61,12 +62,13 @@ class AuditPage {
     const save = (label) => this.send("/labels", { run_id, ...label });
     const confirm = this.button("a", "Right", () => record.check() && save(record.isChanged ? record.answers() : { label: "right" }), { class: "main", "data-label": "right" });
     const onchange = () => { confirm.firstChild.textContent = record.isChanged ? "Save the correct value" : "Right"; };
-    const record = new RecordForm(form, { readOnly: !this.mayLabel || effects.length > 0, onchange });
+    const mayCorrect = this.mayLabel && session.may("overrule");
+    const record = new RecordForm(form, { readOnly: !mayCorrect || effects.length > 0, onchange });
     const judge = (key, label) => this.button(key, labelOf(label), () => save({ label }), { "data-label": label });
     this.record = record;
     return h("article", { class: "card item", "aria-label": "Row to label" },
       h("div", { class: "row" }, h("h2", { class: "grow" }, row_id), h("span", { class: "dim meta" }, `${number(this.view.estimate.unlabelled)} left`)),
-      h("p", { class: "dim" }, effects.length ? "Are the result and its actions right?" : "Correct any wrong field. For free text, choose Right or Wrong."),
+      h("p", { class: "dim" }, effects.length ? "Are the result and its actions right?" : mayCorrect ? "Correct any wrong field. For free text, choose Right or Wrong." : "Is the result right? A correction needs the scope overrule."),
       record.element, effects.length > 0 && [h("h3", {}, "Actions"), h("pre", { class: "output" }, effects.join("\n"))],
       h("details", { open: effects.length > 0 || !(form.context.length || form.documents.length) }, h("summary", {}, "Goal and tool results"), h("pre", { class: "output" }, given)),
       h("footer", {}, this.alert, this.mayLabel && h("div", { class: "row" }, confirm, judge("w", "wrong"), judge("s", "unsure"), back)));
@@ -77,6 +79,7 @@ class AuditPage {
     const draw = (label, query) => this.mayLabel && h("button", { type: "button", "data-draw": "", onclick: () => this.send(query, {}) }, label);
     return h("section", { class: "card", "aria-label": "Audit" }, h("h1", {}, `Audit of ${this.name}`),
       h("div", { role: "status" }, lines.map((line, index) => h("p", { class: index ? "dim" : "" }, line))),
+      !next && estimate?.unlabelled > 0 && h("p", { class: "dim" }, "Other auditors hold the remaining rows, for up to five minutes each."),
       estimate && [errorTable("field", estimate.errors.fields), errorTable("expected class", estimate.errors.classes)],
       h("div", { class: "row" }, !estimate && draw("Draw a sample", ""), estimate?.is_outdated && draw("Draw again", "?again=true"),
         estimate?.can_grow && !next && draw("Add rows to the sample", `?size=${Math.min(MAX_ROWS, estimate.size + MORE_ROWS)}`), extra));

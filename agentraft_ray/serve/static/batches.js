@@ -260,6 +260,7 @@ class BatchPage {
       h("th", { scope: "row", class: "id" }, row.run_id ? h("a", { href: runLink(row.run_id), "data-key": row.run_id }, label) : label),
       cell("status", row.outcome === "unfinished" ? badge(row.status) : h("span", { class: `badge is-${OUTCOMES[row.outcome][0]}`, title: row.accepted }, spaced(row.outcome)),
         row.status === "succeeded" && h("a", { class: "correct meta", href: `#/result/${row.run_id}` }, session.may("overrule") ? "Edit" : "View"),
+        row.status === "failed" && row.run_id && session.may("operate") && h("a", { class: "complete meta", href: `#/result/${row.run_id}` }, "Complete"),
         row.blocked_actions > 0 && h("span", { class: "dim" }, ` ${number(row.blocked_actions)} blocked`), row.input_changed && h("div", { class: "dim" }, "input changed"), row.outdated && h("div", { class: "dim" }, "exports an outdated result")),
       this.columns.inputs.map((name) => valueCell("given", name, row.inputs?.[name])),
       this.columns.output.map((name) => valueCell("result", name, row.disputed.includes(name) ? h("span", { class: "badge is-waiting" }, "disputed") : row.output?.[name])),

@@ -13,7 +13,7 @@ export const titleOf = (entry) => (entry.row_id === null ? entry.wait.run_id : e
 
 export function headline({ step, about, cause }) {
   const output = { approval: "is waiting for your approval", rejected: "has not passed verification", disagreement: "has no agreed output" }[cause];
-  return `${step} ${{ output, running: "needs your approval to run", question: "asks", entity: "is blocked by an unknown effect" }[about]}`;
+  return `${step} ${{ output, running: "needs your approval to run", failure: "has failed, and needs your value", question: "asks", entity: "is blocked by an unknown effect" }[about]}`;
 }
 
 // The inbox finds the button of a pressed key by `data-press`, so a key does only what a visible button does.
@@ -40,7 +40,7 @@ export class ItemCard {
   constructor(item, inbox) {
     const { wait, output } = item;
     Object.assign(this, { item, wait, inbox, hasEnded: false });
-    const invalid = wait.invalid_edit && [...submitted.values()].findLast((one) => one.run_id === wait.run_id && one.step === wait.step && one.text === output.text);
+    const invalid = wait.invalid_edit && [...submitted.values()].findLast((one) => one.run_id === wait.run_id && one.step === wait.step && one.text === output?.text);
     const draft = drafts.get(wait.id) ?? invalid?.draft ?? {};
     this.note = h("input", { type: "text", name: "note", maxlength: 2000, value: draft.note, "aria-label": "Note", placeholder: "Add a note (n)", oninput: () => this.saveDraft() });
     const flagged = output?.marks.map((range) => [...output.text].slice(...range).join(""));
@@ -111,6 +111,7 @@ export class ItemCard {
 
   async accept() {
     if (!this.record.check()) return this.warn(this.record.open.length ? "Choose or type a value for each disputed field." : "");
+    if (this.wait.about === "failure" && !this.record.isChanged) return this.warn("Enter the value first.");
     if (this.wait.cause === "rejected" && !this.record.isChanged) {
       if (!session.may("overrule")) return this.warn("You may correct or reject this result. Accepting it unchanged needs the scope overrule.");
       const values = await ask("Accept despite the finding?", [h("p", { class: "finding is-rejected" }, this.item.finding),

@@ -19,7 +19,7 @@ export const REVIEW_KEYS = [["a", "accept"], ["d", "reject"], ["k", "keep the va
   ["n", "add a note"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
 
 // The holder of this tab's claims. It is stored only during a reload, so a duplicated tab gets its own.
-const TAB = sessionStorage.getItem("agentraft-tab") ?? crypto.getRandomValues(new Uint32Array(2)).join("-");
+export const TAB = sessionStorage.getItem("agentraft-tab") ?? crypto.getRandomValues(new Uint32Array(2)).join("-");
 sessionStorage.removeItem("agentraft-tab");
 window.addEventListener("pagehide", () => sessionStorage.setItem("agentraft-tab", TAB));
 
@@ -245,7 +245,7 @@ class Inbox {
       const draft = drafts.get(wait.id);
       drafts.put(wait.id, null);
       for (const [id, one] of submitted) if (one.returned === wait.id) submitted.put(id, null);
-      if (kind === "accept" && card.record.isChanged) submitted.put(wait.id, { title, draft, text: card.item.output.text, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
+      if (kind === "accept" && card.record.isChanged) submitted.put(wait.id, { title, draft, text: card.item.output?.text, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
       const result = `${title}: ${DONE[kind]}.${done.missing ? ` It needs ${count(done.missing, "more reviewer")}.` : ""}`;
       this.decided += 1;
       replace(this.status, h("span", {}, `${number(this.decided)} decided. `), h("a", { href: runLink(wait.run_id) }, result), done.undo_s > 0 && this.undoButton(card, draft, done.undo_s));
@@ -315,7 +315,7 @@ class Inbox {
   async checkSubmitted() {
     for (const [id, one] of [...submitted].sort(([, a], [, b]) => a.checkedAt - b.checkedAt).slice(0, CHECKS_PER_POLL)) {
       const run = await get(pathOf(one.run_id)).catch((error) => { if (!isGone(error)) throw error; });
-      const wait = run?.waits.find(({ step, about }) => step === one.step && about === "output");
+      const wait = run?.waits.find(({ step, about }) => step === one.step && ["output", "failure"].includes(about));
       const isOpen = wait || (["running", "waiting"].includes(run?.status) && run.steps_shown.find(({ name }) => name === one.step)?.status !== "committed");
       const returned = wait && wait.id !== id ? wait.id : null;
       const why = wait?.invalid_edit ? "is invalid" : wait?.cause === "approval" ? "needs approval" : "has not passed verification";

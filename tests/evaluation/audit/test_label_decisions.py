@@ -1,0 +1,139 @@
+"""A label is a decision: it has an author, reaches the table, and holds for later runs."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, PositiveInt
+
+from agentraft_ray import Pipeline, Step, StepContext, Vote, wrap
+from agentraft_ray.batch import BatchRow
+from agentraft_ray.errors import InvalidConfig, WaitEnded
+from agentraft_ray.evaluation import Audit
+
+
+class Receipt(BaseModel):
+    total: PositiveInt
+
+
+class Job:
+    """An audited batch whose model reads every total as 70."""
+
+    def __init__(self, *later: Step, rows: int = 1, has_pipeline: bool = True, **options: Any):
+        async def read(_: StepContext) -> Receipt:
+            return Receipt(total=70)
+
+        self.coordinator = wrap(Pipeline([Step("read", read, **options), *later]), store="memory")
+        self.batch = self.coordinator.batch([{"n": n} for n in range(rows)], name="b", goal="R").aio
+        self.audit = Audit(self.coordinator if has_pipeline else self.coordinator.client, "b")
+
+    async def draw(self) -> str:
+        await self.batch.run()
+        await self.audit.draw(step="read")
+        return (await self.row()).run_id
+
+    async def row(self) -> BatchRow:
+        return (await self.batch.rows())[0]
+
+
+@pytest.mark.parametrize("vote", [None, Vote(["mini", "flash"])])
+@pytest.mark.parametrize("has_pipeline", [True, False])
+async def test_value_corrects_the_row_but_not_the_estimate(vote: Any, has_pipeline: bool) -> None:
+    run_id = await (job := Job(vote=vote, has_pipeline=has_pipeline)).draw()
+    await job.audit.label(run_id, fields={"total": "60"}, by="ann")
+    if not has_pipeline:
+        assert (await job.row()).cause == "CorrectionPending:read"
+        await job.batch.run()
+    row = await job.row()
+    assert (row.output, row.edited_by, row.reason) == (Receipt(total=60), "read: ann", "")
+    for again in (False, True, True):
+        await job.audit.draw(again=again)
+        estimate = await job.audit.estimate()
+        assert (estimate.wrong, estimate.is_outdated) == (1, False)
+    assert (await job.batch.fork("read")).waiting == 1
+
+
+async def test_invalid_value_is_rejected_with_its_label() -> None:
+    run_id = await (job := Job()).draw()
+    with pytest.raises(InvalidConfig, match="total"):
+        await job.audit.label(run_id, fields={"total": "-1"})
+    assert len(await job.audit.unlabelled()) == 1
+
+
+async def test_invalid_value_without_the_pipeline_stays_in_the_reason() -> None:
+    run_id = await (job := Job(has_pipeline=False)).draw()
+    await job.audit.label(run_id, fields={"total": "-1"})
+    await job.batch.run()
+    row = await job.row()
+    assert (row.output, row.cause) == (Receipt(total=70), "LabelledWrong:read")
+    assert "invalid" in row.reason
+
+
+@pytest.mark.parametrize("has_pipeline", [True, False])
+@pytest.mark.parametrize("first", [{"label": "wrong"}, {"fields": {"total": "60"}}], ids=str)
+@pytest.mark.parametrize("second", ["right", "unsure", "wrong"])
+async def test_only_the_author_revises(has_pipeline: bool, first: Any, second: Any) -> None:
+    run_id = await (job := Job(has_pipeline=has_pipeline)).draw()
+    await job.audit.label(run_id, by="ann", **first)
+    with pytest.raises(WaitEnded, match="ann has already labelled"):
+        await job.audit.label(run_id, "right", by="bob")
+    await job.audit.label(run_id, second, by="ann")
+    await job.batch.run()
+    row = await job.row()
+    assert (row.output, bool(row.reason)) == (Receipt(total=70), second == "wrong")
+    assert (await job.batch.fork("read")).waiting == (second == "wrong")
+
+
+@pytest.mark.parametrize("state", ["succeeded", "waiting", "failed"])
+async def test_wrong_earlier_step_is_shown_and_waits_next_time(state: str) -> None:
+    async def book(_: StepContext) -> str:
+        assert state != "failed"
+        return "Booked."
+
+    run_id = await (job := Job(Step("book", book, needs_approval=state == "waiting"))).draw()
+    await job.audit.label(run_id, fields={"total": "60"}, by="ann")
+    assert (await job.row()).status == state
+    if state == "failed":
+        await job.batch.retry()
+    else:
+        await job.batch.accept()
+        await job.batch.run()
+        assert (await job.row()).reason == "ann has labelled the output of 'read' as wrong."
+        await job.batch.fork("book")
+    assert (await job.row()).cause == "approval:read"
+
+
+async def test_waiting_output_that_is_wrong_is_skipped_in_bulk() -> None:
+    run_id = await (job := Job(needs_approval=True)).draw()
+    await job.audit.label(run_id, fields={"total": "60"}, by="ann")
+    [entry] = (await job.coordinator.client.reviews.page()).entries
+    item = await job.coordinator.client.reviews.item(run_id, entry.wait.id)
+    assert [(it.by, it.value) for it in item.decided] == [("ann", {"total": 60})]
+    assert (await job.batch.accept(), (await job.batch.run()).waiting) == (0, 1)
+
+
+async def test_label_does_not_replace_another_humans_correction() -> None:
+    run_id = await (job := Job()).draw()
+    await job.coordinator.correct(run_id, Receipt(total=65), by="bob")
+    await job.audit.label(run_id, fields={"total": "60"}, by="ann")
+    await job.batch.run()
+    row = await job.row()
+    assert (row.output, row.cause) == (Receipt(total=65), "LabelledWrong:read")
+
+
+async def test_label_reaches_a_row_that_has_run_again() -> None:
+    run_id = await (job := Job()).draw()
+    await job.batch.fork("read")
+    await job.audit.label(run_id, fields={"total": "60"})
+    assert (await job.row()).output == Receipt(total=60)
+    await job.audit.draw(again=True)
+    assert (await job.audit.estimate()).wrong == 1
+
+
+async def test_auditors_get_different_rows() -> None:
+    await (job := Job(rows=2)).draw()
+    items = await asyncio.gather(*map(job.audit.claim_next, ["ann", "bob", "eve"]))
+    assert len({item and item.run_id for item in items}) == 3
+    assert await job.audit.claim_next("ann") == items[0]
