@@ -47,7 +47,7 @@ from agentraft_ray._cli.output import (
     file_errors,
     only_results_on_stdout,
 )
-from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
+from agentraft_ray._cli.prompt_options import PromptJob, default_batch_name, prompt_options
 from agentraft_ray._cli.row_options import filter_options
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
@@ -219,7 +219,7 @@ def run(
     prompt: PromptJob | None = options["prompt"]
     if prompt is not None and rows is None:
         pipeline, rows = None, pipeline
-        name = name or (rows and prompt.batch_name(rows))
+        name = name or (rows and default_batch_name(rows, options["output"]))
     if not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
     job = _Job(name, **options)

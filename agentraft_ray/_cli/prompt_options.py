@@ -46,11 +46,13 @@ class PromptJob(NamedTuple):
         stored = self.options["base_url"] or {}
         return isinstance(stored, str) or _urls_in_environment(self.models).keys() <= stored.keys()
 
-    def batch_name(self, rows: str) -> str:
-        """Return the default name of the batch, which changes with the prompt and the input."""
-        source = rows if "://" in rows else str(Path(rows).resolve())
-        settings = ascii((self.template, self.output, *self.models))
-        return f"prompt-{digest(ascii((settings, source)).encode()).hex()[:12]}"
+
+def default_batch_name(rows: str, output: str | None) -> str:
+    """Return the name of a prompt's batch. An edited prompt keeps the batch and its decisions."""
+    paths = [
+        path if "://" in path else str(Path(path).resolve()) for path in (rows, output) if path
+    ]
+    return f"prompt-{digest(ascii(paths).encode()).hex()[:12]}"
 
 
 def prompt_options(command: Command) -> Command:

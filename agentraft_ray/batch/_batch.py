@@ -70,6 +70,7 @@ from agentraft_ray.batch._planner import (
     mixing,
     with_known_columns,
 )
+from agentraft_ray.batch._renames import keyed_chunks
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._result_table import ResultTable, TableRow
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
@@ -559,7 +560,7 @@ class AsyncBatch:
             table, slots = self._shared.setdefault(
                 (asyncio.get_running_loop(), limit), (table, RowSlots(AdaptiveConcurrency(limit)))
             )
-            chunks = reader.chunks(head.salt)
+            chunks = keyed_chunks(reader, table, head)
             may_repeat = known and head.has_effects and head.settings.id_column is None
             if may_repeat and "repeated_effects" not in allow:
                 chunks = with_known_columns(self._client.logs, table, chunks)
@@ -964,7 +965,7 @@ class AsyncBatch:
         )
         await self._refresh(table)
         values, is_selected = [], []
-        async for rows in (await self._reader(source, head)).chunks(head.salt):
+        async for rows in keyed_chunks(await self._reader(source, head), table, head):
             positions = await table.positions_of([row.key for row in rows])
             entries = {entry.key: entry for entry in await table.entries([*positions.values()])}
             for given in rows:

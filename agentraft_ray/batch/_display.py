@@ -96,7 +96,7 @@ def leftovers(status: BatchStatus) -> Iterator[str]:
     if status.stale:
         yield (
             f"{status.stale:,} rows belong to another version of the pipeline or its prompts. "
-            "Run them again with retry(stale=True) (batch retry --stale)."
+            f"Run them again with retry(stale=True) (batch retry {status.name} --stale)."
         )
     if status.erased:
         yield f"{status.erased:,} rows were erased, and count as cancelled."

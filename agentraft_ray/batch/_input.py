@@ -65,7 +65,7 @@ BatchInput = str | os.PathLike[str] | Iterable[Any] | _Table
 class InputRow(msgspec.Struct, frozen=True, array_like=True):
     """A row with its identity. An invalid row has no task, and a cause and reason instead.
 
-    See `Entry` for the last three fields.
+    See `Entry` for `rejected_task`, `label` and `rank`. The id of a document is its path.
     """
 
     id: str | None
@@ -78,6 +78,7 @@ class InputRow(msgspec.Struct, frozen=True, array_like=True):
     rejected_task: TaskRecord | None = None
     label: bytes | None = None
     rank: int | None = None
+    is_document: bool = False
 
 
 def text_of_id(value: object) -> str | None:
@@ -277,6 +278,7 @@ class RowReader:
             answer,
             _rejected_task(record) if problem[0] and not isinstance(record, Unreadable) else None,
             None if self._labels is None else _encoded_label(next(self._labels)),
+            is_document=isinstance(record, Document) and not problem[0],
         )
 
     def _task(self, record: Any) -> Task:

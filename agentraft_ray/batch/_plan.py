@@ -13,6 +13,7 @@ __all__ = ["RISKS", "Allow", "BatchPlan", "Risk", "checked_risks", "reject"]
 Risk = Literal[
     "changed_effects",
     "expired_name",
+    "lost_decisions",
     "mixed_versions",
     "partial_input",
     "repeated_effects",
@@ -43,6 +44,10 @@ class BatchPlan:
         stale: The rows whose result or unfinished run belongs to another version of the pipeline.
         gone: The rows that the input no longer contains.
         erased: The rows that were erased, and never run again.
+        renamed: The number of documents that have a new path, and keep their row.
+        renamed_ids: The new ids of the first ten such rows, by their old ids.
+        gone_decided: The number of rows with decisions that may have returned under other ids.
+        gone_decided_ids: The ids of the first ten such rows.
         again: The number of rows that will run again.
         held: The number of changed or gone rows that run again only if they are selected by id.
         held_ids: The ids of the first ten held rows.
@@ -65,6 +70,10 @@ class BatchPlan:
     stale: int = 0
     gone: int = 0
     erased: int = 0
+    renamed: int = 0
+    renamed_ids: dict[str, str] = field(default_factory=dict)
+    gone_decided: int = 0
+    gone_decided_ids: tuple[str, ...] = ()
     again: int = 0
     held: int = 0
     held_ids: tuple[str, ...] = ()
@@ -91,6 +100,8 @@ class BatchPlan:
                 f"{self.new:,} new, {self.unchanged:,} unchanged, {self.changed:,} changed, "
                 f"{self.stale:,} stale, {self.gone:,} gone; {self.again:,} to run again"
             )
+        if self.renamed:
+            counts += f"; {self.renamed:,} renamed"
         names = ", ".join(self.skipped[:_MAX_LISTED])
         return f"Plan: {counts}." + (names and f" Skipped {len(self.skipped):,} files: {names}")
 
@@ -98,6 +109,11 @@ class BatchPlan:
         """Yield a description of the rows that need attention, without any of their data."""
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
+        if self.gone_decided:
+            yield (
+                f"{self.gone_decided:,} rows with decisions of reviewers are gone, and other rows "
+                "are new. The decisions do not apply to the new rows."
+            )
         if self.held:
             yield (
                 f"{self.held:,} rows are held, because they are gone or invalid, or have changed "
@@ -128,6 +144,9 @@ class BatchPlan:
 
     def __str__(self) -> str:
         rows = [f"Held: {', '.join(map(repr, self.held_ids))}"] if self.held_ids else []
+        rows += [f"Renamed: {old!r} to {new!r}" for old, new in self.renamed_ids.items()]
+        if self.gone_decided:
+            rows += [f"Gone with decisions: {', '.join(map(repr, self.gone_decided_ids))}"]
         if self.with_effects:
             names = [f"{name!r} in {count:,}" for name, count in self.effects.items()]
             rows += [f"With effects: {', '.join(map(repr, self.with_effects_ids))}"]

@@ -20,6 +20,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
+from agentraft_ray.batch._renames import keyed_chunks, rename_rows
 from agentraft_ray.batch._revisions import claimed, compared, placed, queued
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
@@ -38,6 +39,9 @@ from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
 _MAX_LISTED_IDS = 10
+_RENAME_ADVICE = (
+    "Run the whole input with one copy of each document at a new path, and no file at its old path"
+)
 _CONTENT_ID = re.compile(r"[0-9a-f]{24}")  # The form of an id without an id column.
 _GENERATED_ID = re.compile(r"[0-9a-f]{12}")  # The form of the random default of `Task.id`.
 
@@ -72,7 +76,10 @@ class Planner:
         self._held_ids: list[str] = []
         self._with_effects_ids: list[str] = []
         self._effects = Counter[str]()
+        self._renamed_ids: dict[str, str] = {}
+        self._gone_decided_ids: list[str] = []
         self._has_input = False
+        self._has_documents = False
         self._has_reference = False
         self._unreadable = ""
         self._stream: RowReader | None = None
@@ -99,7 +106,7 @@ class Planner:
         """
         adds, is_first = self._request.selection is None and not is_reference, True
         ranks = itertools.repeat(None) if self._allows("partial_input") else itertools.count()
-        async for rows in reader.chunks(self._head.salt):
+        async for rows in keyed_chunks(reader, self._table, self._head):
             if is_first and adds:
                 await check_ids(self._table, rows[0])
             is_first = False
@@ -111,9 +118,12 @@ class Planner:
                     position = None  # Another driver has just added the row.
                 if position is None and not is_reference:
                     self._counts["new"] += 1
+                    self._risks["unknown"] += 1
                     self._risks["added"] += adds and row.task is not None
-                if position is not None or adds:
-                    self._spool.add_row(replace(row, rank=rank), position)
+                self._has_documents |= row.is_document and not is_reference
+                if position is not None or adds or row.is_document:
+                    starts = adds and position is None
+                    self._spool.add_row(replace(row, rank=rank), position, starts=starts)
         self._has_input, self._has_reference = not is_reference, is_reference
         self._skipped = () if is_reference else reader.skipped
 
@@ -127,6 +137,8 @@ class Planner:
             return BatchPlan(new=self._stream.total, skipped=self._skipped)
         selection = self._request.selection
         is_whole = selection is None or self._has_input or self._has_reference
+        if self._head.size and self._has_documents:
+            await self._find_renames()
         if self._head.size:
             chunks = self._table.scan() if is_whole or not selection else selection.chunks()
             async for entries in chunks:
@@ -135,12 +147,33 @@ class Planner:
                         await self._classify(entry, is_selected=not is_whole)
         return BatchPlan(
             **self._counts,
+            renamed_ids=self._renamed_ids,
+            gone_decided_ids=tuple(self._gone_decided_ids),
             held_ids=tuple(self._held_ids),
             with_effects_ids=tuple(self._with_effects_ids),
             effects=dict(self._effects.most_common()),
             skipped=self._skipped,
             stops=self._stops(),
         )
+
+    async def _find_renames(self) -> None:
+        """Match each content that exactly one missing path and one new path have."""
+        spool = self._spool
+        async for entries in self._table.scan():
+            for entry in entries:
+                row, content = spool.row_at(entry.position), (entry.correction or entry).content
+                if row is None and entry.position < self._head.size:
+                    spool.add_missing(entry.position, content)
+                elif row is not None and row.content != content:
+                    spool.add_arrival(entry.position, row.content)
+        # A path that a partial input lacks may still exist.
+        for missing in () if self._allows("partial_input") else spool.missing_once():
+            for entry in await self._table.entries([*missing]):
+                if rename := spool.rename(entry, missing[entry.position]):
+                    self._counts.update(new=-1, renamed=1)
+                    self._risks.subtract(unknown=1, added=self._request.selection is None)
+                    if len(self._renamed_ids) < _MAX_LISTED_IDS:
+                        self._renamed_ids[rename.old_id] = rename.new_id
 
     def _allows(self, risk: Risk) -> bool:
         return risk in self._request.allow
@@ -189,6 +222,26 @@ class Planner:
         elif is_selected and new.status == "succeeded":
             self._counts["up_to_date"] += 1
         self._count_risks(old, new, row)
+        if self._has_input and (old.has_decisions or old.has_effects):
+            self._count_losses(old, row)
+
+    def _count_losses(self, old: Entry, row: InputRow | None) -> None:
+        """Count a row whose content may return under another id, without its history."""
+        content = (old.correction or old).content
+        if row is not None and row.content == content:
+            return
+        has_moved = self._spool.has_arrival(content)
+        self._risks["moved_effects"] += has_moved and old.has_effects
+        if not old.has_decisions:
+            return
+        is_leaving = row is None and not old.is_gone and not self._allows("partial_input")
+        has_no_id = self._head.settings.id_column is None and _CONTENT_ID.fullmatch(old.id or "")
+        # A retry adds no rows, but marks this one as gone, so the next run would not notice it.
+        if has_moved or (is_leaving and self._risks["unknown"]):
+            self._risks["lost_decisions"] += bool(has_moved or has_no_id)
+            self._counts["gone_decided"] += 1
+            if len(self._gone_decided_ids) < _MAX_LISTED_IDS:
+                self._gone_decided_ids.append(str(old.id))
 
     def _count_effects(self, entry: Entry) -> None:
         if entry.has_effects:
@@ -262,6 +315,21 @@ class Planner:
                 f"{risks['added']:,} new rows may be the same rows under other ids. Restore their "
                 "ids (without an id column, their content)"
             )
+        elif risks["moved_effects"]:
+            stops["repeated_effects"] = (
+                f"The documents of {risks['moved_effects']:,} rows with effects are now at other "
+                f"paths, but the renames are ambiguous. {_RENAME_ADVICE}"
+            )
+        if risks["lost_decisions"]:
+            advice = (
+                _RENAME_ADVICE
+                if self._has_documents
+                else "Restore their content, because the batch has no id column"
+            )
+            stops["lost_decisions"] = (
+                f"{risks['lost_decisions']:,} rows with decisions of reviewers may have returned "
+                f"under other ids, without those decisions. The plan lists them. {advice}"
+            )
         if risks["edited"]:
             problem = f"is unreadable ({self._unreadable})" if self._unreadable else "has changed"
             stops["stored_input"] = (
@@ -271,7 +339,9 @@ class Planner:
         return {risk: text for risk, text in stops.items() if not self._allows(risk)}
 
     async def apply(self) -> None:
-        """Record the changed inputs, and queue the rows that run again."""
+        """Record the renames and changed inputs, and queue the rows that run again."""
+        for renames in self._spool.renames():
+            await self._table.transact(partial(rename_rows, renames))
         for edits in self._spool.edits():
             rows = [self._spool.row_at(edit.position) for edit in edits]
             positions = [edit.position for edit in edits]

@@ -128,15 +128,19 @@ async def positions_of(
     if isinstance(ids, (str, bytes)):
         raise InvalidConfig(f"ids must be a list of ids, got {ids!r:.100}.")
     if ids is not None:
-        salt, found = (await table.head()).salt, set[int]()
+        head, found = await table.head(), set[int]()
         by_key = {
-            key_of(salt, text): row_id for row_id in ids if (text := text_of_id(row_id)) is not None
+            key_of(head.salt, text): row_id
+            for row_id in ids
+            if (text := text_of_id(row_id)) is not None
         }
         keys = list(by_key)
         for start in range(0, len(keys), CHUNK_ROWS):
             chunk = keys[start : start + CHUNK_ROWS]
-            known = await table.positions_of(chunk)
-            if requires_ids and (unknown := [by_key[key] for key in chunk if key not in known]):
+            current = dict(zip(chunk, await table.current_keys(head, chunk), strict=True))
+            known = await table.positions_of([*current.values()])
+            unknown = [by_key[key] for key in chunk if current[key] not in known]
+            if requires_ids and unknown:
                 raise InvalidConfig(
                     f"The batch has no row with the id {unknown[0]!r:.100}, so no row was changed."
                 )

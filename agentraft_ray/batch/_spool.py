@@ -7,12 +7,13 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from agentraft_ray.batch._input import InputRow
-from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
+from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 
-__all__ = ["Edit", "Spool"]
+__all__ = ["Edit", "Rename", "Spool"]
 
 _decode_row = msgpack.Decoder(InputRow).decode
 
@@ -26,6 +27,15 @@ class Edit(NamedTuple):
     is_selected: bool
 
 
+class Rename(NamedTuple):
+    """A new id for the row with `key`. As a new row, it would have received `unused_key`."""
+
+    key: str
+    old_id: str
+    new_id: str
+    unused_key: str
+
+
 class Spool:
     """A database that moves to disk when it exceeds 2 MB. Rows are encrypted like the logs."""
 
@@ -33,14 +43,63 @@ class Spool:
         self._cipher = logs.cipher
         self._db = sqlite3.connect("")
         self._db.executescript(
-            "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, data BLOB);"
+            "CREATE TABLE input (position INTEGER UNIQUE, starts INTEGER, data BLOB, arrival BLOB);"
+            "CREATE INDEX arrivals ON input (arrival) WHERE arrival IS NOT NULL;"
+            "CREATE TABLE missing (position INTEGER, content BLOB);"
+            "CREATE TABLE renames (data BLOB);"
             "CREATE TABLE edits (position INTEGER, status TEXT, generation INTEGER, is_selected);"
         )
 
-    def add_row(self, row: InputRow, position: int | None) -> None:
-        """Append a row. A row without a position is new, and starts."""
-        data = self._cipher.encrypt_blob("spool", b"", msgpack.encode(row))
-        self._db.execute("INSERT INTO input VALUES (?, ?, ?)", (position, position is None, data))
+    def add_row(self, row: InputRow, position: int | None, *, starts: bool) -> None:
+        """Append a row. A row without a position is new."""
+        arrival = row.content if row.is_document and position is None else None
+        self._db.execute(
+            "INSERT INTO input VALUES (?, ?, ?, ?)", (position, starts, self._sealed(row), arrival)
+        )
+
+    def add_arrival(self, position: int, content: bytes) -> None:
+        """Note that the document at a known path has other content."""
+        self._db.execute("UPDATE input SET arrival = ? WHERE position = ?", (content, position))
+
+    def has_arrival(self, content: bytes) -> bool:
+        """Return True if this content is new at some path, and no rename explains that."""
+        found = self._db.execute("SELECT 1 FROM input WHERE arrival = ? LIMIT 1", (content,))
+        return bool(found.fetchall())
+
+    def add_missing(self, position: int, content: bytes) -> None:
+        """Note a row of the batch that the input lacks."""
+        self._db.execute("INSERT INTO missing VALUES (?, ?)", (position, content))
+
+    def missing_once(self) -> Iterator[dict[int, bytes]]:
+        """Yield the contents that exactly one missing row has, by position and in chunks."""
+        cursor = self._db.execute(
+            "SELECT position, content FROM missing GROUP BY content HAVING count(*) = 1 ORDER BY 1"
+        )
+        while chunk := cursor.fetchmany(CHUNK_ROWS):
+            yield dict(chunk)
+
+    def rename(self, entry: Entry, content: bytes) -> Rename | None:
+        """Make the only new document with this content the input of a row, or return None."""
+        # The plus sign keeps SQLite from scanning all new rows through the index of positions.
+        found = self._db.execute(
+            "SELECT data FROM input WHERE arrival = ? AND +position IS NULL LIMIT 2", (content,)
+        )
+        if len(rows := list(self._rows(found))) != 1:
+            return None
+        rename = Rename(entry.key, str(entry.id), str(rows[0].id), rows[0].key)
+        self._db.execute(
+            "UPDATE input SET position = ?, starts = 0, data = ?, arrival = NULL "
+            "WHERE arrival = ? AND +position IS NULL",
+            (entry.position, self._sealed(replace(rows[0], key=entry.key)), content),
+        )
+        self._db.execute("INSERT INTO renames VALUES (?)", (self._sealed(rename),))
+        return rename
+
+    def renames(self) -> Iterator[list[Rename]]:
+        """Yield the renames in chunks."""
+        cursor = self._db.execute("SELECT data FROM renames")
+        while chunk := cursor.fetchmany(CHUNK_ROWS):
+            yield [msgpack.decode(self._opened(data), type=Rename) for (data,) in chunk]
 
     def row_at(self, position: int) -> InputRow | None:
         """Return the input for a row of the batch, or None if there is none."""
@@ -70,4 +129,10 @@ class Spool:
         self._db.close()
 
     def _rows(self, found: Iterable[Sequence[bytes]]) -> Iterator[InputRow]:
-        return (_decode_row(self._cipher.decrypt_blob("spool", b"", data)) for (data,) in found)
+        return (_decode_row(self._opened(data)) for (data,) in found)
+
+    def _sealed(self, value: InputRow | Rename) -> bytes:
+        return self._cipher.encrypt_blob("spool", b"", msgpack.encode(value))
+
+    def _opened(self, data: bytes) -> bytes:
+        return self._cipher.decrypt_blob("spool", b"", data)

@@ -171,13 +171,13 @@ async def test_deleted_file_does_not_block_a_new_version(
     read = llm("Read {file}", model="openai:a", base_url=server.base_url("openai"))
     async with wrap(Step("read", read), store=store) as coordinator:
         await batch_of(coordinator, tmp_path).run()
-    (tmp_path / "a.txt").rename(tmp_path / "d.txt")
+    (tmp_path / "a.txt").rename(tmp_path / "d.txt").write_text("d")
     async with wrap(Step("read", read, version="2"), store=store) as coordinator:
         batch = batch_of(coordinator, tmp_path)
         assert "mixed_versions" in (await batch.plan()).stops
         await batch.retry(stale=True)
         await batch.run()
-    assert sorted(it.user for it in server.requests[3:]) == ["Read a", "Read b", "Read c"]
+    assert sorted(it.user for it in server.requests[3:]) == ["Read b", "Read c", "Read d"]
 
 
 async def test_path_in_place_of_a_file_is_reported(

@@ -36,13 +36,17 @@ def model(project: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ModelServe
 
 
 @pytest.mark.smoke
-def test_edited_prompt_is_a_new_batch(
+def test_edited_prompt_keeps_its_batch(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:
-    for column, totals in (("net", [10, 20]), ("net", [10, 20]), ("gross", [12, 24])):
+    for column in ("net", "gross"):
         (project / "prompt.txt").write_text(f"Repeat {{{column}}}")
-        agentraft("batch", "run", *PROMPT, "in.csv", "-o", "out.parquet", code=0)
-        assert pq.read_table(project / "out.parquet")["total"].to_pylist() == totals
+        status = agentraft(
+            "batch", "run", *PROMPT, "in.csv", "-o", "out.parquet", "--json"
+        ).document
+        assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [10, 20]
+    agentraft("batch", "retry", status["name"], "--stale", "-o", "out.parquet")
+    assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [12, 24]
     assert len(model.requests) == 4
 
 

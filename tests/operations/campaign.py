@@ -24,12 +24,18 @@ from tests.checkpoint.servers import binaries, running
 from tests.operations.batch_machine import BatchOperations
 from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS
+from tests.operations.rename_machine import RenameOperations
 from tests.operations.review_machine import ReviewOperations
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 
 STORES = ("memory", "valkey")
-MACHINES = {"runs": Operations, "batches": BatchOperations, "reviews": ReviewOperations}
+MACHINES = {
+    "runs": Operations,
+    "batches": BatchOperations,
+    "reviews": ReviewOperations,
+    "renames": RenameOperations,
+}
 _SEQUENCES_PER_SEED = 50
 
 

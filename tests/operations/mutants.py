@@ -412,6 +412,15 @@ BUGS |= {
     "correction_not_exported": in_review(
         "decision", (_corrected_rows, "refresh", returns_later(None)), call("correct", 30)
     ),
+    "renamed_file_is_new": Mutant(
+        "twice",
+        planted(
+            (_planner.Planner, "_find_renames", returns_later(None)),
+            (_planner.Planner, "_stops", always({})),
+        ),
+        chain(call("start"), call("decide", renames=True)),
+        "renames",
+    ),
     "fork_votes_again": in_review(
         "sample", (forking, "copied_samples", always([])), call("retry_undecided")
     ),

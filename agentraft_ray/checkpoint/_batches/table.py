@@ -5,6 +5,7 @@
 | `head` | the settings and counters |
 | `r<position>` | the entry of a row |
 | `k<key>` | the position of the row with this key |
+| `n<key>` | the key that replaces this `key_of` an id, after a row was renamed from or to that id |
 | `i<page>` | with encryption, the keys of 256 rows; see `key_list` |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
@@ -280,7 +281,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     """One row. See `BatchRow` for the public fields.
 
     Attributes:
-        key: A salted digest of the row's identity.
+        key: A salted digest of the row's first identity. A rename does not change it.
         content: A salted digest of its goal and inputs.
         revision: The number of changes, which is the row's version for conditional writes.
         generation: The number of forks. Each generation has its own run.
@@ -386,6 +387,11 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         return any(effect.status != "failed" for effect in self.effects)
 
     @property
+    def has_decisions(self) -> bool:
+        """True if a human has decided on the row's run, or accepted the output of a child run."""
+        return bool(self.decided or self.edited_by) or self.accepted == BY_HUMAN
+
+    @property
     def result(self) -> Result | None:
         """The result of the latest generation that has succeeded."""
         if (self.redo or self).status != "succeeded":
@@ -470,6 +476,7 @@ class Head(Counters):
         mixed_version: The version that the user has allowed to run beside stale rows.
         disputed: The number of rows that have disputed each text field.
         disputed_since: The value of `ended` when that count began.
+        renames: How often a row has received a new id.
     """
 
     salt: bytes
@@ -500,6 +507,7 @@ class Head(Counters):
     mixed_version: str = ""
     disputed: tuple[tuple[str, int], ...] = ()
     disputed_since: int = 0
+    renames: int = 0
 
     def stale(self, version: str) -> int:
         """Return the number of rows whose unfinished run or result has another version."""
@@ -622,6 +630,15 @@ class Transaction:
         elif entry.status != "running":
             entry = replace(entry, turn=head.turns.get(entry.position, old.turn))
         return self._store(replace(entry, revision=old.revision + 1))
+
+    def rename(self, old: Entry, row_id: str) -> None:
+        """Give a row that was loaded a new id, and free its old id for another row."""
+        assert old.id is not None
+        salt = self.head.salt
+        self.head.renames += 1
+        self.writes[f"n{key_of(salt, row_id)}"] = old.key.encode()
+        self.writes[f"n{key_of(salt, old.id)}"] = key_of(salt, old.id, -self.head.renames).encode()
+        self.put(replace(old, id=row_id))
 
     def erase(self, old: Entry) -> Entry:
         """Remove the data of a row that was loaded, and the texts in the head that may quote it."""
@@ -776,6 +793,13 @@ class BatchTable:
     async def entries(self, positions: Sequence[int]) -> list[Entry]:
         """Return the rows at the given positions, skipping positions that do not exist."""
         return list(map(_decode_entry, (await self._fields.rows(positions)).values()))
+
+    async def current_keys(self, head: Head, keys: Sequence[str]) -> Sequence[str]:
+        """Return the key of the row that has, or would get, each id, given `key_of` that id."""
+        if not head.renames:
+            return keys
+        _, found = await self.read([f"n{key}" for key in keys])
+        return [found.get(f"n{key}", b"").decode() or key for key in keys]
 
     async def positions_of(self, keys: Sequence[str]) -> dict[str, int]:
         """Return the position of the row with each key. Unknown keys are omitted."""

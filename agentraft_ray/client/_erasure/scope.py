@@ -183,10 +183,14 @@ class RunGraph:
             if task_id == row_id and batch_of(_row_of(run_id)) == name
         }
         with contextlib.suppress(BatchNotFound):
-            salt = (await BatchTable(self._logs, name).head()).salt
+            table = BatchTable(self._logs, name)
+            head = await table.head()
             for occurrence in itertools.count():
-                if not await self._has_row(run_id := f"{name}.{key_of(salt, row_id, occurrence)}"):
+                [key] = await table.current_keys(head, [key_of(head.salt, row_id, occurrence)])
+                if not await self._has_row(run_id := f"{name}.{key}"):
                     break
+                if head.renames and not occurrence:  # Another row may have had this id before.
+                    found = {other for other in found if not await self._has_row(other)}
                 found.add(run_id)
         return found
 

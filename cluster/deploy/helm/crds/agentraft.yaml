@@ -708,12 +708,13 @@ spec:
                   enum:
                   - changed_effects
                   - expired_name
+                  - lost_decisions
                   - mixed_versions
                   - partial_input
                   - repeated_effects
                   - stored_input
                   type: string
-                maxItems: 6
+                maxItems: 7
                 type: array
                 description: The risks to accept if the batch continues with another input or image.
               schedule:

@@ -1,0 +1,125 @@
+"""Tests that a row keeps its decisions and effects, or that the plan reports their loss."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from agentraft_ray import Pipeline, Step, wrap
+from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.errors import PlanRejected
+
+
+class Office:
+    """A folder of receipts, whose steps note their calls."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder, self.reads, self.paid = folder, [], []
+
+        async def pay(ctx) -> str:
+            await ctx.once("book", book, ctx.task.inputs["file"])
+            return "Paid"
+
+        def book(file) -> None:
+            self.paid.append(file.read())
+
+        def read(ctx) -> str:
+            self.reads.append(ctx.task.inputs["file"].read().decode())
+            return self.reads[-1]
+
+        steps = [Step("pay", pay), Step("read", read)]
+        self.coordinator = wrap(Pipeline(steps), store="memory")
+
+    @property
+    def batch(self) -> AsyncBatch:
+        return self.coordinator.batch(self.folder, name="b", goal="Read").aio
+
+    def rename(self, old: str, new: str) -> None:
+        (self.folder / old).rename(self.folder / new)
+
+    async def outputs(self) -> dict[str, str]:
+        return {row.id: row.output for row in await self.batch.rows()}
+
+
+@pytest.fixture
+async def office(tmp_path: Path) -> AsyncIterator[Office]:
+    for name in "abc":
+        (tmp_path / f"{name}.txt").write_text(f"Receipt {name}")
+    office = Office(tmp_path)
+    async with office.coordinator:
+        await office.batch.run()
+        [row] = await office.batch.rows(ids=["a.txt"])
+        await office.coordinator.correct(row.run_id, "Corrected", by="ann")
+        yield office
+
+
+@pytest.mark.parametrize("command", ["run", "retry"])
+async def test_renamed_document_keeps_its_row(office: Office, command: str) -> None:
+    for old, new in ("az", "zy", "ya", "az"):
+        office.rename(f"{old}.txt", f"{new}.txt")
+        plan = await office.batch.plan(command)
+        assert (plan.new, plan.gone, plan.renamed) == (0, 0, 1)
+        assert f"Renamed: '{old}.txt' to '{new}.txt'" in str(plan)
+        await getattr(office.batch, command)()
+        assert (await office.outputs())[f"{new}.txt"] == "Corrected"
+        assert not await office.batch.rows(ids=[f"{old}.txt"])
+    assert len(office.reads) == 3
+    await office.batch.fork("pay", ids=["z.txt"])
+    [row] = await office.batch.rows(ids=["z.txt"])
+    assert (row.cause, len(office.paid)) == ("approval:read", 3)
+
+
+@pytest.mark.parametrize(("erased", "kept"), ["az", "za"])
+async def test_old_path_is_free_for_another_document(
+    office: Office, erased: str, kept: str
+) -> None:
+    office.rename("a.txt", "z.txt")
+    await office.batch.run()
+    (office.folder / "a.txt").write_text("Another")
+    await office.batch.run()
+    outputs = await office.outputs()
+    assert (outputs["a.txt"], outputs["z.txt"]) == ("Another", "Corrected")
+    await office.coordinator.client.erase(batch="b", row=f"{erased}.txt")
+    await office.batch.run()
+    assert {*await office.outputs()} == {None, "b.txt", "c.txt", f"{kept}.txt"}
+
+
+async def test_document_returns_later_under_another_name(office: Office) -> None:
+    office.rename("a.txt", ".away")
+    await office.batch.run()
+    office.rename(".away", "z.txt")
+    await office.batch.run()
+    assert (await office.outputs())["z.txt"] == "Corrected"
+
+
+@pytest.mark.parametrize("doubt", ["copy", "reused path", "swap", "partial input"])
+async def test_ambiguous_rename_stops_the_plan(office: Office, doubt: str) -> None:
+    office.rename("a.txt", "z.txt")
+    if doubt == "copy":
+        shutil.copy(office.folder / "z.txt", office.folder / "y.txt")
+    elif doubt == "reused path":
+        (office.folder / "a.txt").write_text("Another")
+    elif doubt == "swap":
+        office.rename("b.txt", "a.txt")
+        office.rename("z.txt", "b.txt")
+    with pytest.raises(PlanRejected, match=r"repeated_effects.*lost_decisions"):
+        await office.batch.run(allow="partial_input" if doubt == "partial input" else ())
+    assert (await office.outputs())["a.txt"] == "Corrected"
+
+
+@pytest.mark.parametrize("id_column", [None, "text"])
+async def test_replaced_row_with_a_decision_is_reported(
+    id_column: str | None, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = [{"text": text} for text in "abc"]
+    async with wrap(Step("read", lambda ctx: "Read"), store="memory") as coordinator:
+        batch = coordinator.batch(rows, name="b", goal="Read", id_column=id_column).aio
+        await batch.run()
+        await coordinator.correct((await batch.rows())[0].run_id, "Corrected")
+        rows[0]["text"] = "edited"
+        assert [*(await batch.plan()).stops] == ([] if id_column else ["lost_decisions"])
+        await batch.run(allow="lost_decisions")
+    assert "1 rows with decisions of reviewers are gone" in caplog.text
