@@ -469,6 +469,8 @@ class AsyncBatch:
         if self._is_consumed and adds and status.state != "paused":
             self._source, self._is_consumed = None, False
         _warn_about(status)
+        if command.filters and command.filters.get("stale"):
+            await _warn_about_other_code(table, version)
         if progress is not None:
             progress(status)
         return status
@@ -1430,6 +1432,22 @@ def _note_input(head: Head, source: object) -> None:
 def _use_version(head: Head, version: str) -> None:
     if head.version != version:
         head.version, head.canary_started, head.canary_marks = version, 0, b""
+
+
+async def _warn_about_other_code(table: BatchTable, version: PipelineVersion) -> None:
+    count = 0
+    async for entries in table.scan():
+        count += sum(
+            row.live_version == version.id and row.code != version.code and not row.is_gone
+            for row in entries
+        )
+    if count:
+        _log.warning(
+            "Batch %s: %d rows keep results of other code, because only a new version makes a row "
+            "stale. To run them again, set a new version= on the edited step.",
+            table.name,
+            count,
+        )
 
 
 def _warn_about(status: BatchStatus) -> None:

@@ -76,7 +76,7 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
     """Return the files at a path, URL or glob, sorted by name, and the skipped names.
 
     Raises:
-        InvalidConfig: There are no files, or they belong to a table format.
+        InvalidConfig: There are no files, they belong to a table format, or a link leads outside.
     """
     folder, pattern = _split_glob(url)
     system = _RemoteFiles(folder) if remote_url(url) else _LocalFiles(folder)
@@ -102,6 +102,8 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
             "The input of a batch must be a file or a non-empty directory, but no files were "
             f"found at {remote_url(url) or url!r}."
         )
+    if isinstance(system, _LocalFiles):
+        _reject_outside_links(root, visible)
     files = [
         InputFile(name, f"{location}/{name}", partial(system.open, f"{root}/{name}"))
         for name in visible
@@ -134,6 +136,17 @@ def matches_glob(parts: list[str], pattern: list[str]) -> bool:
     return fnmatch.fnmatch(parts[0].lower(), pattern[0].lower()) and matches_glob(
         parts[1:], pattern[1:]
     )
+
+
+def _reject_outside_links(root: str, names: Iterable[str]) -> None:
+    """Reject links by which a writer of the folder could show any file to models and reviewers."""
+    folder = os.path.realpath(root)
+    for name in names:
+        if not Path(os.path.realpath(f"{root}/{name}")).is_relative_to(folder):
+            raise InvalidConfig(
+                f"Input files must be inside {root!r}, got {name!r}, which a symbolic link places "
+                "outside it. Replace the link with a copy, or pass its target as the input."
+            )
 
 
 def _reject_tables(paths: Iterable[str]) -> None:

@@ -177,6 +177,7 @@ async def export_batch(
 @batch_router.get("/{name}/rows", response_model=RowPage, responses=problems(404))
 async def list_batch_rows(
     _: HeavySlot,
+    principal: Reader,
     batch: NamedBatch,
     status: Annotated[list[RowStatus] | None, Query()] = None,
     cause: Annotated[str | None, Query(max_length=_MAX_CAUSE_CHARS)] = None,
@@ -206,6 +207,8 @@ async def list_batch_rows(
 
     A row that changes between two requests may move to another page.
     """
+    if principal.pipelines:
+        check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
     filters = RowFilter(
         status=status or None,
         cause=cause,

@@ -42,16 +42,21 @@ async def test_table_format_is_rejected(
         await outputs_of(tmp_path / source)
 
 
-async def test_linked_folders_are_read_and_hidden_files_are_reported(
+async def test_links_stay_inside_the_input_and_hidden_files_are_reported(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     for number, name in enumerate(["in/_day=1/a.csv", "other/b.csv", "in/_old/c.csv"]):
         write(tmp_path / name, f"id\n{number}\n")
     (tmp_path / "in/linked").symlink_to(tmp_path / "other")
     (tmp_path / "in/loop").symlink_to(tmp_path / "in")
-    assert await outputs_of(tmp_path / "in") == [{"_day": "1", "id": "0"}, {"id": "1"}]
+    with pytest.raises(InvalidConfig, match=r"'linked/b\.csv'"):
+        await outputs_of(tmp_path / "in")
+    assert await outputs_of(tmp_path / "in/linked") == [{"id": "1"}]
+    (tmp_path / "in/linked").unlink()
+    (tmp_path / "in/linked").symlink_to("_old")
+    assert await outputs_of(tmp_path / "in") == [{"_day": "1", "id": "0"}, {"id": "2"}]
     assert "_old/c.csv" in caplog.text
-    (tmp_path / "in/gone.csv").symlink_to(tmp_path / "missing.csv")
+    (tmp_path / "in/gone.csv").symlink_to("missing.csv")
     with pytest.raises(InvalidConfig, match=r"gone\.csv"):
         await outputs_of(tmp_path / "in")
 

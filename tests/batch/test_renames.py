@@ -11,6 +11,7 @@ import pytest
 from agentraft_ray import Pipeline, Step, wrap
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.errors import PlanRejected
+from agentraft_ray.evaluation import Audit
 
 
 class Office:
@@ -123,3 +124,14 @@ async def test_replaced_row_with_a_decision_is_reported(
         assert [*(await batch.plan()).stops] == ([] if id_column else ["lost_decisions"])
         await batch.run(allow="lost_decisions")
     assert "1 rows with decisions of reviewers are gone" in caplog.text
+
+
+async def test_audit_omits_rows_that_have_left_the_input(office: Office) -> None:
+    (office.folder / "b.txt").unlink()
+    await office.batch.run()
+    audit = Audit(office.coordinator, "b")
+    await audit.draw()
+    (office.folder / "c.txt").unlink()
+    given = {item.row_id: item.given for item in await audit.unlabelled(None)}
+    assert "b.txt" not in given
+    assert "cannot be read" in given["c.txt"]

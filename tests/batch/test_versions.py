@@ -154,7 +154,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[
         (RULES.replace("Hello", "Goodbye"), "2", 0),
     ],
 )
-async def test_edited_code_gives_one_warning(
+async def test_edited_code_warns_once_and_at_each_stale_retry(
     load: Any, rules: str, version: str, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = InMemoryCheckpointStore()
@@ -166,6 +166,9 @@ async def test_edited_code_gives_one_warning(
     assert (status.succeeded, status.stale) == (3, len(version))
     assert caplog.text.count("version=") == warnings
     assert len({row.code_digest for row in await batch.rows()}) == 1 + ("Goodbye" in rules)
+    for _ in range(2):
+        await batch.retry(stale=True)
+    assert caplog.text.count("1 rows keep results of other code") == 2 * warnings
 
 
 def test_edit_of_a_file_that_is_already_loaded_is_ignored(load: Any, tmp_path: Path) -> None:

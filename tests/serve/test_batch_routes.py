@@ -213,3 +213,11 @@ async def test_repeated_bulk_decision_leaves_later_waits(action: str, later_rows
         repeated = await send("first")
         assert await shop.client.reviews.page() == waiting
         assert (repeated, await send("second")) == (0, 1 + later_rows)
+
+
+async def test_token_of_another_pipeline_reads_no_rows() -> None:
+    other, line = new_token("other", ["read"])
+    async with served(drives=False, tokens=f"{TOKENS};{line} invoices", token=other) as server:
+        await run_orders(server.services.client, Pipeline([Step("a", lambda ctx: 1)], "orders"), 1)
+        for path, code in (("", 200), ("/rows", 403), ("/export", 403)):
+            assert (await server.client.get(PATH + path)).status_code == code

@@ -178,4 +178,4 @@ class Drawing:
 
 def _has_outcome(entry: Entry) -> bool:
     has_ended = entry.has_run and entry.status not in ("pending", "running")
-    return not entry.is_erased and (has_ended or entry.result is not None)
+    return not (entry.is_erased or entry.is_gone) and (has_ended or entry.result is not None)

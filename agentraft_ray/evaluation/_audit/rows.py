@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from msgspec import structs
@@ -13,7 +13,7 @@ from agentraft_ray._values.comparison import canonical_bytes
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
-from agentraft_ray.errors import ErrorType, InvalidConfig, RunExpired, RunNotFound
+from agentraft_ray.errors import ErrorType, FileUnavailable, InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
@@ -99,13 +99,18 @@ class AuditReader:
         """Return the item of a row that has an output."""
         [entry], data = await self.table.entries([row.position]), row.outputs[row.shown]
         log = await self._log(row)
+        given = f"The run has expired. The id of its row is {entry.id}."
+        if log:
+            request = replace(log.request(data), task=task_copy(entry.located(log.state.task)))
+            try:
+                given = JudgeSources(request).document(max_chars=_MAX_GIVEN_CHARS).text
+            except FileUnavailable as error:  # One deleted file must not block the later items.
+                given = str(error)
         return AuditItem(
             run_id=row.run_id,
             row_id=entry.id,
             inputs=task_copy(entry.located(log.state.task)).inputs if log else {},
-            given=JudgeSources(log.request(data)).document(max_chars=_MAX_GIVEN_CHARS).text
-            if log
-            else f"The run has expired. The id of its row is {entry.id}.",
+            given=given,
             effects=row.effects,
             output=decode_output(data),
             encoded=data,
