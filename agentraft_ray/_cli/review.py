@@ -57,21 +57,25 @@ class _ReviewGroup(click.Group):
     """A group that also accepts the short forms in the help of `review`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        return super().parse_args(ctx, self.long_form(ctx, args))
+
+    def long_form(self, ctx: click.Context, given: Sequence[str]) -> list[str]:
+        """Return the arguments with the name of their command first."""
+        args = list(given)
         places = list(self._argument_places(args))
         first, second, *_ = (*(args[at] for at in places), "", "")
-        if second in _ITEM_COMMANDS and first not in _ITEM_COMMANDS:
-            args.insert(0, args.pop(places[1]))
-        elif first in self.commands:
+        # A run may have the name of a command, as in "review export accept".
+        if first in _ITEM_COMMANDS or (first in self.commands and second not in _ITEM_COMMANDS):
             args.insert(0, args.pop(places[0]))
         elif second:
-            ctx.fail(f"The decision must be one of {', '.join(_ITEM_COMMANDS)}, got {second!r}.")
+            args.insert(0, args.pop(places[1]))
         elif first:
             args.insert(0, "show")
         elif "--web" in args:
             args = ["web", *(arg for arg in args if arg != "--web")]
         elif not {*args} & {*ctx.help_option_names}:
             args.insert(0, "list")
-        return super().parse_args(ctx, args)
+        return args
 
     def _argument_places(self, args: list[str]) -> Iterator[int]:
         """Yield the indexes of the words that are neither options nor their values."""
@@ -104,13 +108,9 @@ def review() -> None:
     These commands run no step and call no model, except in a --prompt job. If a decided run needs
     either, run its program again.
 
-    \b
-    Short forms:
-      agentraft review                 review list
-      agentraft review --web           review web
-      agentraft review ITEM            review show ITEM
-      agentraft review ITEM accept     review accept ITEM, and likewise for other decisions
-    """  # noqa: D301
+    Without a command, this lists the items or shows ITEM. ITEM may precede its decision, as in
+    `agentraft review ITEM accept`, and `agentraft review --web` opens the monitor.
+    """
 
 
 def _in_store(work: Callable[..., Awaitable[Sequence[str] | None]]) -> Command:

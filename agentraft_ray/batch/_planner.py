@@ -171,7 +171,7 @@ class Planner:
             for entry in await self._table.entries([*missing]):
                 if rename := spool.rename(entry, missing[entry.position]):
                     self._counts.update(new=-1, renamed=1)
-                    self._risks.subtract(unknown=1, added=self._request.selection is None)
+                    self._risks.update(unknown=-1, added=-(self._request.selection is None))
                     if len(self._renamed_ids) < _MAX_LISTED_IDS:
                         self._renamed_ids[rename.old_id] = rename.new_id
 

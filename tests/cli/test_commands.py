@@ -186,10 +186,10 @@ def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
     wait_id = agentraft("show", "asks", "--json").document["waits"][0]["id"]
     assert "has ended" in agentraft("review", f"asks:{'0' * 32}", "accept", code=1).err
     denied = agentraft("review", "asks", "reject", "--note", "too long", "--by", "ann")
-    assert "Still waiting (approval)" in denied.err
+    assert "agentraft resume asks" in denied.err
     agentraft("resume", "asks", "--quiet", code=3)
     assert "decided" not in agentraft("show", "asks").out
-    assert "takes no VALUE" in agentraft("review", "asks", "reject", "publish", code=2).err
+    assert "extra argument" in agentraft("review", "asks", "reject", "publish", code=2).err
     assert "'draft' of" in agentraft("review", "asks", "accept", "--step", "draft", code=2).err
     assert "has ended" in agentraft("review", f"asks:{wait_id}", "accept", code=1).err
     approved = agentraft("review", "asks", "accept", "--step", "publish", "--json", "--by", "ann")
@@ -217,7 +217,7 @@ def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     )
     assert "must be one of answer" in agentraft("review", "question", "accept", code=1).err
     assert "one of 'yes', 'no'" in agentraft("review", "question", "answer", "maybe", code=1).err
-    assert "Run question: succeeded" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
+    assert "resume question" in agentraft(*shlex.split(command)[1:], "--by", "ann").err, (
         "the suggested command must work exactly as printed"
     )
     assert agentraft("resume", "question").out == "paid: yes\n"
@@ -481,7 +481,7 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         (("show", "--outputs"), "--outputs does not apply to a list"),
         (("batch", "cancel", "some", "--all", "--stale"), "Pass either --all or filters"),
         (("review", "accept-all"), "Missing option '--batch'"),
-        (("review", "--cause", "late"), "--cause must be one of"),
+        (("review", "--cause", "late"), "'late' is not one of"),
         (("nothing",), "No such command"),
         (("resume",), "Missing argument"),
     ):

@@ -92,7 +92,7 @@ def test_answering_child_run_question_lets_parent_resume(agentraft: Command, thr
     assert f"parent    {run_id}" in agentraft("show", wait["run_id"]).out
     assert agentraft(
         "review", run_id if through == "parent" else wait["run_id"], "answer", "yes"
-    ).err.endswith(": succeeded\n")
+    ).err.endswith(f"resume {run_id}\n")
     assert agentraft("resume", run_id).out == "paid: yes\n"
 
 
@@ -101,7 +101,7 @@ def test_approving_child_run_output_lets_parent_resume(agentraft: Command) -> No
     [wait] = agentraft("show", "gated-parent", "--json").document["child_waits"]
     assert f"review {wait['run_id']}:{wait['id']} accept" in agentraft("show", "gated-parent").out
     assert wait["run_id"] in agentraft("review", "gated-parent", "accept", code=2).err
-    assert agentraft("review", wait["run_id"], "accept").err.endswith(": succeeded\n")
+    assert agentraft("review", wait["run_id"], "accept").err.endswith("resume gated-parent\n")
     assert agentraft("resume", "gated-parent").out == "out 0\n"
 
 

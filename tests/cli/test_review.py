@@ -153,7 +153,7 @@ def test_module_with_the_same_plan_does_not_continue_a_run(
 
 def test_short_form_allows_options_anywhere(agentraft: Agentraft, name: str) -> None:
     wait = agentraft("review", "--json", "--batch", name).document["entries"][0]["wait"]
-    assert "must be one of" in agentraft("review", wait["run_id"], "approve", code=2).err
+    assert "No such command" in agentraft("review", wait["run_id"], "approve", code=2).err
     assert "accept" in agentraft("review", "--note", "reject", wait["run_id"], "accept").out
 
 

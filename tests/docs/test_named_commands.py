@@ -11,6 +11,7 @@ import click
 import pytest
 
 from agentraft_ray._cli.main import cli
+from agentraft_ray._cli.review import review
 from tests.docs.pages import PAGES, ROOT, blocks_of, page_id
 
 # A command starts a line, a code span or a clause, and ends before a pipe, a comment or a quote.
@@ -51,6 +52,8 @@ def unknown_words(arguments: str) -> list[str]:
         if (subcommand := command.get_command(context, words[0])) is None:
             return words[:1]
         command, words = subcommand, words[1:]
+        if command is review:
+            words = review.long_form(context, words)
     options = {name for param in command.params for name in (*param.opts, *param.secondary_opts)}
     used = [word.partition("=")[0] for word in words if re.match(r"--?[a-z]", word)]
     return [option for option in used if option not in {*options, "--help"}]
