@@ -71,6 +71,7 @@ from agentraft_ray.batch._planner import (
     mixing,
     with_known_columns,
 )
+from agentraft_ray.batch._renames import keyed_chunks
 from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._result_table import ResultTable, TableRow
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
@@ -472,6 +473,8 @@ class AsyncBatch:
         if self._is_consumed and adds and status.state != "paused":
             self._source, self._is_consumed = None, False
         _warn_about(status)
+        if command.filters and command.filters.get("stale"):
+            await _warn_about_other_code(table, version)
         if progress is not None:
             progress(status)
         return status
@@ -563,7 +566,7 @@ class AsyncBatch:
             table, slots = self._shared.setdefault(
                 (asyncio.get_running_loop(), limit), (table, RowSlots(AdaptiveConcurrency(limit)))
             )
-            chunks = reader.chunks(head.salt)
+            chunks = keyed_chunks(reader, table, head)
             may_repeat = known and head.has_effects and head.settings.id_column is None
             if may_repeat and "repeated_effects" not in allow:
                 chunks = with_known_columns(self._client.logs, table, chunks)
@@ -968,7 +971,7 @@ class AsyncBatch:
         )
         await self._refresh(table)
         values, is_selected = [], []
-        async for rows in (await self._reader(source, head)).chunks(head.salt):
+        async for rows in keyed_chunks(await self._reader(source, head), table, head):
             positions = await table.positions_of([row.key for row in rows])
             entries = {entry.key: entry for entry in await table.entries([*positions.values()])}
             for given in rows:
@@ -1433,6 +1436,22 @@ def _note_input(head: Head, source: object) -> None:
 def _use_version(head: Head, version: str) -> None:
     if head.version != version:
         head.version, head.canary_started, head.canary_marks = version, 0, b""
+
+
+async def _warn_about_other_code(table: BatchTable, version: PipelineVersion) -> None:
+    count = 0
+    async for entries in table.scan():
+        count += sum(
+            row.live_version == version.id and row.code != version.code and not row.is_gone
+            for row in entries
+        )
+    if count:
+        _log.warning(
+            "Batch %s: %d rows keep results of other code, because only a new version makes a row "
+            "stale. To run them again, set a new version= on the edited step.",
+            table.name,
+            count,
+        )
 
 
 def _warn_about(status: BatchStatus) -> None:
