@@ -76,7 +76,7 @@ test-release: $(DEV) ## Test the wheel: its size, the newest dependencies and a 
 programs: ## Install the optional programs of the tests (needs apt and micromamba)
 	@.ci/programs
 
-test-agents: $(DEV) ## Test the table of frameworks, LiteLLM and Logfire in .venv-agents
+test-agents: $(DEV) ## Test the table of frameworks, LiteLLM, Logfire and Sentry in .venv-agents
 	@$(RUN) benchmarks.environments agents
 	@.venv-agents/bin/python -m pytest tests/agents/apart $(ARGS)
 

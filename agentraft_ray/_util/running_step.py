@@ -11,6 +11,7 @@ import traceback
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
+from types import MethodType
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from agentraft_ray._util.in_evaluation import in_evaluation
@@ -90,7 +91,7 @@ def thread_origin() -> ThreadOrigin | None:
     return _origin.get()
 
 
-def _run_with_origin(thread: threading.Thread, run: Callable[[], T], origin: ThreadOrigin) -> T:
+def _run_with_origin(run: Callable[[], T], origin: ThreadOrigin, thread: threading.Thread) -> T:
     del vars(thread)["run"]  # The reference cycle would keep the step's context alive.
     with assigned(_origin, origin):
         return run()
@@ -112,9 +113,13 @@ def _noting_origin(start: Callable[[threading.Thread], None]) -> Callable[..., N
         else:
             origin = thread_origin()
         if origin is not None and not starts_shared_threads.get():
-            vars(thread)["run"] = functools.partial(_run_with_origin, thread, thread.run, origin)
-            if in_evaluation.get():
-                vars(thread)["run"] = functools.partial(_run_evaluated, thread.run)
+            run = (
+                functools.partial(_run_evaluated, thread.run) if in_evaluation.get() else thread.run
+            )
+            # This must be a method, because Sentry calls its function with the thread.
+            vars(thread)["run"] = MethodType(
+                functools.partial(_run_with_origin, run, origin), thread
+            )
         start(thread)
 
     return wrapper
