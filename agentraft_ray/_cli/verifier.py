@@ -111,7 +111,7 @@ async def _certify(
     "--method",
     type=click.Choice(list(BASE_MODELS)),
     default="head",
-    help="A linear head on a frozen encoder, LoRA on an instruct model, or a sentence classifier.",
+    help="A linear head on a frozen encoder, or LoRA on an instruct model.",
 )
 @click.option(
     "--model",
@@ -127,7 +127,7 @@ async def _certify(
     "--trainer-options",
     default="",
     show_default=False,
-    help="Options for TRL (lora) or for transformers' Trainer (sentences).",
+    help="Options for TRL, with --method lora.",
 )
 @click.option("--force", is_flag=True, help="Save the model even if it has no clear gain.")
 @store_options

@@ -39,7 +39,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "schema": ("jsonschema", "referencing"),
     "bench": ("numpy", "scipy"),
     "judge": ("torch", "transformers", *_GROUNDING),
-    "train": ("accelerate", "sklearn", "torch", "transformers", *_GROUNDING),
+    "train": ("sklearn", "torch", "transformers", *_GROUNDING),
     "lora": ("datasets", "peft", "torch", "transformers", "trl", *_GROUNDING),
     "vllm": ("vllm",),
     "vllm-client": ("aiohttp",),

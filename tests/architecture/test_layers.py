@@ -120,7 +120,7 @@ LAZY = {
 TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
 RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
 # The module of a training method is loaded on demand.
-TRAINING_METHODS = {"head.py", "lora.py", "sentences.py"}
+TRAINING_METHODS = {"head.py", "lora.py"}
 RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(

@@ -18,7 +18,7 @@ from agentraft_ray.verifier.grounding import given_to
 # The number of groups with a correct output, and of groups with a wrong output.
 MIN_TRAINING_GROUPS, MIN_TEST_GROUPS = 10, 5
 
-_METADATA = ("id", "set", "model")
+_METADATA = ("id", "set", "model", "spans")
 _LABELS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 
 
@@ -26,13 +26,11 @@ class LabelledOutput(NamedTuple):
     """A labelled case for training.
 
     Attributes:
-        spans: The character spans of the unsupported parts, if known.
         place: The file and line, or the run, for messages.
         group: A key shared by outputs that must not test each other. `grouped` sets it.
     """
 
     case: LabelledCase
-    spans: tuple[tuple[int, int], ...] = ()
     place: str = ""
     group: str = ""
 
@@ -67,9 +65,7 @@ def _output(row: Any) -> LabelledOutput:
     if not isinstance(row, dict) or "output" not in row or ("label" in row) == ("wrong" in row):
         raise ValueError('a line must be an object with "output" and either "label" or "wrong".')
     fields = {
-        key: value
-        for key, value in row.items()
-        if key not in (*_METADATA, "sources", "spans", "wrong")
+        key: value for key, value in row.items() if key not in (*_METADATA, "sources", "wrong")
     }
     if "wrong" in row:
         if not isinstance(row["wrong"], bool):
@@ -94,28 +90,7 @@ def _output(row: Any) -> LabelledOutput:
     case = LabelledCase.from_dict(fields)
     if not any(given_to(case.request)):
         raise ValueError('the output has no sources to be compared with. Add "sources".')
-    return LabelledOutput(case, _spans(row.get("spans") or [], case))
-
-
-def _spans(spans: Any, case: LabelledCase) -> tuple[tuple[int, int], ...]:
-    output = case.request.output
-    if spans and (case.is_right or not isinstance(output, str)):
-        raise ValueError(
-            '"spans" is allowed only if the output is a string that is labelled as wrong. Remove '
-            '"spans" or correct the label.'
-        )
-    for span in spans if isinstance(spans, list) else [spans]:
-        is_pair = (
-            isinstance(span, list)
-            and len(span) >= 2
-            and all(type(offset) is int for offset in span[:2])
-        )
-        if not is_pair or not 0 <= span[0] < span[1] <= len(output):
-            raise ValueError(
-                f"a span must be [start, end] with 0 <= start < end <= {len(output)} "
-                f"(characters), got {span!r:.40}."
-            )
-    return tuple((span[0], span[1]) for span in spans)
+    return LabelledOutput(case)
 
 
 def usable(

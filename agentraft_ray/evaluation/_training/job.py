@@ -98,7 +98,7 @@ class Trained(NamedTuple):
     """The scores of a saved model on unseen outputs, and its prompter for `VLLMVerifier`."""
 
     scored: Scored
-    prompter: Prompter | None = None
+    prompter: Prompter
 
 
 def encode(

@@ -27,8 +27,7 @@ from agentraft_ray.evaluation._training.job import Trained, TrainingJob
 from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
 from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
-_ENCODER = "cross-encoder/nli-MiniLM2-L6-H768"
-BASE_MODELS = {"head": _ENCODER, "lora": "Qwen/Qwen2.5-7B-Instruct", "sentences": _ENCODER}
+BASE_MODELS = {"head": "cross-encoder/nli-MiniLM2-L6-H768", "lora": "Qwen/Qwen2.5-7B-Instruct"}
 """The default base of each method. A method is a module that has a function ``train(job)``."""
 
 _HOLDOUT_FOLDS = 4
@@ -53,9 +52,7 @@ class Settings:
             )
         require_permanent("--out", out)
         if self.method == "head" and self.trainer_options:
-            raise InvalidConfig("--trainer-options requires --method lora or sentences.")
-        if self.method == "sentences" and self.max_prompt_tokens:
-            raise InvalidConfig("--max-prompt-tokens requires --method head or lora.")
+            raise InvalidConfig("--trainer-options requires --method lora.")
 
     @property
     def base(self) -> str:
@@ -102,9 +99,8 @@ def train(
         _write_record(folder, settings, training, trained, gate)
         before_saving()
         folder.replace(out)
-    verifier = "VLLMVerifier" if trained.prompter else "FaithfulnessVerifier"
     caveat = "" if gate.is_passed else " without a clear gain"
-    print(f"Saved{caveat}. Use it with {verifier}({str(settings.out)!r}).")
+    print(f"Saved{caveat}. Use it with VLLMVerifier({str(settings.out)!r}).")
     return True
 
 
@@ -143,7 +139,7 @@ def _write_record(
         "trainer_options": settings.trainer_options,
         "results": str(gate).splitlines(),
         "trained_on": sorted({output.group for output in training}),
+        "prompt": trained.prompter.version,
+        "max_prompt_tokens": trained.prompter.max_tokens,
     }
-    if prompter := trained.prompter:
-        record |= {"prompt": prompter.version, "max_prompt_tokens": prompter.max_tokens}
     (folder / TRAINING_RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")

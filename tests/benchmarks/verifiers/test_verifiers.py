@@ -149,7 +149,7 @@ def test_training_documents_are_never_reported(tmp_path: Path) -> None:
         == 0
     )
     outputs = read_outputs(tmp_path / "tuning.jsonl")
-    assert {output.spans for output in outputs} == {((3, 7),)}
+    assert json.loads((tmp_path / "tuning.jsonl").read_text().splitlines()[0])["spans"] == [[3, 7]]
 
     (tmp_path / "training.json").write_text(
         json.dumps({"trained_on": [output.case.group for output in outputs]})

@@ -1,11 +1,9 @@
-"""Tests for validating, splitting and sampling training data, without torch."""
+"""Tests for validating and splitting training data, without torch."""
 
 from __future__ import annotations
 
 import gzip
 import json
-import math
-import random
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +16,6 @@ from agentraft_ray.evaluation._training.dataset import (
     grouped,
     read_outputs,
     usable,
-)
-from agentraft_ray.evaluation._training.sentence_pairs import (
-    Example,
-    Pair,
-    corrupted,
-    examples_of,
-    schedule,
 )
 from agentraft_ray.verifier import LabelledCase
 from tests.evaluation.training.command import verifier_command
@@ -60,23 +51,10 @@ def write(folder: Path, rows: list[Any]) -> Path:
         LabelledCase.of(OUTPUT, "HALLUCINATION", history=[("read", SOURCE)]).to_dict(),
     ],
 )
-def test_spans_label_the_sentences_they_overlap(row: dict[str, Any], tmp_path: Path) -> None:
+def test_each_form_of_a_line_is_read(row: dict[str, Any], tmp_path: Path) -> None:
     (output,) = read_outputs(write(tmp_path, [row | {"spans": [[21, 29, "any kind"]]}]))
-    examples = examples_of(output)
-    assert [(example.pairs[0].sentence, example.is_unsupported) for example in examples] == [
-        ("The shop is in Oslo.", False),
-        ("It gives discounts.", True),
-    ]
-    assert "The shop is in Oslo." in examples[0].pairs[0].evidence
-
-
-def test_wrong_output_without_error_spans_becomes_one_example(tmp_path: Path) -> None:
-    (example,) = examples_of(read_outputs(write(tmp_path, [ROW]))[0])
-    assert example.is_unsupported
-    assert [pair.sentence for pair in example.pairs] == [
-        "It gives discounts.",
-        "The shop is in Oslo.",
-    ]
+    assert (output.case.request.output, output.case.is_right) == (OUTPUT, False)
+    assert SOURCE in str(output.case.to_dict())
 
 
 @pytest.mark.parametrize(
@@ -89,10 +67,6 @@ def test_wrong_output_without_error_spans_becomes_one_example(tmp_path: Path) ->
         (ROW | {"sources": ""}, "must be a non-empty"),
         ({"output": OUTPUT, "label": "supported"}, "has no sources"),
         (ROW | {"span": [[0, 3]]}, "span"),
-        (ROW | {"spans": [[0, 41]]}, "end <= 40"),
-        (ROW | {"spans": [0, 3]}, r"must be \[start, end\]"),
-        (ROW | {"spans": [[0, 3]], "label": "supported"}, "labelled as wrong"),
-        (ROW | {"spans": [[0, 3]], "output": {"city": "Oslo"}}, "is a string"),
     ],
 )
 def test_invalid_line_error_names_the_line(row: Any, message: str, tmp_path: Path) -> None:
@@ -137,34 +111,6 @@ def test_repeated_request_stays_in_one_group(tmp_path: Path) -> None:
 def test_every_error_class_is_a_label(tmp_path: Path) -> None:
     outputs = read_outputs(write(tmp_path, [ROW | {"label": kind} for kind in ErrorType]))
     assert [output.label for output in usable(outputs)] == ["PASS", *list(ErrorType)[1:]]
-
-
-def test_schedule_samples_new_supported_sentences_in_each_epoch() -> None:
-    examples = [Example((Pair("", f"sentence {at}"),), at < 5) for at in range(105)]
-    plan = schedule(examples, 3, random.Random(0))
-    assert sum(example.is_unsupported for example in plan.examples) == 15
-    assert len({example for example in plan.examples if not example.is_unsupported}) == 30
-    assert plan.log_odds_shift == pytest.approx(math.log(10))
-
-
-@pytest.mark.parametrize(
-    ("sentence", "expected"),
-    [
-        ("The shop is in Oslo.", {"The shop is not in Oslo."}),
-        ("It did not close.", {"It did close."}),
-        ("It sold 120 lamps.", {f"It sold {digit}20 lamps." for digit in "23456789"}),
-        ("It sold 99 lamps.", {None}),
-        ("This is a summary of my findings.", {None}),
-    ],
-)
-def test_corrupted_sentence_contradicts_its_evidence(
-    sentence: str, expected: set[str | None]
-) -> None:
-    copies = (
-        corrupted(Pair(f"{SOURCE} It did not close.", sentence), random.Random(seed))
-        for seed in range(50)
-    )
-    assert {copy and copy.sentence for copy in copies} == expected
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,6 @@ from agentraft_ray import Coordinator, Step, Task, Vote, llm, wrap
 from agentraft_ray.client import Decision
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.evaluation._training.dataset import grouped, read_outputs, usable
-from agentraft_ray.evaluation._training.sentence_pairs import examples_of
 from agentraft_ray.evaluation._training.stored_labels import stored_outputs
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, LabelledCase, VerifyInput
@@ -47,12 +46,8 @@ def test_decisions_train_a_verifier(tmp_path: Path) -> None:
     write_cases(file := tmp_path / "cases.jsonl", asyncio.run(edited_cases(5)))
     training = grouped(usable(read_outputs(file)))
     assert (len(training), len({output.group for output in training})) == (10, 5)
-    assert {
-        (pair.sentence, "Oslo" in pair.evidence, example.is_unsupported)
-        for output in training
-        for example in examples_of(output)
-        for pair in example.pairs
-    } == {(WRONG, True, True), (RIGHT, True, False)}
+    labels = {(output.case.request.output, output.case.is_right) for output in training}
+    assert labels == {(WRONG, False), (RIGHT, True)}
 
 
 async def test_forks_do_not_repeat_copied_cases() -> None:

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
-import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from agentraft_ray.verifier import VLLMPairClassifier, VLLMVerifier
-from agentraft_ray.verifier._engine_settings import Scores
-from agentraft_ray.verifier.faithfulness._pair_classifier import LocalPairClassifier
+from agentraft_ray.verifier import VLLMVerifier
 from benchmarks.verifiers.command import training_documents
 from tests.evaluation.training.command import verifier_command
 
@@ -54,84 +50,9 @@ def tiny_model(folder: Path, labels: list[str]) -> Any:
     return model
 
 
-def write_outputs(path: Path, has_spans: bool) -> str:
-    """Write outputs that are wrong if they contain "broken".
-
-    The sources contain every word, so the lexical stage cannot detect the wrong outputs.
-    """
-    with path.open("w") as file:
-        for at in range(60):
-            row = {
-                "sources": f"Item {at}: Fine Broken Lamp Desk",
-                "output": "Lamp fine. Desk fine.",
-                "label": "supported",
-            }
-            wrong = {
-                "output": "Lamp fine. Desk broken.",
-                "label": "unsupported",
-                "spans": [[16, 22]] * has_spans,
-            }
-            print(json.dumps(row | wrong if at % 2 else row), file=file)
-    return str(path)
-
-
-@pytest.mark.parametrize(
-    ("has_spans", "labels"),
-    [(True, ["contradiction", "entailment", "neutral"]), (False, ["relevance"])],
-)
-def test_model_learns_which_sentence_is_wrong(
-    has_spans: bool, labels: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    tiny_model(tmp_path / "base", labels)
-    out = tmp_path / "model"
-    outputs = write_outputs(tmp_path / "outputs.jsonl", has_spans)
-    options = [
-        "--method=sentences",
-        "--trainer-options=--num_train_epochs 12 --learning_rate 0.003",
-    ]
-    assert (
-        verifier_command(["train", outputs, f"--model={tmp_path}/base", f"--out={out}", *options])
-        == 0
-    )
-    assert re.search(r"AUROC +0.50 .* 1.00 ", capsys.readouterr().out)
-    assert len(training_documents(out)) == 45
-
-    classifier = LocalPairClassifier(out)
-    pairs = [
-        ("sources: Item 99: Fine Broken Lamp Desk", sentence)
-        for sentence in ("Lamp fine.", "Desk broken.")
-    ]
-    scores = asyncio.run(classifier.classify(pairs, 600))
-    assert isinstance(scores, Scores)
-    assert classifier.labels == VLLMPairClassifier(out).labels == ("supported", "unsupported")
-    assert [round(row[1]) for row in scores.probabilities] == [0, 1]
-
-
-def test_nli_head_is_converted_to_two_labels(tmp_path: Path) -> None:
-    from agentraft_ray.evaluation._training.sentences import _load
-
-    base = tiny_model(tmp_path, ["CONTRADICTION", "ENTAILMENT", "NEUTRAL"])
-    tokenizer, model = _load(str(tmp_path))
-    tokens = tokenizer("Lamp fine", "Desk broken", return_tensors="pt")
-    contradiction, entailment, neutral = base(**tokens).logits[0].tolist()
-    assert model(**tokens).logits[0].tolist() == pytest.approx(
-        [entailment / 2, (contradiction + neutral) / 4], abs=1e-5
-    )
-
-
-def test_only_the_top_layers_are_trained(tmp_path: Path) -> None:
-    from agentraft_ray.evaluation._training.sentences import _freeze
-
-    model = tiny_model(tmp_path, ["a", "b"])
-    _freeze(model, 1)
-    frozen = {name for name, parameter in model.named_parameters() if not parameter.requires_grad}
-    assert frozen == {
-        name for name, _ in model.named_parameters() if "embeddings" in name or "layer.0." in name
-    }
-
-
 def test_invalid_base_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    outputs = write_outputs(tmp_path / "outputs.jsonl", True)
+    rows = [{"sources": f"Item {at}", "output": "Lamp", "wrong": at < 10} for at in range(20)]
+    Path(outputs := f"{tmp_path}/outputs.jsonl").write_text("\n".join(map(json.dumps, rows)))
     assert (
         verifier_command(
             ["train", outputs, "--model", str(tmp_path), "--out", str(tmp_path / "model")]
@@ -162,3 +83,4 @@ def test_head_is_saved_only_with_a_gain_or_by_force(
     assert list(out.parent.iterdir()) == [out] * (code == 0)
     if code == 0:
         assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
+        assert len(training_documents(out)) == 91
