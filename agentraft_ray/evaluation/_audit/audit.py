@@ -38,6 +38,7 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.report import BoundReport
 from agentraft_ray.evaluation._audit.rows import AuditItem, AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Judgment, Sample, SampleStore
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration import LabelledCase
 
@@ -276,11 +277,12 @@ class Audit:
     async def _shadow(
         self, verifier: Verifier, sample: Sample, rows: list[AuditRow]
     ) -> ShadowResult:
-        cases = []
+        cases, trained = [], await TrainedRows.read(self._client.logs, verifier)
         for row in rows:
             if row.position not in sample.ledger.spent:
                 [entry] = await self._table.entries([row.position])
                 cases += await self._reader.cases(row, entry, self._grader, sample, only_shown=True)
+        cases = [case for case in cases if not await trained.includes(case.request.task)]
         if not cases:
             raise InvalidConfig(_NO_FRESH_ROWS)
         return await measure_shadow(verifier, cases)
@@ -308,7 +310,7 @@ class Audit:
 
         This excludes all rows that have a label now. If a case is not from a sample, it excludes
         all present rows, because the others are no longer a random selection. Cases of other
-        batches are ignored.
+        batches are ignored. Copies of the excluded rows are excluded in every batch of the store.
         """
 
         async def store(sample: Sample, _: object) -> None:
@@ -317,6 +319,8 @@ class Audit:
 
         if positions := await self._positions(case.request.task.id for case in cases):
             await self._store.change(await self._store.sample(), store)
+            spent = (await self._store.sample()).ledger.spent
+            await TrainedRows(self._client.logs).add_batch(self._table, spent)
 
     async def _certifying(self) -> tuple[Sample, list[AuditRow]]:
         sample, rows = await self._read()

@@ -31,6 +31,7 @@ from agentraft_ray.evaluation._audit.policies import (
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
 from agentraft_ray.evaluation._audit.sample import AuditRow
 from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, read_step
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
 from agentraft_ray.pipeline import Step
 from agentraft_ray.pipeline._error_bound import fleet_versions
 
@@ -61,6 +62,7 @@ class Replayer:
         self._client, self._table, self._compiled = client, table, compiled
         self._position = steps.index(self.step)
         self._recorder = VoteRecorder(compiled, self._position) if self.step in voting else None
+        self._trained: TrainedRows | None = None
         self.digests = compiled.bound_digests(self.step)
         _check_step(self.step, compiled.versions[self.step.name])
 
@@ -94,7 +96,7 @@ class Replayer:
         logs = [*await self._generations(entry, row.run_id), log]
         is_same_code = not self.digests["code"] or self._has_same_code(entry, logs)
         is_unchanged = is_same_code and logs[0].first_version == self._compiled.version
-        if log.earlier is None or (has_answers and not is_unchanged):
+        if log.earlier is None or (has_answers and not is_unchanged) or await self._is_trained(log):
             row.results = []
             return
         # Users repeat the rows that look wrong, so only the first replies are a fair sample.
@@ -120,6 +122,11 @@ class Replayer:
                 f"because step {self.step.name!r} has no voters to call. Run a new batch."
             )
         row.digests = self.digests
+
+    async def _is_trained(self, log: StepLog) -> bool:
+        verifier = self._compiled.verifier_of(self._position)
+        self._trained = self._trained or await TrainedRows.read(self._client.logs, verifier)
+        return await self._trained.includes(task_copy(log.state.task))
 
     def _has_same_code(self, entry: Entry, logs: Sequence[StepLog]) -> bool:
         """Return True if all replies to a row's input are known to come from the present code."""

@@ -34,8 +34,8 @@ class _Positions(msgspec.Struct):
     listed: set[int] = set()
     end: int = 0
 
-    def __contains__(self, position: int) -> bool:
-        return position < self.end or position in self.listed
+    def __contains__(self, position: object) -> bool:
+        return position in range(self.end) or position in self.listed
 
 
 class Ledger(msgspec.Struct):

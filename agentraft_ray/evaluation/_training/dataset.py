@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType, InvalidConfig
+from agentraft_ray.evaluation._audit.trained_rows import content_keys
 from agentraft_ray.verifier._prompt import PASS, JudgeSources, compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 from agentraft_ray.verifier.grounding import given_to
@@ -28,11 +29,13 @@ class LabelledOutput(NamedTuple):
     Attributes:
         place: The file and line, or the run, for messages.
         group: A key shared by outputs that must not test each other. `grouped` sets it.
+        id_column: The input that identifies the row in its batch, if known.
     """
 
     case: LabelledCase
     place: str = ""
     group: str = ""
+    id_column: str | None = None
 
     @property
     def label(self) -> str:
@@ -140,20 +143,29 @@ def _report_contradictions(outputs: Sequence[LabelledOutput]) -> None:
         )
 
 
+def row_keys(outputs: Sequence[LabelledOutput]) -> list[str]:
+    """Return the key of each output's row, which copies under other ids share."""
+    tasks = [output.case.request.task for output in outputs]
+    return content_keys(tasks, {output.id_column for output in outputs})
+
+
 def grouped(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:
     """Set each output's group to the declared one, or else to a digest of its sources.
 
-    Repetitions of a request stay together, whichever groups they declare.
+    Repetitions of a request stay together, whichever ids and groups they declare.
     """
     first_groups: dict[str, str] = {}
     found = []
-    for output in outputs:
+    for output, key in zip(outputs, row_keys(outputs), strict=True):
         case = output.case
         sources = given_to(case.request)
+        if case.request.task.inputs:
+            document = sources[2] = key.partition(":")[0]
+        else:
+            document = _digest(sources[2:] if any(sources[2:]) else sources)
         # The group of a logged case distinguishes questions about one document.
         declared = "" if case.pipeline else case.group
-        document = case.request.task.inputs or (sources[2:] if any(sources[2:]) else sources)
-        group = first_groups.setdefault(_digest(sources), declared or _digest(document))
+        group = first_groups.setdefault(_digest(sources), declared or document)
         found.append(output._replace(group=group))
     return found
 

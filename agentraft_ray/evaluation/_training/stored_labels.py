@@ -12,7 +12,8 @@ from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import BatchNotFound
 from agentraft_ray.evaluation._audit.audit import Audit
-from agentraft_ray.evaluation._training.dataset import LabelledOutput
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.evaluation._training.dataset import LabelledOutput, row_keys
 from agentraft_ray.verifier._prompt import compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
@@ -40,7 +41,14 @@ async def stored_outputs(
         is_denied = key in distinct and distinct[key].origin == "log:denied"
         if not (is_denied and case.origin == AUDIT and case.is_right):
             distinct[key] = case
-    return [LabelledOutput(case, place=f"run {key[0]}") for key, case in distinct.items()]
+    ids: dict[str | None, str | None] = {}
+    for name in filter(None, {batch_of(key[0]) for key in distinct}):
+        with suppress(BatchNotFound):
+            ids[name] = (await BatchTable(client.logs, name).head()).settings.id_column
+    return [
+        LabelledOutput(case, place=f"run {key[0]}", id_column=ids.get(batch_of(key[0])))
+        for key, case in distinct.items()
+    ]
 
 
 async def _logged_cases(client: Client, batch: str) -> list[LabelledCase]:
@@ -55,6 +63,7 @@ async def _logged_cases(client: Client, batch: str) -> list[LabelledCase]:
 
 async def mark_trained(client: Client, outputs: Sequence[LabelledOutput]) -> None:
     """Keep the rows of these outputs from certifying an error bound."""
+    await TrainedRows(client.logs).add(row_keys(outputs))
     cases = [output.case for output in outputs]
     for name in batches_of(outputs):
         with suppress(BatchNotFound):  # A file may come from another store.

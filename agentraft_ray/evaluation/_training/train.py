@@ -21,6 +21,7 @@ from agentraft_ray.evaluation._training.dataset import (
     check_labels,
     folds,
     grouped,
+    row_keys,
 )
 from agentraft_ray.evaluation._training.gate import QualityGate, score
 from agentraft_ray.evaluation._training.job import Trained, TrainingJob
@@ -96,7 +97,7 @@ def train(
                 "--method, or pass --force to save it anyway."
             )
             return False
-        _write_record(folder, settings, training, trained, gate)
+        _write_record(folder, settings, training, test, trained, gate)
         before_saving()
         folder.replace(out)
     caveat = "" if gate.is_passed else " without a clear gain"
@@ -130,6 +131,7 @@ def _write_record(
     folder: Path,
     settings: Settings,
     training: Sequence[LabelledOutput],
+    test: Sequence[LabelledOutput],
     trained: Trained,
     gate: QualityGate,
 ) -> None:
@@ -139,6 +141,7 @@ def _write_record(
         "trainer_options": settings.trainer_options,
         "results": str(gate).splitlines(),
         "trained_on": sorted({output.group for output in training}),
+        "rows": sorted({*row_keys([*training, *test])}),
         "prompt": trained.prompter.version,
         "max_prompt_tokens": trained.prompter.max_tokens,
     }

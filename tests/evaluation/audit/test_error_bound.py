@@ -297,6 +297,28 @@ async def test_training_rows_do_not_certify() -> None:
         assert await counted(audit) == (1, 2)
 
 
+@pytest.mark.parametrize("column", ["id", "ticket"])
+async def test_training_rows_do_not_certify_in_another_batch(column: str) -> None:
+    async def audit_of(name: str, size: int, ids: str) -> Audit:
+        rows = [{ids: f"{name}{n}", "n": n, "truth": n} for n in range(size)]
+        options = {"id_column": ids, "answer_column": "truth", "goal": "Count"}
+        await coordinator.batch(rows, name=name, **options).aio.run()
+        return Audit(coordinator, name)
+
+    async with coordinator_for(STEP) as coordinator:
+        first = await audit_of("first", 4, "ticket")
+        await first.mark_trained((await first.cases())[:1])
+        await coordinator.batch(name="first").aio.delete()
+        same, larger = await audit_of("same", 4, column), await audit_of("larger", 6, column)
+        await larger.draw(coordinator)
+        assert await counted(larger) == (1, 2)
+        await same.draw(coordinator)
+        with pytest.raises(InvalidConfig, match="trained no verifier"):
+            await same.calibrate(0.5)
+        with pytest.raises(InvalidConfig, match="trained no verifier"):
+            await same.estimate(shadow=RULES)
+
+
 async def test_training_on_selected_rows_excludes_the_whole_batch() -> None:
     async with audited(range(4), answer_column=None) as (coordinator, audit):
         await Audit(coordinator, "rows").add_answers({1: 1})

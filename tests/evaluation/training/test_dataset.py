@@ -108,6 +108,24 @@ def test_repeated_request_stays_in_one_group(tmp_path: Path) -> None:
     assert [output.group for output in grouped(outputs)] == ["a", "a"]
 
 
+@pytest.mark.parametrize(
+    ("inputs", "count"),
+    [
+        (lambda at: {"id": at, "text": f"Note {at % 5}"}, 5),
+        (lambda at: {"sku": at, "word": f"w{at % 20}"}, 20),
+        (lambda at: {"ticket": f"T-{at}", "text": f"Note {at % 20}" + " " * at}, 20),
+        (lambda at: {"meta": {"at": f"2026-01-02 10:{at}"}, "text": f"Note {at % 20}"}, 20),
+        (lambda at: {"order_id": at, "policy": "Be kind."}, 40),
+        (lambda at: {"sku": f"Note {at}", "language": at % 2}, 40),
+        (lambda at: {"a": at, "b": at % 20}, 40),
+    ],
+)
+def test_copies_under_other_ids_form_one_group(inputs: Any, count: int) -> None:
+    cases = [LabelledCase.of("x", inputs=inputs(at), group=str(at)) for at in range(40)]
+    outputs = grouped([LabelledOutput(case, id_column="sku") for case in cases])
+    assert len({output.group for output in outputs}) == count
+
+
 def test_every_error_class_is_a_label(tmp_path: Path) -> None:
     outputs = read_outputs(write(tmp_path, [ROW | {"label": kind} for kind in ErrorType]))
     assert [output.label for output in usable(outputs)] == ["PASS", *list(ErrorType)[1:]]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from pathlib import Path
@@ -9,6 +10,9 @@ from typing import Any
 
 import pytest
 
+from agentraft_ray import Step, wrap
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation import Audit
 from agentraft_ray.verifier import VLLMVerifier
 from benchmarks.verifiers.command import training_documents
 from tests.evaluation.training.command import verifier_command
@@ -84,3 +88,14 @@ def test_head_is_saved_only_with_a_gain_or_by_force(
     if code == 0:
         assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
         assert len(training_documents(out)) == 91
+        with pytest.raises(InvalidConfig, match="trained no verifier"):
+            asyncio.run(measure_in_another_store(out))
+
+
+async def measure_in_another_store(model: Path) -> None:
+    rows = [{"id": 1, "text": "7 Lamp Desk fine broken", "answer": "Lamp"}]
+    async with wrap(Step("read", lambda _: "Lamp"), store="memory") as coordinator:
+        await coordinator.batch(rows, name="b", goal="Read", answer_column="answer").aio.run()
+        audit = Audit(coordinator, "b")
+        await audit.draw()
+        await audit.estimate(shadow=VLLMVerifier(model))
