@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from agentraft_ray._util.numbered_lines import numbered_lines
 from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType, InvalidConfig
+from agentraft_ray.evaluation._audit.trained_rows import content_keys
 from agentraft_ray.verifier._prompt import PASS, JudgeSources, compact
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 from agentraft_ray.verifier.grounding import given_to
@@ -18,7 +19,7 @@ from agentraft_ray.verifier.grounding import given_to
 # The number of groups with a correct output, and of groups with a wrong output.
 MIN_TRAINING_GROUPS, MIN_TEST_GROUPS = 10, 5
 
-_METADATA = ("id", "set", "model")
+_METADATA = ("id", "set", "model", "spans")
 _LABELS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 
 
@@ -26,15 +27,15 @@ class LabelledOutput(NamedTuple):
     """A labelled case for training.
 
     Attributes:
-        spans: The character spans of the unsupported parts, if known.
         place: The file and line, or the run, for messages.
         group: A key shared by outputs that must not test each other. `grouped` sets it.
+        id_column: The input that identifies the row in its batch, if known.
     """
 
     case: LabelledCase
-    spans: tuple[tuple[int, int], ...] = ()
     place: str = ""
     group: str = ""
+    id_column: str | None = None
 
     @property
     def label(self) -> str:
@@ -67,9 +68,7 @@ def _output(row: Any) -> LabelledOutput:
     if not isinstance(row, dict) or "output" not in row or ("label" in row) == ("wrong" in row):
         raise ValueError('a line must be an object with "output" and either "label" or "wrong".')
     fields = {
-        key: value
-        for key, value in row.items()
-        if key not in (*_METADATA, "sources", "spans", "wrong")
+        key: value for key, value in row.items() if key not in (*_METADATA, "sources", "wrong")
     }
     if "wrong" in row:
         if not isinstance(row["wrong"], bool):
@@ -94,28 +93,7 @@ def _output(row: Any) -> LabelledOutput:
     case = LabelledCase.from_dict(fields)
     if not any(given_to(case.request)):
         raise ValueError('the output has no sources to be compared with. Add "sources".')
-    return LabelledOutput(case, _spans(row.get("spans") or [], case))
-
-
-def _spans(spans: Any, case: LabelledCase) -> tuple[tuple[int, int], ...]:
-    output = case.request.output
-    if spans and (case.is_right or not isinstance(output, str)):
-        raise ValueError(
-            '"spans" is allowed only if the output is a string that is labelled as wrong. Remove '
-            '"spans" or correct the label.'
-        )
-    for span in spans if isinstance(spans, list) else [spans]:
-        is_pair = (
-            isinstance(span, list)
-            and len(span) >= 2
-            and all(type(offset) is int for offset in span[:2])
-        )
-        if not is_pair or not 0 <= span[0] < span[1] <= len(output):
-            raise ValueError(
-                f"a span must be [start, end] with 0 <= start < end <= {len(output)} "
-                f"(characters), got {span!r:.40}."
-            )
-    return tuple((span[0], span[1]) for span in spans)
+    return LabelledOutput(case)
 
 
 def usable(
@@ -165,20 +143,29 @@ def _report_contradictions(outputs: Sequence[LabelledOutput]) -> None:
         )
 
 
+def row_keys(outputs: Sequence[LabelledOutput]) -> list[str]:
+    """Return the key of each output's row, which copies under other ids share."""
+    tasks = [output.case.request.task for output in outputs]
+    return content_keys(tasks, {output.id_column for output in outputs})
+
+
 def grouped(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:
     """Set each output's group to the declared one, or else to a digest of its sources.
 
-    Repetitions of a request stay together, whichever groups they declare.
+    Repetitions of a request stay together, whichever ids and groups they declare.
     """
     first_groups: dict[str, str] = {}
     found = []
-    for output in outputs:
+    for output, key in zip(outputs, row_keys(outputs), strict=True):
         case = output.case
         sources = given_to(case.request)
+        if case.request.task.inputs:
+            document = sources[2] = key.partition(":")[0]
+        else:
+            document = _digest(sources[2:] if any(sources[2:]) else sources)
         # The group of a logged case distinguishes questions about one document.
         declared = "" if case.pipeline else case.group
-        document = case.request.task.inputs or (sources[2:] if any(sources[2:]) else sources)
-        group = first_groups.setdefault(_digest(sources), declared or _digest(document))
+        group = first_groups.setdefault(_digest(sources), declared or document)
         found.append(output._replace(group=group))
     return found
 
