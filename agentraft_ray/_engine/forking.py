@@ -381,8 +381,13 @@ async def fork(
     decisions = await lineage_decisions(logs, origin, plan, index)
     if new_keys:  # An approval does not cover a repetition of the effects that follow it.
         decisions = tuple(replace(decision, is_approved=False) for decision in decisions)
-        # The fork's children will not know the children that they replace.
-        decisions = await decisions_of_children(logs, origin, plan) + decisions
+    # A refused action may move to the parent or to another child. With new keys, the fork's
+    # children will not even know the children that they replace.
+    inner, known = await decisions_of_children(logs, origin, plan), {it.id for it in decisions}
+    decisions = (
+        *(it for it in inner if (new_keys or it.action) and it.id not in known),
+        *decisions,
+    )
     spans = tracing()
     span = (
         spans.admission(plan, new_id, current_trace(), forked_from=origin.trace)

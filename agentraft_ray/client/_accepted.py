@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -36,7 +37,7 @@ class Offer:
         output: The waiting output. In a disagreement, it is one of the candidates. It is b"" for a
             step that has failed.
         candidates: The distinct answers of a vote, by id.
-        merged: The `Draft` of a disagreement about fields, or b"".
+        merged: The `Draft` of a disagreement about fields or of an invalid entry, or b"".
         needs_value: Whether `output` cannot be approved as it is.
         shape: The declared types of the output.
         decided: The values of the earlier decisions, by id.
@@ -67,12 +68,17 @@ class Offer:
         else:
             output = await data(state.proposed[wait.step].output if wait.subject else None)
         decided = [decision.output for decision in earlier_decisions(state, wait)]
+        shape = Shape.decode(state.plan.step(wait.step).shape)
+        merged = await data(count.output if count else None)
+        if not output and (invalid := state.invalid_edits.get(wait.step)):
+            with contextlib.suppress(ValueError):
+                merged = _draft_of_invalid(json.loads(invalid.draft), shape)
         return cls(
             output,
             {one.id: await data(one.output) for one in candidates},
-            await data(count.output if count else None),
+            merged,
             "approve" not in wait.decisions,
-            Shape.decode(state.plan.step(wait.step).shape),
+            shape,
             {output.id: await data(output) for output in decided if output.size},
         )
 
@@ -146,6 +152,14 @@ class Offer:
                 f"the value must be at most {limit:,} characters, got {len(text):,}."
             )
         return replace(command, kind="edit", value=text, data=self.output)
+
+
+def _draft_of_invalid(value: Any, shape: Shape) -> bytes:
+    """Return a draft with the parts of an entered value that a form can change, or b""."""
+    blank = shape.blank() if shape.parts else None
+    if isinstance(blank, dict) and isinstance(value, dict):
+        return Draft(blank | {key: value[key] for key in shape.parts if key in value}, ()).encode()
+    return Draft(value, ()).encode() if isinstance(blank, list) and isinstance(value, list) else b""
 
 
 def _class_of(data: bytes) -> object:

@@ -112,9 +112,10 @@ async def test_refusal_survives_an_edit(resumes: bool, edit: dict[str, Any]) -> 
 
 
 @pytest.mark.parametrize("resumes", [False, True])
-async def test_refusal_reaches_the_child_that_replaces_its_run(resumes: bool) -> None:
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_refusal_outlives_its_child_run(resumes: bool, is_child: bool) -> None:
     await (shop := Shop(is_child=True)).refuse(resumes=resumes)
-    shop = replace(shop, limit=900, version="2")
+    shop = replace(shop, limit=900, version="2", is_child=is_child)
     run_id = (await shop.fork()).run_id
     if (await shop.coordinator.client.waits(run_id))[0].cause == "unknown_effect":
         await shop.coordinator.answer(run_id, "continue")

@@ -40,7 +40,7 @@ export class ItemCard {
   constructor(item, inbox) {
     const { wait, output } = item;
     Object.assign(this, { item, wait, inbox, hasEnded: false });
-    const invalid = wait.invalid_edit && [...submitted.values()].findLast((one) => one.run_id === wait.run_id && one.step === wait.step && one.text === output?.text);
+    const invalid = wait.invalid_edit && output && [...submitted.values()].findLast((one) => one.run_id === wait.run_id && one.step === wait.step && one.text === output.text);
     const draft = drafts.get(wait.id) ?? invalid?.draft ?? {};
     this.note = h("input", { type: "text", name: "note", maxlength: 2000, value: draft.note, "aria-label": "Note", placeholder: "Add a note (n)", oninput: () => this.saveDraft() });
     const flagged = output?.marks.map((range) => [...output.text].slice(...range).join(""));
