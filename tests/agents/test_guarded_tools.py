@@ -30,6 +30,7 @@ from agentraft_ray import (
     agents,
     wrap,
 )
+from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.errors import ActionBlocked, EffectRepeated, InvalidConfig
 from agentraft_ray.pipeline import StepFunction
 from agentraft_ray.testing import check_replay
@@ -309,6 +310,24 @@ async def test_guard_runs_after_approval_and_refused_call_is_traced(framework: s
         ("blocked", {"amount": 80, "currency": "EUR"}, "within_total"),
         ("refused", {"amount": 10}, ""),
     ]
+
+
+@each_framework
+@pytest.mark.parametrize(("approve", "answer"), [(True, "yes"), (False, "yes"), (False, "no")])
+async def test_refused_tool_asks_once_in_a_fork(framework: str, approve: bool, answer: str) -> None:
+    shop, store = Shop(), InMemoryCheckpointStore()
+    step = step_for(framework, Model(refunds(80)), [shop.refund], shop.guard, approve=True)
+    async with coordinator_for(step, store) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.answer(TASK.id, "no", by="eve")
+    step = step_for(framework, Model(refunds(70)), [shop.refund], shop.guard, approve=approve)
+    async with coordinator_for(step, store) as coordinator:
+        await coordinator.resume(fork := await coordinator.fork(TASK.id, "support"))
+        [wait] = await coordinator.client.waits(fork)
+        assert "eve has refused" in wait.question
+        await coordinator.answer(fork, answer)
+        assert (await coordinator.resume(fork)).success
+    assert shop.paid == [70] * (answer == "yes")
 
 
 @each_framework

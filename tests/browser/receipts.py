@@ -44,6 +44,15 @@ async def misread(ctx: StepContext) -> Receipt:
 read = Step("read", misread, vote=Vote(["mini", "flash"]))
 
 
+async def read_only_photos(ctx: StepContext) -> Receipt:
+    if ctx.task.inputs["file"].location.endswith(".pdf"):
+        raise ValueError("The lines do not add up.")
+    return await misread(ctx)
+
+
+read_photos = Step("read", read_only_photos, vote=Vote(["mini"]))
+
+
 def write_receipts(folder: Path, count: int) -> None:
     from PIL import Image, ImageDraw
 

@@ -13,6 +13,8 @@ from typing import Any, Literal
 import pytest
 from pydantic import BaseModel
 
+from tests.browser.receipts import read_photos
+
 pytest.importorskip("selenium")
 
 from selenium.webdriver import Keys
@@ -27,6 +29,78 @@ from tests.browser.test_inbox import SUBMIT, open_inbox, press, shown
 
 pytestmark = pytest.mark.slow
 HAS_IMAGE = "return document.querySelector('.sheet img')?.naturalWidth"
+
+
+def downloaded(page: Page, folder: Path) -> list[dict[str, str]]:
+    target = {"behavior": "allow", "downloadPath": str(folder)}
+    page.driver.execute_cdp_cmd("Browser.setDownloadBehavior", target)
+    page.click("#download")
+    path = folder / "october.csv"
+    WebDriverWait(page.driver, WAIT_S).until(lambda _: path.exists() and path.stat().st_size)
+    return list(csv.DictReader(path.read_text("utf-8-sig").splitlines()))
+
+
+@pytest.mark.parametrize("is_importable", [True, False])
+def test_auditor_corrects_a_total_and_clerk_completes_a_failed_row(
+    page: Page, serve: Callable[..., Threaded], tmp_path: Path, is_importable: bool
+) -> None:
+    threaded = serve(drives=False, undo_s=0)
+    services = threaded.server.services
+    services.continuer = DecidedRuns(services.client) if is_importable else None
+    write_receipts(tmp_path / "receipts", 2)
+
+    async def run() -> None:
+        await keep(services.client.store, load_pipeline("tests.browser.receipts:read_photos"))
+        async with wrap(read_photos, store=services.client.store) as coordinator:
+            await coordinator.batch(tmp_path / "receipts", name="october", goal="Read").aio.run()
+
+    def enter(field: str, text: str) -> None:
+        page.js(f"const it = main.querySelector('[data-field={field}]'); it.focus(); it.select()")
+        page.driver.switch_to.active_element.send_keys(text)
+
+    threaded.run(run())
+    open_inbox(page, threaded)
+    page.js("location.hash = '#/audit/october'")
+    page.click("[data-draw]")
+    page.until(HAS_IMAGE)
+    enter("total", "20.30")
+    page.click("[data-label=right]")
+    page.wait_for_text("(1 wrong)")
+
+    page.js("location.hash = '#/batch/october'")
+    page.click(".complete")
+    page.until(HAS_IMAGE)
+    page.wait_for_text("The lines do not add up")
+    enter("shop", "Corner Shop")
+    enter("date", "10102026")
+    page.driver.find_element("name", "note").send_keys("From the paper")
+    page.screenshot("failed-row")
+    page.click("#save")  # The total is missing.
+    if is_importable:
+        page.wait_for_text("was not corrected")
+        [problem] = page.driver.get_log("browser")
+        assert "422" in problem["message"]
+        enter("total", "21.30")
+        page.click("#save")
+    else:
+        page.wait_for_text("run the batch october again")
+        threaded.run(run())
+        page.js("location.hash = '#/review'")
+        shown(page)
+        page.wait_for_text("is invalid")
+        page.screenshot("failed-row-returned")
+        enter("total", "21.30")
+        press(page, SUBMIT)
+        page.wait_for_text("Nothing needs review")
+        threaded.run(run())
+        page.js("location.hash = '#/batch/october'")
+    page.wait_for_text("2 succeeded")
+    assert [(row["total"], row["status"], row["reason"]) for row in downloaded(page, tmp_path)] == [
+        ("20.30", "succeeded", ""),
+        ("21.30", "succeeded", ""),
+    ]
+    page.js("location.hash = '#/audit/october'")
+    page.wait_for_text("(1 wrong)")
 
 
 def test_receipts_are_cleared_by_keyboard(
@@ -84,12 +158,7 @@ def test_receipts_are_cleared_by_keyboard(
     page.screenshot("receipt-correction")
     page.click("#save")
     page.until("return document.querySelector('.rows')?.innerText.includes('Corner Shop')")
-    target = {"behavior": "allow", "downloadPath": str(tmp_path)}
-    page.driver.execute_cdp_cmd("Browser.setDownloadBehavior", target)
-    page.click("#download")
-    path = tmp_path / "october.csv"
-    WebDriverWait(page.driver, WAIT_S).until(lambda _: path.exists() and path.stat().st_size)
-    rows = csv.DictReader(path.read_text("utf-8-sig").splitlines())
+    rows = downloaded(page, tmp_path)
     assert [(row["date"], row["total"]) for row in rows] == [
         (str(receipt.date), str(receipt.total)) for receipt in map(true_receipt, range(1, 21))
     ]

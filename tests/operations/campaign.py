@@ -24,6 +24,7 @@ from tests.checkpoint.servers import binaries, running
 from tests.operations.batch_machine import BatchOperations
 from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS
+from tests.operations.refusal_machine import RefusalOperations
 from tests.operations.rename_machine import RenameOperations
 from tests.operations.review_machine import ReviewOperations
 from tests.operations.routes import WAYS
@@ -34,6 +35,7 @@ MACHINES = {
     "runs": Operations,
     "batches": BatchOperations,
     "reviews": ReviewOperations,
+    "refusals": RefusalOperations,
     "renames": RenameOperations,
 }
 _SEQUENCES_PER_SEED = 50
@@ -111,7 +113,7 @@ def search(
     "--seed", default=0, help=f"The first seed. Each gives {_SEQUENCES_PER_SEED} sequences."
 )
 @click.option(
-    "--store", type=click.Choice(STORES), help="By default, every fifth seed uses Valkey."
+    "--store", type=click.Choice(STORES), help="By default, every fourth seed uses Valkey."
 )
 @click.option("--subject", type=click.Choice(list(MACHINES)), help="By default, seeds alternate.")
 @click.option("--bug", type=click.Choice(list(BUGS)), help="Plant this bug.")
@@ -135,7 +137,7 @@ def main(
     gc.set_threshold(10_000)
     sizes = [min(left, _SEQUENCES_PER_SEED) for left in range(sequences, 0, -_SEQUENCES_PER_SEED)]
     seeds = range(seed, seed + len(sizes))
-    stores = [store or STORES[number % 5 == 4] for number in seeds]
+    stores = [store or STORES[number % 4 == 3] for number in seeds]
     subjects = [subject or list(MACHINES)[number % len(MACHINES)] for number in seeds]
     reports: list[Report] = []
     with ProcessPoolExecutor(jobs) as pool:

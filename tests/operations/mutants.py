@@ -425,3 +425,15 @@ BUGS |= {
         "sample", (forking, "copied_samples", always([])), call("retry_undecided")
     ),
 }
+
+NO_REFUSALS = planted((Decisions, "refusals", always([])))
+
+BUGS |= {
+    "refused_action_forgotten": Mutant("refused", NO_REFUSALS, call("start"), "refusals"),
+    "refused_start_forgotten": Mutant(
+        "refused", NO_REFUSALS, call("start", approve_before=True), "refusals"
+    ),
+    "label_not_sent": in_review(
+        "decision", (_corrections, "deliver", returns_later(0)), call("label", None)
+    ),
+}

@@ -32,6 +32,7 @@ RULES = {
     "erased": "An erased lineage or row has no data, and never runs again.",
     "decision": "No decision is lost: its value ships, or the next output waits beside it.",
     "rejected": "No rejected value ships without a human.",
+    "refused": "No refused action or start runs without a human.",
     "sample": "A vote draws no sample again while its input and version are unchanged.",
     "hang": "Every operation returns.",
     "progress": "Once faults stop, each ticket succeeds and all its permitted actions happen.",

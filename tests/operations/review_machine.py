@@ -1,4 +1,4 @@
-"""Reviews, corrections and retries of a voting batch. Each command runs in a new process.
+"""Reviews, corrections, labels and retries of a voting batch. Each command runs in a new process.
 
 The voters answer at random, so a vote that is drawn again soon agrees on any value.
 """
@@ -21,6 +21,7 @@ from agentraft_ray.batch import AsyncBatch, BatchRow
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client, ReviewItem
 from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.evaluation import Audit
 from tests.operations.machine import Machine, operation, picks
 from tests.operations.oracle import require
 from tests.operations.process import Process
@@ -59,6 +60,7 @@ class Reviews:
         texts: The input of each row.
         rulings: The latest decision on each row.
         drawn: The input and version of the latest sample, by row and voter.
+        marked: The runs whose results an auditor has labelled as wrong.
     """
 
     def __init__(self, store: RunStore, counts: Counts) -> None:
@@ -68,6 +70,7 @@ class Reviews:
         self.texts = dict.fromkeys("abc", 0)
         self.rulings: dict[str, Ruling] = {}
         self.drawn: dict[tuple[str, str], tuple[int, str]] = {}
+        self.marked: set[str] = set()
         self.redrawn: list[tuple[str, str]] = []
 
     def _pipeline(self) -> Pipeline:
@@ -139,7 +142,9 @@ class Reviews:
     async def check(self) -> None:
         require(not self.redrawn, "sample", f"{self.redrawn} were drawn again")
         for row in await self.rows("succeeded"):
-            if ruling := self.rulings.get(row.id):
+            if row.run_id in self.marked:
+                require(row.reason, "decision", f"{row} does not show its label")
+            elif ruling := self.rulings.get(row.id):
                 evidence = f"{row} follows {ruling}"
                 require(ruling.value is not None, "rejected", evidence)
                 subject = self.release.step, self.texts[row.id]
@@ -218,6 +223,29 @@ class ReviewOperations(Machine):
             row = shipped[pick % len(shipped)]
             async with self.world.process() as coordinator:
                 await coordinator.correct(row.run_id, value, by=self.world.note(row.id, value))
+            self.world.marked.discard(row.run_id)
+
+    @operation(value=st.sampled_from((None, 11, 30)), pick=picks, has_pipeline=st.booleans())
+    async def label(self, value: int | None, pick: int = 0, has_pipeline: bool = True) -> None:
+        world = self.world
+        shipped = {(row.run_id, row.output) for row in await world.rows("succeeded")}
+        async with world.process() as coordinator:
+            audit = Audit(coordinator if has_pipeline else world.client, "refunds")
+            await audit.draw(again=True)
+            items = [it for it in await audit.unlabelled(None) if (it.run_id, it.output) in shipped]
+            items = sorted((it for it in items if it.output != value), key=lambda it: it.row_id)
+            if not items:
+                return
+            item = items[pick % len(items)]
+            by = world.note(item.row_id, value)
+            world.counts["answer", "label"] += 1
+            if value is None:
+                await audit.label(item.run_id, "wrong", by=by)
+                world.marked.add(item.run_id)
+            else:
+                await audit.label(item.run_id, value=value, by=by)
+        if not has_pipeline:
+            await world.command("run")
 
     @operation(crashes_after=crashes, fresh=st.booleans())
     async def retry_undecided(self, crashes_after: int | None = None, fresh: bool = False) -> None:

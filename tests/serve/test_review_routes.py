@@ -141,3 +141,37 @@ async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) ->
         assert (await get("/v1/batches/b/rows")).json()["rows"][0]["disputed"] == ["date", "total"]
         (moved / "receipt-02.pdf").write_text("A secret")
         assert "has changed" in (await get(own)).json()["detail"]
+
+
+async def test_labels_and_entered_outputs_have_the_permissions_of_the_inbox() -> None:
+    (ann, first), (bob, second) = new_token("ann"), new_token("bob", ["read", "operate"])
+    step = Step("share", lambda ctx: {"share": 6 // ctx.task.inputs["n"]}, approve_before=True)
+    async with (
+        served(drives=False, tokens=f"{first};{second}", token=ann) as server,
+        wrap(step, store=server.services.client.store) as coordinator,
+    ):
+        rows, post = [{"n": n} for n in range(4)], server.client.post
+        batch = coordinator.batch(rows, name="b", id_column="n", goal="Divide").aio
+        await batch.run()
+        await batch.reject(ids=["1"])
+        await batch.accept()
+        await batch.run()
+
+        await post(audit := "/v1/batches/b/audit")
+        views = [await server.client.get(audit, headers=bearer(it)) for it in (ann, bob)]
+        own, other = (view.json()["next"]["run_id"] for view in views)
+        assert own != other
+        value, labels = {"run_id": own, "fields": {"share": "9"}}, f"{audit}/labels"
+        assert (await post(labels, json=value, headers=bearer(bob))).status_code == 403
+        assert (await post(labels, json=value)).is_success
+        right = {"run_id": own, "label": "right"}
+        assert (await post(labels, json=right, headers=bearer(bob))).status_code == 409
+        assert (await post(f"{labels}?session=2", json=right)).status_code == 409
+
+        failed, refused = (f"/v1/runs/{row.run_id}/correct" for row in (await batch.rows())[:2])
+        body = {"fields": {"": '{"share": 9}'}, "note": "By hand"}
+        assert (await post(refused, json=body, headers=bearer(bob))).status_code == 403
+        assert (await post(refused, json=body)).is_success
+        assert (await post(failed, json=body, headers=bearer(bob))).json()["next_step"]
+        assert (await batch.run()).succeeded == 4
+        assert [row.output for row in await batch.rows()].count({"share": 9}) == 3

@@ -12,6 +12,7 @@ from agentraft_ray import Pipeline, Step, StepContext, Vote, wrap
 from agentraft_ray.batch import BatchRow
 from agentraft_ray.errors import InvalidConfig, WaitEnded
 from agentraft_ray.evaluation import Audit
+from tests.expiry import delete_finished
 
 
 class Receipt(BaseModel):
@@ -137,3 +138,10 @@ async def test_auditors_get_different_rows() -> None:
     items = await asyncio.gather(*map(job.audit.claim_next, ["ann", "bob", "eve"]))
     assert len({item and item.run_id for item in items}) == 3
     assert await job.audit.claim_next("ann") == items[0]
+
+
+async def test_row_without_a_log_is_marked() -> None:
+    run_id = await (job := Job()).draw()
+    await delete_finished(job.coordinator.client.store)
+    await job.audit.label(run_id, fields={"total": "60"})
+    assert (await job.row()).cause == "LabelledWrong:read"

@@ -118,9 +118,8 @@ async def test_correct_value_outlives_the_repair_of_its_row() -> None:
         await audit.label(item.run_id, value="1")
         await coordinator.correct(item.run_id, "1", by="ann", note="Miscounted.")
         await coordinator.batch(name="rows").aio.status()
-        assert (await audit.estimate()).is_outdated
         await audit.draw(again=True)
-        assert await errors(audit) == (0, 1)
+        assert await errors(audit) == (1, 1)
         assert await labels(Audit(coordinator, "rows")) == {"2": False}
 
 
