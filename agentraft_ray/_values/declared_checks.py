@@ -18,7 +18,7 @@ from pydantic import AfterValidator, ConfigDict, TypeAdapter
 from pydantic_core import SchemaValidator, ValidationError, core_schema
 
 from agentraft_ray._values.comparison import is_same_value
-from agentraft_ray._values.instances import TypeMismatch, builder_of, pydantic_flaw
+from agentraft_ray._values.instances import FailedCheck, TypeMismatch, builder_of, pydantic_flaw
 
 _Converter = Callable[[Any], Any]
 _CLASSES = ("model", "dataclass")
@@ -105,7 +105,7 @@ def _validate(validator: SchemaValidator, value: Any) -> Any:
     try:
         return validator.validate_python(value, by_name=True)
     except ValidationError as error:
-        raise TypeMismatch(*map(pydantic_flaw, error.errors())) from None
+        raise FailedCheck(*map(pydantic_flaw, error.errors())) from None
     except Exception as error:  # noqa: BLE001 - a user's validator may raise anything
         raise TypeMismatch.of_error(error) from None
 

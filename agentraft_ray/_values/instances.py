@@ -42,6 +42,7 @@ __all__ = [
     "IS_MISSING",
     "MISSING",
     "OF_TEXT",
+    "FailedCheck",
     "Family",
     "Flaw",
     "TypeMismatch",
@@ -147,6 +148,10 @@ class TypeMismatch(Exception):
     def under(self, path: str) -> list[Flaw]:
         """Return the problems with a parent's path prepended."""
         return [(path + inner, problem) for inner, problem in self.flaws]
+
+
+class FailedCheck(TypeMismatch):
+    """A value violates a constraint or validator of its annotation."""
 
 
 class Family:

@@ -453,7 +453,10 @@ def _has_validators(kind: type) -> bool:
 
 
 def format_annotation(annotation: Any) -> str:
-    """Format a type annotation for messages."""
+    """Format a type annotation for messages, without its metadata."""
+    holder = types.SimpleNamespace(__annotations__={"it": annotation})
+    with contextlib.suppress(NameError, TypeError):
+        annotation = typing.get_type_hints(holder)["it"]
     return (
         annotation.__qualname__
         if isinstance(annotation, type)

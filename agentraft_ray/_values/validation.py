@@ -47,6 +47,7 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.instances import (
     IS_MISSING,
     MISSING,
+    FailedCheck,
     TypeMismatch,
     check_model,
     family_of,
@@ -310,7 +311,7 @@ class TypeValidator:
         converters = [
             (self._keys_of(option), self._converter_for(option, is_data)) for option in options
         ]
-        expected = " | ".join(map(_named, options))
+        expected = " | ".join(_named(bare(option)) for option in options)
         accepted = frozenset[type]().union(*(_accepted(converter) for _, converter in converters))
 
         def validate(value: Any) -> Any:
@@ -334,6 +335,8 @@ class TypeValidator:
             if converted:
                 return converted[0]
             inner = [mismatch for mismatch in flaws if mismatch.flaws[0][0]]
+            # A failed check says more than the list of the expected types.
+            inner += [one for one in flaws if isinstance(one, FailedCheck)]
             raise inner[0] if inner else _unexpected(expected, value)
 
         return _accepting(accepted, validate)
@@ -823,7 +826,7 @@ def _with_constraints(validate: Converter, constraints: Sequence[Any]) -> Conver
         value = validate(value)
         flaw = flaw_of(value, bounds)
         if flaw:
-            raise TypeMismatch(("", flaw))
+            raise FailedCheck(("", flaw))
         return value
 
     return bounded if bounds else validate

@@ -138,6 +138,11 @@ async def test_output_of_a_child_is_not_converted_again() -> None:
         assert (await coordinator.run(Task("t"))).output == [500]
 
 
+def test_optional_value_names_its_failed_check() -> None:
+    with pytest.raises(OutputMismatch, match=r"(str\]|None): Value error, unknown currency"):
+        shipped(Currency | None, "TOTAL")
+
+
 def test_instance_is_checked_but_not_converted_again() -> None:
     row = FAMILIES["dataclass"](FIELDS)
     assert output_as_json(shipped(row, shipped(row, PRINTED))) == READ
