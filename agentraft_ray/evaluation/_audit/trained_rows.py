@@ -17,7 +17,7 @@ from agentraft_ray._values.content import leaves
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchTable
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.checkpoint._run_store import VERSION, TableChange
+from agentraft_ray.checkpoint._tables import VERSION, TableChange
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.pipeline import Task
 from agentraft_ray.verifier.base import Verifier
