@@ -78,6 +78,7 @@ REGRESSIONS = {
     6402246: "a step that waits for a recorded cancellation is not idle",
     6403269: "the calls in a cancelled call that runs again keep their order",
     6406742: "a timeout that was spent waiting for a delivery is replayed",
+    9910114: "a child that replaces a reviewed child waits for a reviewer too",
     91701265: "the cancellation of a waived effect is still replayed",
 }
 

@@ -368,7 +368,7 @@ class Process:
         )
 
     async def _resolve(self, result: RunResult) -> None:
-        """Answer some of the open questions, approve repeated outputs, and wait for outages."""
+        """Answer some of the open questions, accept waiting outputs, and wait for outages."""
         world = self.world
         for run in world.table.open_runs():
             state = fold(run, world.table.read(run))
@@ -379,10 +379,7 @@ class Process:
                 : world.rng.choice((1, 10, 10))
             ]:
                 await self._answer(run, name, question.text)
-            if any(
-                wait.cause == "rejected" and "child run" not in wait.detail
-                for wait in state.parked or ()
-            ):
+            if state.parked and any(wait.about == "output" for wait in open_waits(state)):
                 with contextlib.suppress(AgentRaftError):
                     await self._coordinator.accept(run, "work", note="Checked")
         if any(wait.kind != "answer" and wait.cause != "rejected" for wait in result.waits):
