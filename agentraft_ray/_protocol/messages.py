@@ -155,12 +155,14 @@ class Quote(msgspec.Struct, frozen=True, array_like=True, gc=False):
         least: The cost of the prompt. The call never starts unless the budget covers it.
         most: The cost with the longest response.
         may_queue: Whether the call can wait for other calls to end.
+        if_lost: The estimate that the log charges if a crash loses the response.
     """
 
     number: int
     least: Cost
     most: Cost
     may_queue: bool
+    if_lost: Cost = FREE
 
 
 Decision = Literal["start", "wait"] | tuple[str, int | float]

@@ -50,6 +50,7 @@ class Run:
         attempts: The open attempts, by step.
         batch_limits: The limits of the run's batch that have lowered a verdict's allowance.
         in_flight: The estimated cost of the model calls in flight, by execution.
+        charged_losses: The estimates of lost calls that this owner has recorded.
         lost: The unrecorded estimate for the model calls of a lost worker or owner.
         late: The unrecorded cost that belongs to no other record, such as that of late replies.
         unreported: Returns the cost of the work in progress that is about to be abandoned. The
@@ -73,6 +74,7 @@ class Run:
         "_taken",
         "attempts",
         "batch_limits",
+        "charged_losses",
         "deferred",
         "in_flight",
         "late",
@@ -101,7 +103,7 @@ class Run:
         self.attempts: dict[int, Attempt] = {}
         self.late: Cost = FREE
         self.in_flight: dict[int, Cost] = {}
-        self.lost = state.in_flight
+        self.lost, self.charged_losses = state.in_flight, FREE
         self.batch_limits: BudgetSpec | None = None
         self.unreported: Callable[[], Cost] | None = None
         self.running_effects: dict[bytes, RunningEffect] = {}
@@ -186,6 +188,7 @@ class Run:
         in_flight = sum(self.in_flight.values(), FREE)
         if in_flight != self.state.in_flight or self.lost != FREE:
             self.persist(CallsEstimated(in_flight, self.lost, self.now))
+            self.charged_losses += self.lost
         self.lost = FREE
 
     # --- the end of a run ---

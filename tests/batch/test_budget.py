@@ -160,7 +160,7 @@ async def test_fork_is_charged_only_for_its_new_calls() -> None:
         assert ((await batch.fork("write")).pause_kind, spender.tokens) == ("budget", 1_000)
 
 
-async def test_calls_of_a_lost_process_stay_charged() -> None:
+async def test_holds_of_a_lost_process_are_released() -> None:
     spender = Spender()
     async with coordinator_of(spender.step("loop", 14)) as coordinator:
         await batch_of(coordinator, [], budget=Budget(tokens=1_000)).run()
@@ -170,7 +170,7 @@ async def test_calls_of_a_lost_process_stay_charged() -> None:
         account.owners["lost"] = Holds(calls=Cost(300), attempts={"loop": 5})
         await stored.write(account)
         batch = batch_of(coordinator, tickets(1))
-        assert ((await batch.run()).pause_kind, spender.tokens) == ("budget", 700)
+        assert ((await batch.run()).pause_kind, spender.tokens) == ("budget", 1_000)
         await batch.delete()
         assert await stored.read() is None
 

@@ -19,6 +19,7 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
+from agentraft_ray._engine.budgets.account import family_account
 from agentraft_ray._worker import step_runner
 from agentraft_ray.telemetry.metrics import collect
 from agentraft_ray.testing._crashes import CrashingHost
@@ -200,9 +201,9 @@ async def test_metrics_count_each_descendant_once() -> None:
 
 
 @pytest.mark.parametrize("is_child", [False, True])
-@pytest.mark.parametrize(("budget", "lost"), [(Budget(), 1_024), (Budget(tokens=100_000), 9_000)])
+@pytest.mark.parametrize("budget", [Budget(), Budget(tokens=100_000)])
 async def test_crash_keeps_direct_calls_and_estimates_the_call_in_flight(
-    budget: Budget, lost: int, is_child: bool, monkeypatch: pytest.MonkeyPatch
+    budget: Budget, is_child: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(step_runner, "_REPORT_INTERVAL_S", 0.01)
     is_answered, has_crashed = True, False
@@ -248,4 +249,7 @@ async def test_crash_keeps_direct_calls_and_estimates_the_call_in_flight(
     ):
         result = await host.run(TASK, None)
     assert result.success
-    assert 600 + lost < result.cost.tokens < 650 + lost
+    assert 600 + 1_024 < result.cost.tokens < 650 + 1_024
+    if is_child and budget.tokens:
+        account = await family_account(coordinators[-1].client.logs, TASK.id).read()
+        assert account.spent.tokens == result.cost.tokens

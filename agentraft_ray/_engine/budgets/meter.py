@@ -124,7 +124,7 @@ class AccountMeter:
         is_over = run.is_gone or state.finished is not None
         if (share := self._shares.get(run)) is None:
             if not is_over:  # Earlier spending was charged by earlier owners, or by the origin.
-                self._shares[run] = _Share(_own_spending(run))
+                self._shares[run] = _Share(_own_spending(run).less(machine.charged_losses))
             return
         if is_over or (share.unlimited_until and state.parked is not None):
             del self._shares[run]
@@ -274,9 +274,8 @@ class AccountMeter:
         limits, uid = state.plan.policies.budget, f"{state.run_id}/{state.admitted_at}"
         assert limits is not None
         spent = opening.charged + state.of_children.charged
-        spent += (
-            await CallReader(logs.store, logs.cipher, state.run_id).unlogged_cost(state)
-        ).charged
+        unlogged = await CallReader(logs.store, logs.cipher, state.run_id).unlogged_cost(state)
+        spent += unlogged.charged.less(unlogged.estimated)  # Children charge their own lost calls.
         if old is None or old.uid != uid:  # A fork starts from its own total.
             return Account(uid, limits, spent, {self._owner(): Holds(write)})
         return msgspec.structs.replace(old, limits=limits, spent=larger(old.spent, spent))
@@ -306,13 +305,13 @@ class AccountMeter:
         return decisions
 
     async def _remove_lost_owners(self, account: Account) -> None:
-        """Release the holds of lost owners, and charge the estimates of their calls."""
+        """Release the holds of lost owners. Each run's next owner charges its lost calls."""
         if time.monotonic() - self._owners_checked_at < _RECHECK_S:
             return
         self._owners_checked_at = time.monotonic()
         for owner in account.owners.keys() - {self._owner()}:
             if not await self._logs.store.lease_alive(owner):
-                account.spent += account.owners.pop(owner).calls
+                del account.owners[owner]
 
 
 def is_open(run: ActiveRun, call: Call) -> bool:

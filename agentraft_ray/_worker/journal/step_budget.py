@@ -61,16 +61,16 @@ class StepBudget:
     def __init__(self, execution: _Execution, replay: Replay) -> None:
         self._execution: _Execution = weakref.proxy(execution)  # A cycle would keep inputs alive.
         self._at_start = ((shortfall, replay.budget), (batch_shortfall, replay.batch_budget))
-        self._waiting: Quote | None = None  # The quote that was last told to wait.
+        self._waiting: set[int] = set()  # The quotes that were told to wait.
         self._totals: list[ChildTotal] = []
         self._numbers = itertools.count(1)
         self._released: deque[int] = deque()
         self._turn, self._has_released = asyncio.Lock(), asyncio.Event()
         self._children: set[concurrent.futures.Future[None]] = set()
 
-    def quote(self, least: Cost, most: Cost, *, may_queue: bool) -> Quote:
+    def quote(self, least: Cost, most: Cost, if_lost: Cost, *, may_queue: bool) -> Quote:
         """Return a new quote, which must be passed to `release`."""
-        return Quote(next(self._numbers), least, most, may_queue)
+        return Quote(next(self._numbers), least, most, may_queue, if_lost)
 
     async def reserve(self, quote: Quote) -> None:
         """Wait until the calls in flight leave room for a quote, or fail the run."""
@@ -82,13 +82,19 @@ class StepBudget:
                             await self._has_released.wait()
                     self._has_released.clear()
 
+    async def report_start(self, quote: Quote) -> None:
+        """Log the estimate of a call that has waited, which its requests did not include."""
+        if quote.number in self._waiting:
+            self._waiting.remove(quote.number)
+            await self._execution.request(RequestBudget())
+
     async def check(self, quote: Quote | None = None) -> bool:
         """Fail the run if a budget is exhausted, and otherwise return whether `quote` is held."""
         decision = (await self._execution.request(RequestBudget(quote))).decision
         if isinstance(decision, tuple):
             await self.fail(decision)
-        if decision == "wait":
-            self._waiting = quote
+        if decision == "wait" and quote is not None:
+            self._waiting.add(quote.number)
         return decision != "wait"
 
     async def fail(self, exhausted: tuple[str, float]) -> None:
@@ -115,8 +121,8 @@ class StepBudget:
         if request is None and in_flight is FREE and not self._released and not self._totals:
             return _NO_USAGE
         quote = request.quote if isinstance(request, RequestBudget) else None
-        if quote is not None and quote is not self._waiting:  # The call is likely to start.
-            in_flight += quote.most
+        if quote and quote.number not in self._waiting:  # The call is likely to start.
+            in_flight += quote.if_lost
         released = tuple(self._released.popleft() for _ in range(len(self._released)))
         totals, self._totals = self._totals, []
         return UsageReport(request, in_flight, released, tuple(totals))

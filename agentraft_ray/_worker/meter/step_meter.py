@@ -209,8 +209,12 @@ class _Permit:
         if not self._can_wait:
             execution.budget.check_now(least)
             return
-        quote = self._quote = execution.budget.quote(least, self.most, may_queue=may_queue)
+        quote = self._quote = execution.budget.quote(
+            least, self.most, self.if_lost, may_queue=may_queue
+        )
         await execution.host.run(execution.budget.reserve(quote))
+        self._meter.open.add(self)
+        await execution.host.run(execution.budget.report_start(quote))
 
     def sending(self) -> AbstractContextManager[None]:
         return self._limited.active()
@@ -295,8 +299,8 @@ class _Permit:
 
     @cached_property
     def if_lost(self) -> Cost:
-        """The quote that a budget holds for the call, or else the estimate of a lost response."""
-        return self.most if self._quote else self._cost(self._estimate(self._output_tokens(None)))
+        """The estimate that is charged if the response is lost."""
+        return self._cost(self._estimate(self._output_tokens(None)))
 
     def _output_tokens(self, response: ModelResponse | None) -> int:
         seen = 0 if response is None else tokens_in((response.text, response.tool_calls))
