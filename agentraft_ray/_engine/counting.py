@@ -36,14 +36,11 @@ class FieldCounter:
         """Read the samples and count their fields. May raise StoreError and LogCorrupted."""
         compiled = run.hosted.compiled
         async with self._threads:
-            stages = [
-                Ballots(stage, [(sample.name, await _output(run, sample)) for sample in samples])
-                for stage, samples in command.stages
-            ]
+            samples = [(sample.name, await _output(run, sample)) for sample in command.samples]
             work = asyncio.get_running_loop().run_in_executor(
                 user_threads,
                 count_fields,
-                stages,
+                Ballots(command.stage, samples),
                 compiled.functions[command.step % run.hosted.width],
                 task_copy(run.state.task),
                 compiled.limits.max_payload_bytes,

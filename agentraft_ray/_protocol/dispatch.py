@@ -31,7 +31,7 @@ from agentraft_ray._protocol.records import (
     waits_only_for_humans,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._protocol.votes import Poll, needs_field_count, standing
+from agentraft_ray._protocol.votes import Poll, describe_unusable, needs_field_count, standing
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.taxonomy import FREE, FailureCause
 
@@ -361,7 +361,8 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     drawn, is_last = poll.drawn(attempt.number, stage), run.state.is_last_attempt(attempt.step)
     if needs_field_count(drawn):
         if not attempt.calls:  # The outcome must not depend on the order in which samples finish.
-            _request_count(run, attempt, poll)
+            attempt.phase, attempt.due = Phase.COUNTING, None
+            run.command(CountFields(run.open_call(attempt), attempt.step, stage, drawn))
         return
     winner, wanted = standing([record.key for record in drawn], len(stage.voters), stage.margin)
     if winner is not None:
@@ -375,14 +376,6 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
     if is_last and not any(record.key for record in poll.samples):
         wanted = max(wanted, 1)
     _draw_or_end_stage(run, attempt, poll, wanted)
-
-
-def _request_count(run: Run, attempt: Attempt, poll: Poll) -> None:
-    stages = {number: attempt.spec.stage(count.stage) for number, count in poll.counts.items()}
-    stages[attempt.number] = run.state.stage(attempt.step)
-    ballots = [(stage, poll.drawn(number, stage)) for number, stage in reversed(stages.items())]
-    attempt.phase, attempt.due = Phase.COUNTING, None
-    run.command(CountFields(run.open_call(attempt), attempt.step, tuple(ballots)))
 
 
 def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
@@ -430,9 +423,8 @@ def _draw_or_end_stage(run: Run, attempt: Attempt, poll: Poll, wanted: int) -> N
         verification.request_pick(run, attempt, poll)
     else:
         failed = next((record for record in reversed(drawn) if record.error), None)
-        message = f"no output led the vote by {stage.margin} after {len(drawn)} samples" + (
-            f"; last sample error: {failed.error}" if failed else ""
-        )
+        summary = f"no output led the vote by {stage.margin} after {len(drawn)} samples"
+        message = "; ".join([summary, *describe_unusable(drawn)])
         traceback = failed.traceback if failed else ""
         fail_attempt(run, attempt, FailureCause.NO_MAJORITY, message, False, traceback)
 

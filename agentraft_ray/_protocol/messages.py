@@ -680,11 +680,12 @@ class Verify(_Event, frozen=True):
 
 
 class CountFields(_Event, frozen=True):
-    """The command to count a vote by field. `stages` has the latest stage first."""
+    """The command to count the samples of a stage by field."""
 
     call: Call
     step: int
-    stages: tuple[tuple[Stage, list[SampleRecorded]], ...]
+    stage: Stage
+    samples: list[SampleRecorded]
 
 
 class ComputeKeys(_Event, frozen=True):

@@ -606,7 +606,7 @@ class RunState:
         """Return the count whose disputes a waiting step has left to a reviewer, or None."""
         proposal, poll = self.proposed.get(step), self.polls.get(step)
         tally = proposal.certificate.tally if proposal and proposal.certificate else None
-        count = poll.last_count if poll and tally and tally.fields else None
+        count = poll.deciding_count if poll and tally and tally.fields else None
         return count if count is not None and count.disputes else None
 
     def needs_approval(self, certificate: Certificate) -> bool:

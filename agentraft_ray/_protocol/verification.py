@@ -31,7 +31,7 @@ from agentraft_ray._protocol.records import (
     verdict_in,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._protocol.votes import Poll
+from agentraft_ray._protocol.votes import Poll, describe_unusable
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
@@ -64,6 +64,7 @@ __all__ = [
 _MEMORY = "memory"  # the verifier name for repeated outputs that are rejected without verification
 _MAX_DETAIL_CHARS = 500
 _MAX_NAMED_FIELDS = 5
+_MAX_ERROR_CHARS = 300
 # Jitter keeps runs that wait for the same verifier from all retrying at the same moment.
 _JITTER_SHARE = 0.1
 _MAX_JITTER_S = 10.0
@@ -213,7 +214,7 @@ def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
     attempt.is_held = bool(run.state.decisions.of(attempt.step))
     run.release_probe(attempt, "released")
     reasoning = f"{len(candidates)} candidate{'s' * (len(candidates) > 1)} to pick from"
-    count = poll.last_count
+    count = poll.deciding_count
     if count is not None and count.disputes:
         names = [tally.field for tally in count.fields if not tally.is_agreed][:_MAX_NAMED_FIELDS]
         names += ["..."] * (count.disputes > len(names))
@@ -222,6 +223,7 @@ def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
         )
         # The answers arrive as an edit of this output, which must therefore be a record.
         attempt.payload = max(candidates, key=lambda item: item.first.has_fields).output
+    reasoning = "; ".join([reasoning, *describe_unusable(poll.samples, _MAX_ERROR_CHARS)])
     if count is not None and count.problem:
         reasoning += f"; {count.problem}"
     verdict = VerificationResult.abstain(reasoning=reasoning, verifier="vote")

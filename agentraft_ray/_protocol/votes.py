@@ -19,10 +19,13 @@ from agentraft_ray._protocol.records import (
     SampleKept,
     SampleRecorded,
     StageTally,
+    abbreviated,
 )
 from agentraft_ray._protocol.trace import TraceEntry, reused_entries
 
-__all__ = ["Candidate", "Poll", "Standing", "needs_field_count", "standing"]
+__all__ = ["Candidate", "Poll", "Standing", "describe_unusable", "needs_field_count", "standing"]
+
+_MAX_ERRORS = 5
 
 
 class Standing(NamedTuple):
@@ -69,6 +72,22 @@ def needs_field_count(drawn: Sequence[_Sample]) -> bool:
     return len(keys) > 1 and any(sample.has_fields for sample in drawn)
 
 
+def describe_unusable(samples: Sequence[SampleRecorded], max_chars: int = 2_000) -> list[str]:
+    """Return each error of unusable samples with its voters, the latest stage first.
+
+    The errors share `max_chars`, so that a long error does not hide another voter.
+    """
+    voters: dict[str, dict[str, None]] = {}
+    for record in sorted(samples, key=lambda record: (-record.attempt, record.sample)):
+        if record.key is None:
+            voters.setdefault(record.error or "Vote.key returned None", {})[record.name] = None
+    shown = list(voters.items())[:_MAX_ERRORS]
+    return [
+        f"no vote from {', '.join(names)}: {abbreviated(error, max_chars // len(shown))}"
+        for error, names in shown
+    ]
+
+
 @dataclass(slots=True)
 class Candidate:
     """One distinct output of a step's samples.
@@ -97,8 +116,7 @@ class Poll:
         origins: The stage and the calls of each sample.
         reused: The calls of the reused samples, by attempt and number.
         outputs: The distinct outputs, by digest.
-        counts: The counts by field since the last rejection, by attempt. The agreements behind a
-            rejected output do not carry over to later stages.
+        counts: The counts by field since the last rejection, by attempt.
         picked: The candidate that a reviewer has picked in the open attempt.
     """
 
@@ -123,6 +141,11 @@ class Poll:
     def last_count(self) -> FieldsCounted | None:
         """Return the latest count by field, or None if there is none."""
         return self.counts[max(self.counts)] if self.counts else None
+
+    @property
+    def deciding_count(self) -> FieldsCounted | None:
+        """Return the count by field of the last stage that ran, or None if it needed none."""
+        return self.counts.get(self.samples[-1].attempt) if self.samples else None
 
     def drawn(self, attempt: int, stage: Stage) -> list[SampleRecorded]:
         """Return an attempt's samples in order, without those of voters that a fork replaced."""

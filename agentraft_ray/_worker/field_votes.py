@@ -43,30 +43,28 @@ class Ballots(NamedTuple):
     samples: Sequence[tuple[str, bytes | None]]
 
 
-def count_fields(
-    stages: Sequence[Ballots], step: StepFunction, task: Task, max_bytes: int
-) -> FieldCount:
-    """Count the open stage, which comes first, and the lost stages from the latest backwards."""
+def count_fields(ballots: Ballots, step: StepFunction, task: Task, max_bytes: int) -> FieldCount:
+    """Count the samples of one stage by field."""
     try:
-        return _count(stages, step, Comparer(task), max_bytes)
+        return _count(ballots, step, Comparer(task), max_bytes)
     except Exception as error:  # noqa: BLE001 - user-defined keys and types may raise anything
         return FieldCount(problem=_problem("the fields cannot be compared", error))
 
 
 def _count(
-    stages: Sequence[Ballots], step: StepFunction, comparison: Comparer, max_bytes: int
+    ballots: Ballots, step: StepFunction, comparison: Comparer, max_bytes: int
 ) -> FieldCount:
-    samples = [sample for ballots in stages for sample in ballots.samples]
+    samples = ballots.samples
     votes = {
         number: comparison.of_output(step.output_type.decode(data), step.key)
         for number, (_, data) in enumerate(samples)
         if data is not None
     }
-    merger = _Merger(stages)
+    merger = _Merger(ballots)
     merged = merger.merge(votes, _Place())
     if merger.wanted:
         return FieldCount(merger.wanted)
-    closest = merger.closest([number for number in votes if number < len(stages[0].samples)])
+    closest = merger.closest(list(votes))
     problem = ""
     if not merger.disputes:
         try:
@@ -82,7 +80,7 @@ def _count(
                 return FieldCount(0, data, key, closest, merger.tallies())
             problem = f"the merged output must be at most {max_bytes:,} bytes, got {len(data):,}"
         # Any field on which the voters differ may be the cause, so require unanimity.
-        merger = _Merger([Ballots(Stage(0, ("",) * len(samples), len(votes)), samples)])
+        merger = _Merger(Ballots(Stage(0, ("",) * len(samples), len(votes)), samples))
         merged = merger.merge(votes, _Place())
     if isinstance(merged, Node):  # The outputs have nothing in common.
         return FieldCount(problem=problem)
@@ -134,16 +132,16 @@ class _Merger:
     """One count of the fields.
 
     Attributes:
-        wanted: The number of further samples that could decide a field in the open stage.
+        wanted: The number of further samples that could decide a field.
         texts: The disputed share of each column of text.
     """
 
-    def __init__(self, stages: Sequence[Ballots]) -> None:
+    def __init__(self, ballots: Ballots) -> None:
         self.wanted = 0
         self.disputes: list[Dispute] = []
         self.texts: dict[str, float] = defaultdict(float)
-        self._stages = stages
-        self._names = [name for ballots in stages for name, _ in ballots.samples]
+        self._stage = ballots.stage
+        self._names = [name for name, _ in ballots.samples]
         self._tallies: list[FieldTally] = []
         self._wins: Counter[int] = Counter()
 
@@ -156,17 +154,11 @@ class _Merger:
         return max(numbers, key=self._wins.__getitem__)
 
     def _winner(self, keys: Mapping[int, Hashable]) -> int | None:
-        """Return the first sample with the key that has won the latest stage, or None."""
-        start = 0
-        for stage, samples in self._stages:
-            cast = [keys.get(start + index) for index in range(len(samples))]
-            winner, wanted = standing(cast, len(stage.voters), stage.margin)
-            if winner is not None:
-                return start + winner
-            if not start:
-                self.wanted = max(self.wanted, wanted)
-            start += len(samples)
-        return None
+        """Return the first sample with the winning key, or None."""
+        cast = [keys.get(number) for number in range(len(self._names))]
+        winner, wanted = standing(cast, len(self._stage.voters), self._stage.margin)
+        self.wanted = max(self.wanted, wanted)
+        return winner
 
     def _agreed_shape(self, votes: _Votes) -> Node | None:
         winner = self._winner({number: node.shape for number, node in votes.items()})

@@ -67,7 +67,7 @@ class Vote:
             None marks an unusable output. See `agentraft_ray.keys`. Only `keys.fields` keeps the
             vote by field.
         margin: The lead over every other value that wins. By default, a stage must be unanimous,
-            as must a stage with at most this many voters.
+            as must a stage with at most this many voters. Several voters need at least 2.
         max_samples: The limit on an attempt's samples if there are no `voters`.
         calibration: An `ErrorBound` or the path of its file. The step then uses the certified
             stages and threshold. `wrap` rejects it if the step has changed since it was measured.
@@ -110,6 +110,11 @@ class Vote:
         if not isinstance(most, int) or most < self.margin:
             name = "The largest stage of Vote.voters" if stages else "Vote.max_samples"
             raise InvalidPipeline(f"{name} must be at least margin={self.margin}, got {most!r}.")
+        if stages and self.margin == 1 < most:
+            raise InvalidPipeline(
+                "Vote.margin must be at least 2 if a stage has several voters, got 1, with which "
+                "the first voter would decide alone. Omit it to require unanimity."
+            )
 
     @property
     def stages(self) -> tuple[tuple[str, ...], ...]:

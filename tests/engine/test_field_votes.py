@@ -142,27 +142,44 @@ def xyz(*digits: str) -> list[dict[str, str]]:
     return [dict(zip("xyz", one, strict=True)) for one in digits]
 
 
-async def test_later_stage_replaces_and_earlier_stage_fills() -> None:
-    coordinator = voting(*xyz("111", "112", "523", "513"), stages=STAGES)
-    assert [(await coordinator.run(TASK)).output] == xyz("513")
+@pytest.mark.parametrize("last", ["1", "3"])
+async def test_only_the_last_stage_decides_a_field(last: str) -> None:
+    coordinator = voting(*xyz("111", "112", "523", f"5{last}3"), stages=STAGES)
+    assert await disputed(coordinator) == {"y": ("2", last)}
 
 
-async def test_rejected_agreement_fills_nothing() -> None:
-    outputs = xyz("111", "111", "521", "531")
-    coordinator = voting(*outputs, stages=STAGES, check=lambda it: it.output["x"] == "5")
-    assert await disputed(coordinator) == {"y": ("2", "3")}
+async def test_failing_voter_is_named_and_leaves_no_field_to_an_earlier_stage() -> None:
+    coordinator = voting(*xyz("111", "112", "523"), stages=STAGES)
+    assert await disputed(coordinator) == {}
+    assert len(await coordinator.candidates("run", "read")) == 3
+    assert "no vote from d: KeyError" in (await coordinator.result("run")).error
 
 
-async def test_disputes_remain_if_the_last_stage_fails() -> None:
-    assert await disputed(voting(*xyz("111", "112"), stages=STAGES)) == {"z": ("1", "2")}
+async def test_vote_without_any_output_names_each_voter() -> None:
+    result = await voting(stages=["a", "b"]).run(TASK)
+    assert all(f"no vote from {name}: KeyError: '{name}'" in result.error for name in "ab")
+
+
+@pytest.mark.slow
+async def test_voter_whose_reply_is_not_json_is_named() -> None:
+    def serve(request: Any) -> Reply:
+        return Reply(text="Sorry." if request.model == "b" else '{"note": "Fine"}')
+
+    async with ModelServer(serve) as server:
+        read = llm(
+            lambda _: "Read", output=Approve, base_url=server.base_url("openai"), api_key="key"
+        )
+        step = Step("read", read, vote=Vote(["openai:a", "openai:b"]))
+        async with wrap(step, store="memory") as coordinator:
+            assert "JSON" in (await coordinator.run(TASK)).error.partition("from openai:b")[2]
 
 
 async def test_merged_record_is_verified() -> None:
-    outputs = xyz("111", "112", "523", "533")
-    coordinator = voting(*outputs, stages=STAGES, check=lambda it: it.output in outputs)
+    outputs = xyz("211", "121", "112", "311", "131")
+    coordinator = voting(*outputs, margin=2, check=lambda it: it.output in outputs)
     assert await disputed(coordinator) == {}
     await coordinator.accept("run", "read", note="Checked")
-    assert [(await coordinator.resume("run")).output] == xyz("513")
+    assert [(await coordinator.resume("run")).output] == xyz("111")
 
 
 async def test_merged_record_has_its_type() -> None:
@@ -218,9 +235,8 @@ async def test_outvoted_line_is_dropped() -> None:
     assert (await coordinator.run(TASK)).output == lines(1, 2)
 
 
-@pytest.mark.parametrize("vote", [{"margin": 2}, {"stages": STAGES}])
-async def test_line_that_each_voter_reads_differently_is_not_dropped(vote: Any) -> None:
-    assert len(await disputed(voting(*(lines(1, at) for at in range(5, 9)), **vote))) == 4
+async def test_line_that_each_voter_reads_differently_is_not_dropped() -> None:
+    assert len(await disputed(voting(*(lines(1, at) for at in range(5, 9)), margin=2))) == 4
 
 
 async def test_field_keys_override_the_comparison() -> None:

@@ -283,6 +283,7 @@ async def test_key_that_is_not_data_fails_the_run() -> None:
         {"voters": ["a", ["b"]]},
         {"voters": [[1]]},
         {"voters": ["a"], "margin": 2},
+        {"voters": [["a"], ["b", "c"]], "margin": 1},
         {"voters": ["a"], "key": str.lower},
         {"voters": ["a"], "key": "city"},
     ],

@@ -192,19 +192,18 @@ def sample_was_drawn(log: LogModel, record: Record, tally: Tally) -> str | None:
 
 
 def fields_have_won(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Check that a merged output has each field's latest winner, and exists if all have one."""
+    """Check that a merged output has each field's winner, and exists if all have one."""
     if not isinstance(record, FieldsCounted):
         return None
     step = record.step
     fields: dict[str, str | None] = dict.fromkeys(("text", "x", "y"))
-    for attempt, margin in (log.counted.get(step, {}) | {record.attempt: log.margin(step)}).items():
-        samples = log.samples.get((step, attempt), {}).values()
-        outputs = [tally.records[item.output.digest] for item in samples if item.output]
-        for name in fields:
-            ranked = Counter(output[name] for output in outputs).most_common()
-            (value, most), (_, second), *_ = *ranked, ("", 0), ("", 0)
-            if most - second >= margin:
-                fields[name] = value
+    samples = log.samples.get((step, record.attempt), {}).values()
+    outputs = [tally.records[item.output.digest] for item in samples if item.output]
+    for name in fields:
+        ranked = Counter(output[name] for output in outputs).most_common()
+        (value, most), (_, second), *_ = *ranked, ("", 0), ("", 0)
+        if most - second >= log.margin(step):
+            fields[name] = value
     expected = None if None in fields.values() else digest(encode_output(fields))
     merged = record.output.digest if record.output and record.key else None
     return None if merged == expected else f"step {step} does not merge its fields to {fields}"

@@ -126,8 +126,6 @@ class LogModel:
         self.approvals: set[tuple[int, int, bytes]] = set()
         self.proposals: dict[int, OutputProposed] = {}
         self.samples: dict[tuple[int, int], dict[int, SampleRecorded]] = {}  # by (step, attempt)
-        # By step, the margin of each attempt that was counted by field since the last rejection.
-        self.counted: dict[int, dict[int, int]] = {}
         self.merged: dict[tuple[int, int], set[bytes]] = {}  # by (step, attempt)
         self.picks: dict[int, bytes] = {}
         self.edits: set[tuple[int, int, bytes]] = set()
@@ -329,7 +327,6 @@ class LogModel:
                 self.samples.setdefault((record.step, record.attempt), {})[record.sample] = record
                 self.merged.pop((record.step, record.attempt), None)
             case FieldsCounted(step=step, attempt=attempt, output=output):
-                self.counted.setdefault(step, {})[attempt] = self.margin(step)
                 self.merged[step, attempt] = {output.digest} if output and record.key else set()
             case OutputProposed():
                 self.proposals[record.step] = record
@@ -349,7 +346,6 @@ class LogModel:
             case AttemptRejected(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)
                 self.accusers.add(certificate.step)
-                self.counted.pop(certificate.step, None)
                 self.journal(certificate.step).rewind()
                 self.rejections[certificate.step, certificate.lineage] += not record.is_free
                 self._add_rejection(certificate.step, record)
@@ -366,7 +362,6 @@ class LogModel:
                 for step in gone:
                     self.journals.pop(step, None)
                     self.questions.pop(step, None)
-                    self.counted.pop(step, None)
                     self.lineage[step] += 1
                     self.commits.pop(step, None)
                     self.proposals.pop(step, None)
@@ -426,7 +421,6 @@ class LogModel:
                 key: item for key, item in self.samples.items() if key[0] in self.proposals
             }
         for step in record.steps:
-            self.counted.pop(step, None)
             self.journal(step).rewind()
             self.questions.pop(step, None)
             self.proposals.pop(step, None)

@@ -114,11 +114,11 @@ class Merge(msgspec.Struct, frozen=True):
     is_known: bool = True
 
 
-Merges = Mapping[tuple[Round, ...], Merge]
+Merges = Mapping[Round, Merge]
 
 
 class MergeNeededError(Exception):
-    """A replay needs the `Merge` of the rounds in `args`, of which the latest comes first."""
+    """A replay needs the `Merge` of the round in `args`."""
 
 
 class Replayed(NamedTuple):
@@ -192,7 +192,6 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
     Raises:
         MergeNeededError: `merges` lacks a count by field.
     """
-    counted: list[Round] = []  # See `Poll.counts`.
     used: list[Draw] = []
     verified: list[Draw] = []
     rejected: dict[tuple[bytes, bytes], str] = {}  # The voter of each rejected output.
@@ -207,7 +206,7 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
             return result(is_known=False)
         needs_candidate = stage is policy.stages[-1] and not any(draw.key for draw in used)
         start = Round(stage, min(margin or len(stage), len(stage)), 0)
-        drawn, outcome = _poll(start, draws, merges, counted, needs_candidate)
+        drawn, outcome = _poll(start, draws, merges, needs_candidate)
         used += drawn
         if any(draw.failure for draw in drawn):
             break
@@ -215,9 +214,8 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
             return result(is_known=False)
         if (draw := outcome.winner) is None:
             if len(stage) == 1 and drawn[0].verdict:
-                hint_from, counted = stage[0].voter, []
+                hint_from = stage[0].voter
             continue
-        counted = []
         if hint_from := rejected.get((draw.output, draw.evidence), ""):
             continue
         verified.append(draw)
@@ -232,9 +230,9 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
 
 
 def _poll(
-    stage: Round, draws: Sequence[Draw], merges: Merges, counted: list[Round], needs_candidate: bool
+    stage: Round, draws: Sequence[Draw], merges: Merges, needs_candidate: bool
 ) -> tuple[list[Draw], Merge]:
-    """Return the samples that a stage draws, and its outcome. Add its count to `counted`."""
+    """Return the samples that a stage draws, and its outcome."""
     size = len(stage.seats)
     while True:
         drawn = [draws[seat.number] for seat in stage.seats[: stage.drawn]]
@@ -243,12 +241,10 @@ def _poll(
             winner, wanted = standing(keys, size, stage.margin)
             wanted = wanted or (needs_candidate and stage.drawn < size and not any(keys))
             outcome = Merge(wanted) if winner is None else Merge(0, drawn[winner], winner)
-        elif (stage, *counted) in merges:
-            outcome = merges[stage, *counted]
-            if not outcome.wanted:
-                counted.insert(0, stage)
+        elif stage in merges:
+            outcome = merges[stage]
         else:
-            raise MergeNeededError(stage, *counted)
+            raise MergeNeededError(stage)
         if not outcome.wanted:
             return drawn, outcome
         stage = stage._replace(drawn=stage.drawn + outcome.wanted)

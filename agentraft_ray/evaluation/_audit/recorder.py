@@ -184,7 +184,7 @@ class VoteRecorder:
 
     async def merge(
         self,
-        rounds: Sequence[Round],
+        stage: Round,
         task: Task,
         earlier: dict[str, bytes],
         draws: Sequence[Draw],
@@ -199,20 +199,17 @@ class VoteRecorder:
             InvalidConfig: A service or the budget stopped the verifier.
         """
         usable = [outputs[draw.output] if draw.key else None for draw in draws]
-        stages = [
-            Ballots(
-                Stage(0, tuple(seat.voter for seat in seats), margin),
-                [(seat.voter, usable[seat.number]) for seat in seats[:drawn]],
-            )
-            for seats, margin, drawn in rounds
-        ]
+        ballots = Ballots(
+            Stage(0, tuple(seat.voter for seat in stage.seats), stage.margin),
+            [(seat.voter, usable[seat.number]) for seat in stage.seats[: stage.drawn]],
+        )
         function, limits = self._compiled.functions[self.position], self._compiled.limits
         count = await user_threads.run(
-            count_fields, stages, function, task, limits.max_payload_bytes
+            count_fields, ballots, function, task, limits.max_payload_bytes
         )
         if count.key is None or count.data is None:
             return Merge(count.wanted)
-        closest = draws[rounds[0].seats[count.closest].number]
+        closest = draws[stage.seats[count.closest].number]
         if count.data == outputs[closest.output]:
             return Merge(0, closest, count.closest)
         if closest.evidence:

@@ -187,15 +187,16 @@ class Replayer:
             row.results = [Replayed(output, is_known=True, calls=1, usd=0) for output in shipped]
             return
         margin, log = self._recorder.vote.margin, None
-        merges, verdicts = dict[tuple[Round, ...], Merge](), dict[bytes, Draw]()
+        merges, verdicts = dict[Round, Merge](), dict[bytes, Draw]()
         while row.results is None:
             try:
                 row.results = [replay(policy, margin, row.draws, merges) for policy in policies]
             except MergeNeededError as needed:
                 log = log or await read_step(self._client, row.run_id, self.step.name)
                 task = task_copy(entry.located(log.state.task))
-                merges[needed.args] = await self._recorder.merge(
-                    needed.args, task, log.earlier or {}, row.draws, row.outputs, verdicts
+                [stage] = needed.args
+                merges[stage] = await self._recorder.merge(
+                    stage, task, log.earlier or {}, row.draws, row.outputs, verdicts
                 )
 
 
