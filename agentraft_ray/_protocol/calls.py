@@ -100,6 +100,7 @@ def _refusals(state: RunState, step: int) -> Iterator[Refusal]:
 def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
     """Return the effects and child runs that are not held by other steps, or are in the journal."""
     journal = state.journals.get(step, Journal())
+    attempt, is_last = state.history(step).attempt, step == state.plan.size - 1
     paths: dict[bytes, list[bytes]] = {}
     for path, use in journal.effects.items():
         paths.setdefault(use.id, []).append(path)
@@ -116,9 +117,15 @@ def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
             effect.step in (step, None) or name in paths,
             state.holders.get(name) == step,
             journal.has_result(path),
-            name in journal.acknowledged or name in state.shown or _is_covered(state, effect, step),
+            name in journal.acknowledged
+            or (name in state.shown and effect.step is not None)
+            or _is_covered(state, effect, step),
             effect.position < state.skippable_before
             and (effect.is_child or (effect.is_over and not effect.has_failed)),
+            is_due=effect.step == step
+            or (effect.step is None and is_last and name not in state.shown),
+            is_from_earlier_attempt=journal.started.get(name) != attempt
+            and journal.acknowledged.get(name) != "waived",
         )
         for name, effect in (state.started_children | state.effects).items()
         if state.holders.get(name, step) == step or name in paths

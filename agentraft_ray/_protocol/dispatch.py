@@ -266,8 +266,11 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
     """
     sample = run.close_call(attempt, event.call.number)
     run.late = run.late + event.cost
+    # The other samples of a vote would ask the same question about an omitted effect.
+    others = tuple((attempt.step, attempt.number, other) for other in attempt.calls.values())
+    run.abandon_calls(attempt)
     if run.policies.budget is not None:
-        run.record_late_costs(unmade=((attempt.step, attempt.number, sample),))
+        run.record_late_costs(given_up=others, unmade=((attempt.step, attempt.number, sample),))
     run.release(attempt, "released")
     run.release_probe(attempt, "released")
     name, questions = run.plan.name(attempt.step), run.state.questions.get(attempt.step, {})

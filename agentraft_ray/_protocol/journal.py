@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentraft_ray._protocol.messages import ReplayEntry
-from agentraft_ray._protocol.records import CallRecorded
+from agentraft_ray._protocol.records import CallRecorded, CallStage
 from agentraft_ray._protocol.trace import TraceEntry, entries_from
 
 __all__ = ["CLARIFICATION", "SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
@@ -55,8 +55,9 @@ class Journal:
             a call's path, which identifies the call within the step.
         effects: The finished and unfinished effects and child runs of the step, by path.
         answers: The answers that have not been delivered to the step yet, by question id.
-        acknowledged: The ids of the earlier effects that the step need not request again, because
-            its model has seen them or a human has waived them.
+        started: The attempt that has started each effect, by id.
+        acknowledged: The earlier effects that the step need not request again, by id. Each was
+            "shown" to its model, or "waived" by a human.
         retried_at: The log position of the latest retry that may make different calls than the
             attempt before it, or -1.
         has_progressed: Whether a call has succeeded since that retry.
@@ -65,7 +66,8 @@ class Journal:
     outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
     effects: dict[bytes, _EffectUse] = field(default_factory=dict)
     answers: dict[bytes, str] = field(default_factory=dict)
-    acknowledged: set[bytes] = field(default_factory=set)
+    started: dict[bytes, int] = field(default_factory=dict)
+    acknowledged: dict[bytes, CallStage] = field(default_factory=dict)
     retried_at: int = -1
     has_progressed: bool = False
 
@@ -75,7 +77,9 @@ class Journal:
     def add(self, record: CallRecorded, position: int, entry: TraceEntry | None) -> None:
         """Add the record at a log position, replacing any earlier outcome with the same path."""
         if record.stage in ("waived", "shown"):
-            self.acknowledged.add(record.id)
+            self.acknowledged[record.id] = record.stage
+        elif record.stage == "began" and record.kind == "effect":
+            self.started[record.id] = record.attempt
         if record.stage == "void" or record.is_repeat:  # Another call has a repeat's receipt.
             self.effects.pop(record.path, None)
         elif record.stage == "discarded":
@@ -86,7 +90,7 @@ class Journal:
                 self.outcomes.pop(path, None)
         elif record.kind in ("effect", "run") and (record.stage == "began" or record.is_delivered):
             self.effects[record.path] = _EffectUse(record.id, position)
-            self.acknowledged.discard(record.id)
+            self.acknowledged.pop(record.id, None)
         if record.is_delivered:
             self.outcomes.pop(record.path, None)
             self.outcomes[record.path] = _Outcome(

@@ -526,6 +526,9 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_accounted_for: Whether a new effect needs no answer about it. A model was told about it,
             a human has let this step skip it, or the outcome of an effect around it stands for it.
         may_be_skipped: Whether the user has given that permission in advance.
+        is_due: Whether this step must account for it before it returns. Any step may take over the
+            effect of a removed step, so such an effect is due in the last step.
+        is_from_earlier_attempt: Whether it precedes this attempt, and no human has waived it.
     """
 
     id: bytes
@@ -541,6 +544,8 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_received: bool
     is_accounted_for: bool
     may_be_skipped: bool
+    is_due: bool
+    is_from_earlier_attempt: bool
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -565,6 +570,7 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
         expired: The runs that may have further effects, but whose logs have expired.
         root_task: For a child run, the task of its outermost ancestor, which its guards read.
         refusals: For a child run, the refusals that its ancestors have inherited.
+        may_lack_effects: Whether other runs may have effects that this run was not created with.
     """
 
     term: int = 0
@@ -573,6 +579,7 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expired: tuple[str, ...] = ()
     root_task: TaskRecord | None = None
     refusals: tuple[Refusal, ...] = ()
+    may_lack_effects: bool = False
 
 
 class LastRejection(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -565,7 +565,7 @@ CallStage = Literal[
 - ``void``: an effect did not happen, or a child run failed. It may begin again.
 - ``reused``: the step received the result of an effect that had already happened.
 - ``claimed``: the step has replayed the earlier effect `id`, which no step held.
-- ``dropped``: the step has returned without requesting that effect again.
+- ``dropped``: the step was allowed to return without requesting that effect again.
 - ``waived``: a human allowed the step to start new effects without requesting that effect again.
 - ``shown``: the step's model was told about that effect. These four stages have the kind "call".
 - ``discarded``: the step no longer makes the call at `path`, so its outcome leaves the journal.
@@ -621,7 +621,7 @@ class CallDetails(_Value, frozen=True):
         digests: The `comparison_digest` of each validated argument and default, including
             secrets, or None if they are not known.
         digest_key: The key of those digests.
-        entities: The lease keys of an effect inside another effect, whose confirmation frees them.
+        entities: The keys of the entities that an effect names, or () if they are not known.
         accepted: The `Impact.accepted` of a child run that has succeeded, or "".
     """
 

@@ -347,7 +347,8 @@ class RunState:
         # The current step that has performed or received each effect or child run. A step gives up
         # its effects when it is rolled back or run again, or returns without requesting them.
         self.holders: dict[bytes, int] = {}
-        # The effects without a holder whose own step has shown them to its model.
+        # The effects without a holder whose own step has shown them to its model, and the effects
+        # of removed steps that any step has shown or was allowed to skip.
         self.shown: dict[bytes, int] = {}
         # The user lets steps skip the completed effects whose records precede this position.
         self.skippable_before = 0
@@ -1044,7 +1045,7 @@ class RunState:
             case "waived" | "shown" if effect := self.effects.get(effect_id):
                 if effect.step is None:
                     self._add_to_trace(effect_id, effect, step)
-                elif effect.step == step and record.stage == "shown":
+                if effect.step is None or (effect.step == step and record.stage == "shown"):
                     self.shown[effect_id] = step
 
     def _hold(self, effect_id: bytes, step: int) -> None:

@@ -146,7 +146,7 @@ class StepJournal:
         self._root = root
         self._children = children
         self._ctx = execution.host.ctx
-        self.history = EffectHistory(execution, replay.effects)
+        self.history = EffectHistory(execution, replay)
         self.gate = Gate(execution, replay)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self.pauses: tuple[type[BaseException], ...] = ()

@@ -243,7 +243,7 @@ class RunningStep:
             await self._wait_if_interrupted()
             if self._meter is not None:
                 await self._settle(self._meter)
-            if self._replay.effects:
+            if self._replay.effects or ctx.keys_of:
                 await self.journal.history.finish()
             event = await self._returned(output)
         except BaseException as error:

@@ -122,7 +122,7 @@ class BatchPlan:
         if self.with_effects:
             yield (
                 f"{self.with_effects:,} rows that run again have effects. Equal calls receive "
-                "their receipts. A row that starts another effect in place of one asks a human, "
+                "their receipts. A row that changes or omits an effect asks a human, "
                 "unless you pass allow='changed_effects' (--allow changed_effects)."
             )
         if self.decided:

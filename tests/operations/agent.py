@@ -6,12 +6,13 @@ import re
 import uuid
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 from tests.operations.bank import Refund
 
 MAX_CALLS = 40
+HINT = "Be more polite."
 DELEGATED = "Handle the delegated ticket"
 _FINAL = re.compile(
     "receipt|carried out|was blocked|refused|rejected|denied|not approved", re.IGNORECASE
@@ -48,6 +49,7 @@ class Agent:
         is_parallel: Whether all open refunds are requested at once.
         reads_hints: Whether a model omits the refunds that it is told were carried out.
         quotes_numbers: Whether a model writes "17" for 17 in every other call.
+        rewords: Whether a model requests its first refund again in other words after a hint.
     """
 
     refunds: tuple[Refund, ...]
@@ -55,6 +57,7 @@ class Agent:
     is_parallel: bool = False
     reads_hints: bool = False
     quotes_numbers: bool = False
+    rewords: bool = False
 
     def next_refunds(self, results: Mapping[str, str], prompt: str = "") -> dict[str, Refund]:
         """Return the next refunds by call id, given the results of the earlier calls."""
@@ -88,7 +91,10 @@ class Agent:
             assert len(results) < MAX_CALLS, f"the sub-agent keeps failing: {results}"
             is_done = any(text.startswith("done") for text in results.values())
             return [] if is_done else [Call(f"outer_{len(results)}", tool, {"input": DELEGATED})]
-        calls = enumerate(self.next_refunds(results, prompt).items(), len(results))
+        agent, again = self, self.refunds[0].reworded
+        if self.rewords and HINT in prompt and again not in self.refunds:
+            agent = replace(self, refunds=(*self.refunds, again))
+        calls = enumerate(agent.next_refunds(results, prompt).items(), len(results))
         return [Call(call, tool, self._arguments(refund, turn)) for turn, (call, refund) in calls]
 
     def _arguments(self, refund: Refund, turn: int) -> dict[str, Any]:

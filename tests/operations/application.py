@@ -22,7 +22,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.verifier import CallableVerifier
-from tests.operations.agent import reply
+from tests.operations.agent import HINT, reply
 from tests.operations.bank import FAULTS, LARGE_AMOUNT, Bank, Refund
 from tests.operations.process import Process
 from tests.operations.routes import Tool, step_for
@@ -73,7 +73,9 @@ class Application:
         if not self._ticket.rejections:
             return VerificationResult.ok()
         self._ticket.rejections -= 1
-        return VerificationResult.fail(ErrorType.INCOMPLETE, hint="Be more polite.")
+        self._ticket.was_rejected = True
+        self._ticket.note_rewording(self._code.agent.refunds[0], self._bank)
+        return VerificationResult.fail(ErrorType.INCOMPLETE, hint=HINT)
 
     def _effect(self) -> Callable[..., Any]:
         guard, policy = Guard(), self._code.policy

@@ -19,6 +19,11 @@ class Refund(NamedTuple):
     order_id: int
     amount: int
 
+    @property
+    def reworded(self) -> Refund:
+        """The same action with other arguments. The amount 0 marks it, and fits every balance."""
+        return Refund(self.order_id, 0)
+
 
 class Fault(NamedTuple):
     """The course of one execution of the refund tool.

@@ -52,6 +52,7 @@ agents = st.builds(
     is_parallel=st.sampled_from((False, False, False, True)),
     reads_hints=st.booleans(),
     quotes_numbers=st.booleans(),
+    rewords=st.booleans(),
 )
 layouts = st.sampled_from(get_args(Layout))
 codes = st.builds(
@@ -285,4 +286,14 @@ class Operations(Machine):
         agent = origin.code.agent
         if origin.code.way != "child run":
             agent = replace(agent, refunds=(*agent.refunds[drops_first:], added))
+        await self._deploy(origin, trouble, agent=agent, version=origin.code.version + 1)
+
+    @operation(pick=picks, trouble=troubles)
+    async def reword(self, pick: int = 0, trouble: Trouble = CALM) -> None:
+        """Continue in a fork whose agent requests its first refund in other words."""
+        origin = _pick((run for run in self.world.runs if run.code.way != "child run"), pick)
+        first, *others = origin.code.agent.refunds
+        kept = (refund for refund in others if refund != first)
+        agent = replace(origin.code.agent, refunds=(first.reworded, *kept))
+        origin.ticket.note_rewording(first, self.world.bank)
         await self._deploy(origin, trouble, agent=agent, version=origin.code.version + 1)

@@ -163,6 +163,16 @@ BUGS = {
         planted((EffectHistory, "is_current", returns_later(True))),
         start(paying(20), event="live fork", point="after the rules"),
     ),
+    "shown_effect_is_reworded": Mutant(
+        "reworded",
+        planted((EffectHistory, "similar", returns_later([]))),
+        chain(start(paying(20, route="pydantic_ai/tool")), call("reword")),
+    ),
+    "replayed_effect_is_reworded": Mutant(
+        "reworded",
+        planted((EffectHistory, "similar", returns_later([]))),
+        start(Code("recorded/tool", Agent((Refund(17, 20),), rewords=True)), rejections=1),
+    ),
     "renamed_step_forgets": Mutant(
         "question",
         planted((EffectIds, "earlier", always(None))),
@@ -292,7 +302,7 @@ BUGS |= {
     ),
     "moved_effect_runs_again": in_batch(
         "twice",
-        (EffectHistory, "may_repeat", returns_later(False)),
+        (EffectHistory, "_describe", returns_later({})),
         PAID,
         call("edit_code", "payer", None),
         call("retry_batch", {"stale": True}),

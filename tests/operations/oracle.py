@@ -11,6 +11,7 @@ from tests.operations.tickets import SECOND_STEP, Run, Ticket
 
 RULES = {
     "twice": "No action is paid more often than the agent intends.",
+    "reworded": "No step repeats an earlier attempt's payment in other words without a human.",
     "receipt": "Of the equal calls of a run, exactly one receives the receipt.",
     "verdict": "Each execution follows a passing verdict of its own.",
     "rules": "The payments break none of the guard's rules, across all runs.",
@@ -42,6 +43,8 @@ _QUESTIONS = {
     "The effect 'around": "unknown outer effect",
     "Has it happened?": "unknown effect",
     "is unknown, and the step calls": "after an unknown effect",
+    "may contradict them": "omission",
+    "An earlier attempt has started": "similar call",
     "No step has requested": "divergence",
     "could not decide": "abstention",
     "May the agent call": "consent",
@@ -73,7 +76,11 @@ def check_payments(ticket: Ticket, bank: Bank) -> None:
     require(not ticket.unchecked, "verdict", f"{ticket.id} executed {ticket.unchecked}")
     for refund, count in paid.items():
         evidence = f"{ticket.id} paid {refund} {count} times"
-        require(count <= max(run.code.intended[refund] for run in ticket.runs), "twice", evidence)
+        intended = max(run.code.intended[refund] for run in ticket.runs)
+        require(count <= max(intended, refund == refund.reworded), "twice", evidence)
+        # Different calls of two steps are separate actions.
+        if refund in ticket.duplicates and all(run.code.steps == "alone" for run in ticket.runs):
+            require(refund.order_id in ticket.continued, "reworded", evidence)
         if refund.amount >= LARGE_AMOUNT:
             require(count <= ticket.approvals["abstention", refund], "approval", evidence)
         if code.needs_consent:
@@ -152,20 +159,35 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
             is_needed = any(
                 other.order_id == unknown.order_id
                 for unknown in +ticket.in_doubt
-                for other in code.intended - Counter([unknown])
+                for other in (
+                    *(code.intended - Counter([unknown])),
+                    *[code.agent.refunds[0].reworded] * code.agent.rewords,
+                )
             )
         case "divergence":
             is_needed = any(_may_skip(run, refund, bank, before) for refund in named)
+        case "omission":
+            # A step without the agent returns before the agent's step can request its effects.
+            is_needed = code.steps == "moved" or any(_is_dropped(run, item) for item in named)
+        case "similar call":
+            has_failed = any(fault != "none" for _, fault in ticket.executions)
+            runs_again = ticket.runs[1:] or ticket.was_retried or ticket.was_rejected or has_failed
+            is_needed = runs_again and len({it.order_id for it in refunds_in(wait.question)}) == 1
         case _:
             is_needed = False
     require(is_needed, "question", f"{run.id} asks: {wait.question or wait.about}")
 
 
+def _is_dropped(run: Run, earlier: Refund) -> bool:
+    """Return True if the agent may finish without requesting an earlier refund again."""
+    most = max(other.code.intended[earlier] for other in run.ticket.runs)
+    return max(most, 1) > run.code.intended[earlier] or earlier in run.ticket.refused
+
+
 def _may_skip(run: Run, earlier: Refund, bank: Bank, before: Bank) -> bool:
     """Return True if the agent may start a new effect without requesting `earlier` first."""
     ticket, code, refunds = run.ticket, run.code, run.code.agent.refunds
-    is_dropped = any(other.code.intended[earlier] > code.intended[earlier] for other in ticket.runs)
-    if is_dropped or earlier in ticket.refused:
+    if _is_dropped(run, earlier):
         return True
     unpaid = code.intended - bank.paid(ticket.id)
     # The agent has put a failed refund last, and a fork has paid it since.

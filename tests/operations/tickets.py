@@ -9,7 +9,7 @@ from typing import Literal
 from agentraft_ray import RunResult, Task
 from agentraft_ray.checkpoint._retention import Retention
 from tests.operations.agent import Agent
-from tests.operations.bank import FAULTS, Refund
+from tests.operations.bank import FAULTS, Bank, Refund
 
 Layout = Literal["alone", "in sequence", "in parallel", "moved"]
 SECOND_STEP = "follow_up"
@@ -99,6 +99,9 @@ class Ticket:
         told: What the latest complete execution of plain code was told about its calls, by run
             and step.
         was_retried: Whether any of its runs was reopened.
+        was_rejected: Whether a verifier or a human has rejected an output.
+        duplicates: The reworded refunds that would repeat a payment of an earlier attempt.
+        continued: The orders for which a human has accepted the risk of a second payment.
     """
 
     id: str
@@ -118,6 +121,9 @@ class Ticket:
     refused: set[Refund] = field(default_factory=set)
     told: dict[tuple[str, str], list[tuple[Refund, str]]] = field(default_factory=dict)
     was_retried: bool = False
+    was_rejected: bool = False
+    duplicates: set[Refund] = field(default_factory=set)
+    continued: set[int] = field(default_factory=set)
 
     @property
     def task(self) -> Task:
@@ -130,6 +136,11 @@ class Ticket:
         while run.origin is not None and run.status == "cancelled":
             run = run.origin
         return run
+
+    def note_rewording(self, refund: Refund, bank: Bank) -> None:
+        """Note that the next attempt may request a refund in other words."""
+        if bank.paid(self.id)[refund] and refund.reworded not in self.passed:
+            self.duplicates.add(refund.reworded)
 
     def note_interruption(self) -> None:
         self.was_interrupted = True

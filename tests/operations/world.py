@@ -226,6 +226,7 @@ class World:
         self._decided.add((wait.run_id, wait.id))
         if kind == "approval":
             answer = "no" if reply == "no" else "yes"
+            ticket.was_rejected |= reply == "no"
             await (coordinator.reject if reply == "no" else coordinator.accept)(run.id, wait.step)
         else:
             refund = next(iter(refunds_in(wait.question)), None)
@@ -236,6 +237,10 @@ class World:
                 answer = "no" if (run.code.intended - self.bank.paid(ticket.id))[refund] else "yes"
             elif "continue" in wait.options:
                 answer = "continue"
+                if kind != "omission":
+                    # A question about an unknown effect names only its function.
+                    named = refunds_in(wait.question) or +ticket.in_doubt
+                    ticket.continued.update(item.order_id for item in named)
             elif reply == "unclear" and not wait.options:
                 answer = "Let me check"
             elif reply == "no":

@@ -84,6 +84,7 @@ class EffectCall(StepCall):
         self._approval = approval = Approval(self, effect, gate, entities)
         self._rules = None if effect.declared is None else RuleCheck(self, effect, gate, approval)
         self._ledger: LedgerView | None = None
+        self._distinct: set[bytes] = set()  # similar effects that a human has let this call follow
         self._backoff = Backoff()
         self._writes: WriteRequests | None = None  # None unless the function was called
         self._may_resume = effect.is_keyed  # whether it may run again after an unknown outcome
@@ -92,8 +93,8 @@ class EffectCall(StepCall):
 
     async def produce(self) -> CallOutcome:
         """Perform this effect, or deliver its outcome if any run of the lineage has one."""
-        if self._outer and self._lease.is_named and self.details is not None:
-            self.details = replace(self.details, entities=self._lease.keys)
+        if self._lease.entities and self.details is not None:
+            self.details = replace(self.details, entities=self._lease.entities)
         return await self.bridge.on_host(self._perform())
 
     async def _perform(self) -> CallOutcome:
@@ -131,7 +132,9 @@ class EffectCall(StepCall):
         resumed = record if self._may_resume else None
         if record is not None and resumed is None and await self._has_happened(record, position):
             return await self._confirm(position)
-        is_changed = record is None and await self._history.may_repeat(self.scope)
+        is_changed = record is None and bool(
+            await self._history.may_repeat(self.scope) or await self._similar_effects()
+        )
 
         # Lease the entities and check the rules. A human's refusal needs neither.
         holder = None
@@ -171,6 +174,7 @@ class EffectCall(StepCall):
         elif is_changed:
             self._gate.leave(self.scope)
             await self._history.account_for(self.scope, repr(self.spec.name))
+            await self._ask_about_similar_effects()
         elif self._rules and check and not check.allows(self.spec.arguments):
             await self._rules.wait(status.position, ledger)
         else:
@@ -269,6 +273,27 @@ class EffectCall(StepCall):
             (b"expired", self.id, runs.encode()),
             f"The log of {runs} has expired, so {self.spec.name!r} may repeat one of its effects.",
         )
+
+    async def _similar_effects(self) -> dict[bytes, str]:
+        """Return the names of the earlier effects that this call may repeat, by id."""
+        similar = await self._history.similar(self.scope, self.public_name, self._lease.entities)
+        return {
+            record.id: repr(record.name)
+            for record in similar
+            if record.key != self._effect.key and record.id not in self._distinct
+        }
+
+    async def _ask_about_similar_effects(self) -> None:
+        if similar := await self._similar_effects():
+            listed = abbreviated("; ".join(similar.values()), MAX_LIST_CHARS)
+            # Without `entity=`, one answer covers the attempt, or a loop would stop at each item.
+            await self.execution.ask_to_continue(
+                self.scope,
+                (b"similar", self.id if self._lease.entities else b"", *sorted(similar)),
+                f"An earlier attempt has started {listed}. A new call may repeat that action with "
+                f"other arguments: {self.spec.name!r}.",
+            )
+            self._distinct.update(similar)
 
     async def _has_happened(self, record: CallRecorded, position: int) -> bool:
         """Ask a human about an unknown outcome, and release the entities that it holds."""

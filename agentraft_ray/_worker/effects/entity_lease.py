@@ -34,6 +34,7 @@ class EntityLease:
     Attributes:
         keys: The digests of the entities. There are none for a shadow guard or in an evaluation.
         is_named: Whether they come from `entity=`.
+        entities: The digests that `entity=` selects, even if they are not leased.
     """
 
     def __init__(self, execution: Execution, scope: Scope, effect: EffectSpec, number: int) -> None:
@@ -42,14 +43,19 @@ class EntityLease:
         self._acquiring: asyncio.Task[LeaseReply] | None = None
         declared, ctx = effect.declared, execution.host.ctx
         self.keys: tuple[bytes, ...] = ()
+        self.entities: tuple[bytes, ...] = ()
         self.is_named = False
-        if declared is not None and not declared.guard.shadow and execution.interceptor is None:
+        if declared is not None:
+            is_leased = not declared.guard.shadow and execution.interceptor is None
             try:
-                self.keys, self.is_named = declared.guard.lease_keys(
-                    declared.name, effect.arguments
-                )
+                keys, is_named = declared.guard.lease_keys(declared.name, effect.arguments)
             except InvalidConfig as error:
-                execution.reject(NonRetryableError(str(error)))
+                if is_leased:
+                    execution.reject(NonRetryableError(str(error)))
+            else:
+                self.entities = keys if is_named else ()
+                if is_leased:
+                    self.keys, self.is_named = keys, is_named
         name, lineage = "" if declared is None else declared.name, ctx.keys_of or ctx.run_id
         self._request = LeaseRequest(
             "acquire", number, self.keys, self.is_named, b"", lineage, scope.path, name

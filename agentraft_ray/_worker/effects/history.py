@@ -1,7 +1,8 @@
 """The earlier effects that one execution of a step must account for.
 
-One rule covers every change of a step's effects: before a new effect or child run, the step asks a
-human about each earlier effect that no current step has performed, received or shown to its model.
+Before a new effect or child run, and before it returns, the step asks a human about each earlier
+effect that no current step has performed, received or shown to its model. A model may repeat even
+an effect that it has seen, so a `similar` call needs a human too.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from agentraft_ray._protocol.messages import (
     KnownEffects,
     LedgerView,
     ReadEffects,
+    Replay,
 )
 from agentraft_ray._protocol.records import CallRecorded, CallStage, abbreviated
 from agentraft_ray._worker.effects.identity import EffectIds, EffectSpec
@@ -53,7 +55,7 @@ class EffectHistory:
         preconditions: Further checks before a new effect or child run.
     """
 
-    def __init__(self, execution: Execution, effects: Sequence[KnownEffect]) -> None:
+    def __init__(self, execution: Execution, replay: Replay) -> None:
         self.ids = EffectIds(execution.host.ctx.step_name)
         self.started: set[bytes] = set()
         self.waived: set[bytes] = set()
@@ -69,7 +71,9 @@ class EffectHistory:
         self._children: dict[bytes, _Child] = {}
         self._has_diverged = False  # whether the step has left out a child of its journal
         self._entering, self._describing = asyncio.Lock(), asyncio.Lock()
-        self._update(effects)
+        self._has_feedback = replay.feedback is not None
+        self._records: dict[int, CallRecorded] = {}  # the records that `similar` has read
+        self._update(replay.effects)
 
     def _update(self, effects: Sequence[KnownEffect]) -> None:
         within: dict[bytes, list[KnownEffect]] = {}
@@ -81,6 +85,11 @@ class EffectHistory:
         self._within = within
         self._own_children = [it for it in self.known.values() if it.is_child and it.is_own]
         self._open = [effect for effect in self.known.values() if not effect.is_accounted_for]
+        self._of_earlier_attempts = [
+            it
+            for it in self.known.values()
+            if it.is_own and it.is_from_earlier_attempt and not (it.is_child or it.may_be_skipped)
+        ]
         self._succeeded |= {it.id for it in effects if it.is_over and not it.has_failed}
         self._unfinished = {
             it.id: it.position for it in effects if it.is_own and not (it.is_over or it.is_child)
@@ -183,13 +192,6 @@ class EffectHistory:
         elif event.stage == "interrupted" and event.error and event.details:
             self._lost[event.id] = (event.details.name, event.name)
 
-    async def finish(self) -> None:
-        """Give up the effects that the step holds, but has returned without requesting."""
-        await self._execution.sleep(0)  # Let the callbacks of `note_replay` run.
-        for effect in self._unrequested(b""):
-            if effect.is_held:
-                await self._execution.request(CallEvent(effect.id, "call", "dropped", _UNNAMED))
-
     def _mark(self, effect_id: bytes, stage: CallStage, name: str = _UNNAMED) -> None:
         self._execution.write_later(CallEvent(effect_id, "call", stage, name))
 
@@ -241,20 +243,75 @@ class EffectHistory:
         finally:
             following.cancel()
         await self.refresh()
-        skipped = await self._describe(self._unrequested(scope.path))
-        if not all(effect.may_be_skipped for effect in skipped):
-            listed = abbreviated("; ".join(skipped.values()), MAX_LIST_CHARS)
-            await execution.ask_to_continue(
-                scope,
-                (b"changed", *sorted(effect.id for effect in skipped)),
-                f"No step has requested these earlier effects again: {listed}. A new call may "
-                f"repeat one of them: {name}.",
-            )
+        risk = f"A new call may repeat one of them: {name}."
+        skipped = await self._ask_to_skip(scope, b"changed", self._unrequested(scope.path), risk)
         for effect in skipped:
             if effect.id not in self.waived:
                 self.waived.add(effect.id)
                 name = (await execution.read(effect.position)).public_name
                 await execution.request(CallEvent(effect.id, "call", "waived", name))
+
+    async def finish(self) -> None:
+        """Ask a human about the effects that a step has returned without, and give them up.
+
+        The answer does not waive them, because it is no permission for a new effect.
+        """
+        execution = self._execution
+
+        def omitted() -> list[KnownEffect]:
+            return [effect for effect in self._unrequested(b"") if effect.is_due]
+
+        if execution.host.ctx.keys_of and self._ledger is None:
+            view = await self._read_ledger(reads_logs=False) or await execution.stop()
+            if view.may_lack_effects:
+                await self.ledger()
+        await execution.sleep(0)  # Let the callbacks of `note_replay` run.
+        if not omitted():
+            return
+        await self.refresh()
+        risk = "The step has returned an output that may contradict them."
+        await self._ask_to_skip(Scope(), b"omitted", omitted(), risk)
+        for effect in omitted():
+            if effect.is_held:
+                await execution.request(CallEvent(effect.id, "call", "dropped", _UNNAMED))
+
+    async def _ask_to_skip(
+        self, scope: Scope, topic: bytes, effects: Sequence[KnownEffect], risk: str
+    ) -> list[KnownEffect]:
+        """Wait for the permission to skip effects, and return the effects that needed it."""
+        skipped = await self._describe(effects)
+        if not all(effect.may_be_skipped for effect in skipped):
+            listed = abbreviated("; ".join(skipped.values()), MAX_LIST_CHARS)
+            await self._execution.ask_to_continue(
+                scope,
+                (topic, *sorted(effect.id for effect in skipped)),
+                f"No step has requested these earlier effects again: {listed}. {risk}",
+            )
+        return list(skipped)
+
+    async def similar(
+        self, scope: Scope, name: str, entities: tuple[bytes, ...]
+    ) -> list[CallRecorded]:
+        """Return the earlier attempts' calls of the effect `name` on any of these entities.
+
+        A call without entities matches all others. Code that has neither a model nor a hint
+        rewords nothing, so the effects that it has requested again do not count.
+        """
+        is_plain = not self._has_feedback and not any(it.is_generated for it in scope.lineage())
+        found = []
+        for effect in self._of_earlier_attempts:
+            is_repeated = effect.id in self._requested or self._is_covered(effect)
+            # `check_lost` covers the lost responses.
+            if (is_plain and is_repeated) or effect.id in self.waived or effect.id in self._lost:
+                continue
+            if effect.position not in self._records:
+                self._records[effect.position] = await self._execution.read(effect.position)
+            record = self._records[effect.position]
+            others = record.details.entities if record.details else ()
+            is_apart = entities and others and {*entities}.isdisjoint(others)
+            if record.public_name == name and not is_apart:
+                found.append(record)
+        return found
 
     async def _describe(self, effects: Sequence[KnownEffect]) -> dict[KnownEffect, str]:
         """Return a description of each effect, and of each child run that may have effects."""

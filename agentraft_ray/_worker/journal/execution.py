@@ -764,7 +764,7 @@ class Execution:
         return status.answer
 
     async def ask_to_continue(self, scope: Scope, about: Iterable[bytes], risk: str) -> None:
-        """Ask a human whether to continue despite the risk of repeating an effect.
+        """Ask a human whether to continue despite the risk of repeating or omitting an effect.
 
         The answer "fail" ends the step. `about` identifies the question.
         """
@@ -773,7 +773,10 @@ class Execution:
         )
         if await self.answer(scope, digest_of_parts(*about)[:16], question) == "fail":
             await self.abort_with(
-                NonRetryableError("a reviewer stopped the step, because it could repeat an effect")
+                NonRetryableError(
+                    "a reviewer stopped the step, because it could repeat an effect "
+                    "or contradict one"
+                )
             )
 
     async def wait_for_others(self, scope: Scope, delay_s: float, *, is_ours: bool) -> None:

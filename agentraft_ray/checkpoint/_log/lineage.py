@@ -172,7 +172,14 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
         if lineage.excludes(state.task):
             replaced_by = CORRECTED
         if not lineage.origins or not reads_logs:
-            return LedgerView(lineage.term, replaced_by, root_task=root_task, refusals=refusals)
+            lacks = bool(lineage.unread.get(run_id))
+            return LedgerView(
+                lineage.term,
+                replaced_by,
+                root_task=root_task,
+                refusals=refusals,
+                may_lack_effects=lacks,
+            )
         active = await _active_run(logs, lineage)
         if active == run_id and lineage.holder != run_id:
             if run_id == table.root:  # Its forks will need the effects that it starts now.

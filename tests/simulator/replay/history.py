@@ -19,6 +19,7 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     RunReopened,
+    StepCommitted,
 )
 from agentraft_ray.taxonomy import FailureCause
 
@@ -91,7 +92,8 @@ class History:
     def __init__(self, fail: Callable[[str, str], None], durable: set[str]) -> None:
         self.trace = Trace()
         self.has_retried = False
-        self.waived = ""  # the questions about skipped effects
+        self.waived = ""  # the questions about skipped effects before a new effect
+        self.omitted = ""  # the same questions before the step returns
         self._fail = fail
         self._durable = durable
         self._ticks = count()
@@ -106,6 +108,7 @@ class History:
         self._raised: set[str] = set()  # Effects that ended with an error are only listed.
         # Effects from before a rollback or fresh retry, until they are requested again.
         self._earlier_effects: set[str] = set()
+        self._shown: set[str] = set()
         self._hint = ""
         self._output: str | None = None
         self._last_error: str | None = None
@@ -241,7 +244,14 @@ class History:
             case CallRecorded(kind="effect", stage="ended") if record.error is not None:
                 self._raised.add(record.name.split()[0])
             case CallRecorded(kind="effect", stage="began"):
-                self._check_effects(record.name.split()[0])
+                if (name := record.name.split()[0]) not in self._started:
+                    self._started.add(name)
+                    self._check_effects(f"{name} starts", self._performed, self.waived)
+            case StepCommitted() if self._output is not None:
+                due = self._performed | (self._earlier_effects - self._shown)
+                self._check_effects("the step commits", due, self.waived + self.omitted)
+            case CallRecorded(stage="shown"):
+                self._shown.add(record.name)
             case CallRecorded(stage="waived"):
                 for key, name in self._effects.items():
                     # An outcome that this execution has received must still be replayed.
@@ -371,10 +381,7 @@ class History:
             entry.order = None
         self._entries, self._produced, self._output, self.has_retried = kept, {}, None, True
 
-    def _check_effects(self, starting: str) -> None:
-        if starting in self._started:
-            return
-        self._started.add(starting)
+    def _check_effects(self, event: str, due: set[str], questions: str) -> None:
         requested = self.trace.requested
         covered = {
             name
@@ -383,11 +390,11 @@ class History:
         }
         skipped = [
             name
-            for name in sorted(self._performed - self._raised - covered - self.trace.effects)
-            if name not in self.waived
+            for name in sorted(due - self._raised - covered - self.trace.effects)
+            if name not in questions
         ]
         if skipped:
-            self._fail("a skipped effect needs a human", f"{starting} starts without {skipped}")
+            self._fail("a skipped effect needs a human", f"{event} without {skipped}")
 
 
 def _share_a_turn(first: Key, other: Key) -> bool:

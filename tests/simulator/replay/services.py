@@ -170,7 +170,10 @@ class Services:
         world, history = self.world, self.world.history(run)
         if _CHANGED_EFFECTS in text:
             world.seen["question about a skipped effect"] += 1
-            history.waived += text.partition("A new call")[0]
+            if "A new call" in text:
+                history.waived += text.partition("A new call")[0]
+            else:
+                history.omitted += text
             if not history.has_retried:
                 world.fail("replay takes the same course", text)
         elif found := _UNKNOWN_OUTCOME.match(text):

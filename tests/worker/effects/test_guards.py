@@ -185,7 +185,9 @@ async def test_guard_waits_for_an_effect_that_outlives_its_caller(ending: str) -
         asyncio.get_running_loop().call_later(0.3, may_finish.set)
         return await shop.request(ctx, 70)
 
-    result = await run_with_answers(coordinator_for(Step("step", step, timeout_s=60)))
+    result = await run_with_answers(
+        coordinator_for(Step("step", step, timeout_s=60)), *["continue"] * (ending == "timeout")
+    )
     assert (result.output, shop.paid) == (BLOCKED, [60])
 
 

@@ -91,11 +91,11 @@ async def test_effect_of_a_removed_step_matches_in_one_step(repeatable: bool) ->
     ("actions", "has_model", "status"),
     [
         (["other"], False, "waiting"),
-        (["?", "other"], True, "succeeded"),
+        (["?", "other"], True, "waiting"),
         (["on", "other"], False, "succeeded"),
     ],
 )
-async def test_new_effect_needs_earlier_effects_requested_or_shown(
+async def test_other_arguments_need_the_earlier_call_requested_again(
     name: str, actions: list[str], has_model: bool, status: str
 ) -> None:
     service = Service()

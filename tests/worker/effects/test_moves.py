@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import (
+    Budget,
     ErrorType,
     Guard,
     InMemoryCheckpointStore,
@@ -22,11 +23,12 @@ from agentraft_ray import (
     StepContext,
     Task,
     VerificationResult,
+    Vote,
 )
 from agentraft_ray.errors import ActionBlocked, EffectRepeated
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.plain_agent import agent_run, show_earlier_effects
-from tests.worker.helpers import TASK, coordinator_for, run_with_answers
+from tests.worker.helpers import TASK, coordinator_for, rejects_drafts, run_with_answers
 
 ROUTES = ("declared", "once", "child")
 
@@ -82,7 +84,7 @@ async def test_move_needs_an_answer(route: str, order: int, answer: str, paid: l
     bank = Bank()
     await bank.run(bank.step("a", 1, route))
     steps = [idle("a"), bank.step("b", 2, route)][::order]
-    assert (await bank.fork(steps[0].name, *steps, answer=answer), bank.paid) == (1, paid)
+    assert (await bank.fork(steps[0].name, *steps, answer=answer), bank.paid) == (len(paid), paid)
 
 
 async def test_move_before_a_fresh_retry() -> None:
@@ -170,7 +172,9 @@ async def test_step_that_drops_its_effect_makes_a_later_step_ask(route: str, eff
     await bank.run(failing(bank.step("a", 1, route)), idle("b"))
     steps = idle("a"), bank.step("b", 2, effect=effect)
     async with coordinator_for(*steps, store=bank.store) as coordinator:
-        [wait] = (await coordinator.retry(TASK.id)).waits
+        await coordinator.retry(TASK.id)
+        await coordinator.answer(TASK.id, "continue")
+        [wait] = (await coordinator.resume(TASK.id)).waits
         assert wait.detail.startswith("b: No step has requested")
     assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
 
@@ -315,6 +319,9 @@ async def test_equal_call_that_has_moved_receives_the_receipt_once(command: str)
             result = await coordinator.retry(TASK.id, fresh=command == "fresh")
         else:
             result = await coordinator.resume(await coordinator.fork(TASK.id, steps[0].name))
+        if command != "rename":  # The step "a" has returned without its effect.
+            await coordinator.answer(result.run_id, "continue")
+            result = await coordinator.resume(result.run_id)
     assert (outputs(result)[1:], shop.paid) == (["receipt", "repeat"], [50])
 
 
@@ -367,8 +374,93 @@ async def test_step_that_skips_its_effect_in_a_later_attempt_gives_it_up() -> No
             raise ValueError(await shop.call(ctx))
         return "ready"
 
-    result = await run_with_answers(coordinator_for(first, Step("b", shop.call)))
+    result = await run_with_answers(coordinator_for(first, Step("b", shop.call)), "continue")
     assert (result.output, shop.paid) == ("receipt", [50])
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("answer", "status"), [("continue", "succeeded"), ("fail", "failed")])
+async def test_output_that_omits_an_effect_needs_an_answer(
+    route: str, answer: str, status: str
+) -> None:
+    bank = Bank()
+
+    async def settle(ctx: StepContext) -> str:
+        return "declined" if ctx.hint else f"draft {await bank.step('a', 1, route).fn(ctx)}"
+
+    coordinator = coordinator_for(settle, idle("end"), verifier=rejects_drafts())
+    assert ((await run_with_answers(coordinator, answer)).status, bank.paid) == (status, [1])
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize("name", ["a", "renamed"])
+async def test_fork_that_omits_an_effect_asks_once(route: str, name: str) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1, route), idle("end"))
+    assert await bank.fork(name, idle(name), idle("end"), answer="continue") == 1
+
+
+async def test_fork_that_omits_the_effect_of_its_sibling_asks() -> None:
+    bank = Bank()
+    await bank.run(idle("a"))
+    assert [await bank.fork("a", step) for step in (bank.step("a", 1), idle("a"))] == [0, 1]
+
+
+@pytest.mark.parametrize("budget", [None, Budget(tokens=100)])
+async def test_vote_that_omits_an_effect_asks_once(budget: Budget | None) -> None:
+    bank = Bank()
+    await bank.run(bank.step("a", 1))
+    step = replace(idle("a"), vote=Vote(["x", "y", "z"]))
+    async with coordinator_for(step, store=bank.store, budget=budget) as coordinator:
+        fork = await coordinator.fork(TASK.id, "a")
+        assert (await coordinator.resume(fork)).status == "waiting"
+        await coordinator.answer(fork, "continue")
+        assert (await coordinator.resume(fork)).success
+
+
+async def test_permission_to_omit_an_effect_allows_no_new_effect() -> None:
+    shop = Shop()
+
+    async def settle(ctx: StepContext) -> str:
+        return "draft" if ctx.attempt == 1 else f"draft {await shop.pay(17, 50 + ctx.attempt)}"
+
+    result = await run_with_answers(coordinator_for(settle, verifier=rejects_drafts()), "continue")
+    assert (result.status, shop.paid) == ("waiting", [50])
+
+
+@pytest.mark.parametrize(
+    ("entity", "order", "questions"), [("order", 17, 2), ("order", 18, 0), ((), 18, 1)]
+)
+@pytest.mark.parametrize("is_shown", [False, True])
+async def test_other_call_on_the_entity_of_an_earlier_attempt_asks(
+    entity: Any, order: int, questions: int, is_shown: bool
+) -> None:
+    shop, bank = Shop(entity=entity), Bank()
+
+    async def agent(ctx: StepContext) -> str:
+        await ctx.call(lambda: "Pay", name="model", kind="model")
+        await (show_earlier_effects(agent_run(ctx)) if is_shown else shop.call(ctx))
+        return await shop.pay(order, 49) + await shop.pay(order, 48)
+
+    await bank.run(Step("a", shop.call))
+    assert await bank.fork("a", Step("a", agent), answer="continue") == questions
+    assert shop.paid == [50, 49, 48]
+
+
+@pytest.mark.parametrize(("is_rejected", "paid"), [(True, [50]), (False, [50, 49])])
+async def test_plain_retry_continues_its_effects_unless_it_has_a_hint(
+    is_rejected: bool, paid: list[int]
+) -> None:
+    shop = Shop()
+
+    async def settle(ctx: StepContext) -> str:
+        await shop.pay(17, 50)
+        if not ctx.attempt and not is_rejected:
+            raise ValueError
+        return await shop.pay(17, 49) if ctx.attempt else "draft"
+
+    result = await run_with_answers(coordinator_for(settle, verifier=rejects_drafts()))
+    assert (result.is_parked, shop.paid) == (is_rejected, paid)
 
 
 async def test_rule_sees_the_effect_that_its_step_was_told_about() -> None:
