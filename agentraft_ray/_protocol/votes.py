@@ -80,7 +80,8 @@ def describe_unusable(samples: Sequence[SampleRecorded], max_chars: int = 2_000)
     voters: dict[str, dict[str, None]] = {}
     for record in sorted(samples, key=lambda record: (-record.attempt, record.sample)):
         if record.key is None:
-            voters.setdefault(record.error or "Vote.key returned None", {})[record.name] = None
+            error = record.error or "Vote.key returned None"
+            voters.setdefault(error, {})[record.voter or "a sample"] = None
     shown = list(voters.items())[:_MAX_ERRORS]
     return [
         f"no vote from {', '.join(names)}: {abbreviated(error, max_chars // len(shown))}"

@@ -675,7 +675,7 @@ async def test_vote_without_winner_reports_last_sample_error() -> None:
     result = await wrap(Pipeline([voting]), store="memory", max_retries=0).run(Task("t"))
     assert result.failed_step is not None
     assert (
-        "no output led the vote by 2 after 3 samples; last sample error: OSError: no such host"
+        "no output led the vote by 2 after 3 samples; no vote from a sample: OSError: no such host"
         in result.failed_step.error
     )
     assert "in read" in result.failed_step.traceback
