@@ -32,7 +32,7 @@ from agentraft_ray.agents._arguments import Schema, by_name, normalized
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._prompts import with_loaded_files
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
-from agentraft_ray.agents._recorded.hints import describe_effects, read_records, rejected_openings
+from agentraft_ray.agents._recorded.hints import describe_effects, rejected_openings
 from agentraft_ray.agents._recorded.prompts import Prompt, digest_of
 from agentraft_ray.agents._recorded.recorder import current_agent
 from agentraft_ray.agents._recorded.step import recorded
@@ -200,9 +200,7 @@ class AgentRun:
         feedback = self.journal.feedback
         if feedback is None or await rejected_openings(self.journal):
             return prompt
-        known = self.journal.history.known.values()
-        positions = [effect.position for effect in known if effect.is_own and not effect.is_child]
-        effects = await read_records(self.journal, positions)
+        effects = await self.journal.host.run(self.journal.history.show_earlier(is_replayed=False))
         hint = describe_rejection(feedback[1])
         hint = f"{describe_effects(effects)}\n\n{hint}" if effects else hint
         if isinstance(prompt, list) and prompt and isinstance(prompt[0], str):

@@ -171,11 +171,16 @@ class EffectHistory:
                 self.ids.reserve(effect.id, effect.path)
         return bool(inside)
 
-    async def show_earlier(self) -> list[CallRecorded]:
-        """Return the latest records of the `earlier` effects, and log that a model sees them."""
+    async def show_earlier(self, *, is_replayed: bool = True) -> list[CallRecorded]:
+        """Return the latest records of the `earlier` effects, and log that a model sees them.
+
+        Unless the conversation `is_replayed`, this includes the effects in the journal.
+        """
         if self._execution.host.ctx.keys_of:  # A fork has copied only its origin's effects so far.
             await self.ledger()
-        effects = [await self._execution.read(effect.position) for effect in self.earlier]
+        own = [it for it in self.known.values() if it.is_own and not it.is_child]
+        shown = self.earlier if is_replayed else own
+        effects = [await self._execution.read(effect.position) for effect in shown]
         for record in effects:
             known = self.known.get(record.id)
             if known and not known.is_accounted_for and record.id not in self._excused:

@@ -228,7 +228,7 @@ async def test_step_suspected_of_a_later_error_keeps_its_effects_after_rollback(
     coordinator = coordinator_for(
         first, Step("second", lambda ctx: f"based on {ctx.outputs['first']}"), verifier=Blaming()
     )
-    assert (await run_with_answers(coordinator)).success
+    assert (await run_with_answers(coordinator, "continue")).success
     original, suspect, redone = (request for request in requests if request.step.name == "first")
     assert suspect.is_suspect
     assert suspect.calls == original.calls
