@@ -28,7 +28,7 @@ from agentraft_ray._protocol.messages import (
     QuestionStatus,
     ReadEffects,
     ReadTrace,
-    Refusal,
+    RefusedAction,
     Replay,
     RequestBudget,
     ReuseEffect,
@@ -86,15 +86,15 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
     )
 
 
-def _refusals(state: RunState, step: int) -> Iterator[Refusal]:
+def _refusals(state: RunState, step: int) -> Iterator[RefusedAction]:
     history = state.history(step)
     for decision in state.decisions.refusals("action"):
         age = history.attempt - decision.attempt
         is_own = (decision.run, decision.step) == (state.run_id, step)
         if is_own and age <= history.rejections + history.errors:
-            yield Refusal(decision, "retry" if age else "attempt")
+            yield RefusedAction(decision, "retry" if age else "attempt")
         else:
-            yield Refusal(decision)
+            yield RefusedAction(decision)
 
 
 def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:

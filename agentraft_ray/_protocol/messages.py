@@ -548,7 +548,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_from_earlier_attempt: bool
 
 
-class Refusal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class RefusedAction(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A refused action, as a running step receives it.
 
     Attributes:
@@ -578,7 +578,7 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     missing: tuple[CallRecorded, ...] = ()
     expired: tuple[str, ...] = ()
     root_task: TaskRecord | None = None
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[RefusedAction, ...] = ()
     may_lack_effects: bool = False
 
 
@@ -628,7 +628,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     budget: tuple[BudgetSpec, Cost] | None = None
     may_act: bool = True
     rejected_calls: tuple[int, ...] = ()
-    refusals: tuple[Refusal, ...] = ()
+    refusals: tuple[RefusedAction, ...] = ()
     batch_budget: tuple[BudgetSpec, Cost] | None = None
     is_batch: bool = False
 

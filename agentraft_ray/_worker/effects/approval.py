@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.decisions import describe
-from agentraft_ray._protocol.messages import LedgerView, Refusal
+from agentraft_ray._protocol.messages import LedgerView, RefusedAction
 from agentraft_ray._protocol.records import ActionKey, GuardCheck, GuardVerdict, HumanDecision
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._worker.effects.gate import Gate
@@ -14,13 +14,13 @@ from agentraft_ray._worker.journal.call import StepCall
 from agentraft_ray._worker.journal.questions import as_json, checked_question
 from agentraft_ray.taxonomy import MAX_HINT_CHARS
 
-__all__ = ["REFUSAL_HINT", "Approval"]
+__all__ = ["REFUSAL_HINT", "CallApproval"]
 
 REFUSAL_HINT = "A reviewer refused it."
 _NO_RULE = ""  # The question is asked only because of an earlier refusal.
 
 
-class Approval:
+class CallApproval:
     """The questions about a call, after a rule has abstained or a human has refused a similar call.
 
     The methods run on the host's loop. Their `position` is that of the effect's latest record, or
@@ -95,7 +95,7 @@ class Approval:
         refusals = reversed((*ledger.refusals, *self._gate.refusals))
         return next((it.decision for it in refusals if self._is_covered(it)), None)
 
-    def _is_covered(self, refusal: Refusal) -> bool:
+    def _is_covered(self, refusal: RefusedAction) -> bool:
         refused, own = refusal.decision.action, self._action
         if refused is None or refused.name != own.name:
             return False

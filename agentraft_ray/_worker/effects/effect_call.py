@@ -30,7 +30,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.validation import Source
-from agentraft_ray._worker.effects.approval import Approval
+from agentraft_ray._worker.effects.approval import CallApproval
 from agentraft_ray._worker.effects.entity_lease import EntityLease
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import MAX_LIST_CHARS, POLL_S, EffectHistory
@@ -80,8 +80,7 @@ class EffectCall(StepCall):
         self._effect, self._history, self._gate = effect, history, gate
         self._outer = self.scope.enclosing_effect()
         self._lease = EntityLease(self.execution, self.scope, effect, next(gate.lease_numbers))
-        entities = self._lease.keys if self._lease.is_named else ()
-        self._approval = approval = Approval(self, effect, gate, entities)
+        self._approval = approval = CallApproval(self, effect, gate, self._lease.entities)
         self._rules = None if effect.declared is None else RuleCheck(self, effect, gate, approval)
         self._ledger: LedgerView | None = None
         self._distinct: set[bytes] = set()  # similar effects that a human has let this call follow

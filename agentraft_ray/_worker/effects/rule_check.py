@@ -19,7 +19,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
-from agentraft_ray._worker.effects.approval import Approval
+from agentraft_ray._worker.effects.approval import CallApproval
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.identity import EffectSpec
 from agentraft_ray._worker.effects.lease_messages import LeaseReply
@@ -49,10 +49,12 @@ _MAX_NAME_CHARS = 200
 class RuleCheck:
     """The verdicts on one call of a declared effect. The public methods run on the host's loop.
 
-    See `Approval` for their `position`.
+    See `CallApproval` for their `position`.
     """
 
-    def __init__(self, call: StepCall, effect: EffectSpec, gate: Gate, approval: Approval) -> None:
+    def __init__(
+        self, call: StepCall, effect: EffectSpec, gate: Gate, approval: CallApproval
+    ) -> None:
         assert effect.declared is not None
         self._call, self._execution, self._gate = call, call.execution, gate
         self._guard, self._tool = effect.declared.guard, effect.declared.name
