@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING, Any, TypedDict
 import click
 
 from agentraft_ray._cli.batch_audit import audit_command
-from agentraft_ray._cli.batch_definition import keep_prompt, last_definition, last_prompt
+from agentraft_ray._cli.batch_definition import (
+    default_batch_name,
+    keep_prompt,
+    last_definition,
+    last_prompt,
+)
 from agentraft_ray._cli.cancel import cancel_rows, pause
 from agentraft_ray._cli.coordinators import as_ctrl_c, cluster_of, in_process, resolve_pipeline
 from agentraft_ray._cli.options import (
@@ -47,7 +52,7 @@ from agentraft_ray._cli.output import (
     file_errors,
     only_results_on_stdout,
 )
-from agentraft_ray._cli.prompt_options import PromptJob, default_batch_name, prompt_options
+from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.row_options import filter_options
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.display import cost_text
@@ -219,7 +224,12 @@ def run(
     prompt: PromptJob | None = options["prompt"]
     if prompt is not None and rows is None:
         pipeline, rows = None, pipeline
-        name = name or (rows and default_batch_name(rows, options["output"]))
+        if rows and not name:
+            name = with_client(
+                options["deployment"],
+                lambda client: default_batch_name(client, prompt, rows, options["output"]),
+                follows=True,
+            )
     if not name:
         raise click.UsageError("Pass PIPELINE and --name, or --prompt, --model and INPUT.")
     job = _Job(name, **options)

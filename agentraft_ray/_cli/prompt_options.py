@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import click
 
 from agentraft_ray._cli.options import Command
-from agentraft_ray._util.identity import digest
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
 
@@ -45,14 +44,6 @@ class PromptJob(NamedTuple):
         """False if this process's variables redirect a model that used its default server."""
         stored = self.options["base_url"] or {}
         return isinstance(stored, str) or _urls_in_environment(self.models).keys() <= stored.keys()
-
-
-def default_batch_name(rows: str, output: str | None) -> str:
-    """Return the name of a prompt's batch. An edited prompt keeps the batch and its decisions."""
-    paths = [
-        path if "://" in path else str(Path(path).resolve()) for path in (rows, output) if path
-    ]
-    return f"prompt-{digest(ascii(paths).encode()).hex()[:12]}"
 
 
 def prompt_options(command: Command) -> Command:

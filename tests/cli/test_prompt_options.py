@@ -10,6 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from agentraft_ray._util.event_loop import EventLoopThread
+from agentraft_ray._util.identity import digest
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.cli.conftest import CommandResult
 from tests.documents import form
@@ -48,6 +49,24 @@ def test_edited_prompt_keeps_its_batch(
     agentraft("batch", "retry", status["name"], "--stale", "-o", "out.parquet")
     assert pq.read_table(project / "out.parquet")["total"].to_pylist() == [12, 24]
     assert len(model.requests) == 4
+
+
+@pytest.mark.slow
+def test_unnamed_job_of_release_0_4_is_not_replaced(
+    agentraft: Agentraft, project: Path, model: ModelServer
+) -> None:
+    settings = ascii(("Repeat {net}", SCHEMA, "openai:small"))
+    name = f"prompt-{digest(ascii((settings, str(project / 'in.csv'))).encode()).hex()[:12]}"
+    command = ("batch", "run", *PROMPT, "in.csv", "-o", "out.csv")
+    (project / "prompt.txt").write_text("Repeat {net}")
+    agentraft(*command, "--name", name, code=0)
+    assert agentraft(*command, "--json").document["name"] == name
+    (project / "prompt.txt").write_text("Repeat {gross}")
+    assert f"--name {name}" in agentraft(*command, code=2).err
+    assert len(model.requests) == 2
+    (project / "other.csv").write_text("gross\n1\n")
+    for output in ("a.csv", "b.csv"):
+        agentraft("batch", "run", *PROMPT, "other.csv", "-o", output, code=0)
 
 
 def test_retry_with_a_corrected_prompt(
