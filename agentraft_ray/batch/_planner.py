@@ -16,6 +16,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
@@ -32,9 +33,12 @@ from agentraft_ray.checkpoint._batches.table import (
     Head,
     Redo,
 )
+from agentraft_ray.checkpoint._log.child_decisions import decisions_of_children
+from agentraft_ray.checkpoint._log.inherited_decisions import lineage_decisions
 from agentraft_ray.checkpoint._log.lineage import require_task
 from agentraft_ray.checkpoint._log.run_log import RunLogs
-from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
+from agentraft_ray.client._held import HeldDecisions
+from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunExpired, RunNotFound
 
 __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
@@ -222,26 +226,46 @@ class Planner:
         elif is_selected and new.status == "succeeded":
             self._counts["up_to_date"] += 1
         self._count_risks(old, new, row)
-        if self._has_input and (old.has_decisions or old.has_effects):
-            self._count_losses(old, row)
+        if self._has_input:
+            await self._count_losses(old, row)
 
-    def _count_losses(self, old: Entry, row: InputRow | None) -> None:
+    async def _count_losses(self, old: Entry, row: InputRow | None) -> None:
         """Count a row whose content may return under another id, without its history."""
         content = (old.correction or old).content
         if row is not None and row.content == content:
             return
         has_moved = self._spool.has_arrival(content)
         self._risks["moved_effects"] += has_moved and old.has_effects
-        if not old.has_decisions:
-            return
         is_leaving = row is None and not old.is_gone and not self._allows("partial_input")
         has_no_id = self._head.settings.id_column is None and _CONTENT_ID.fullmatch(old.id or "")
         # A retry adds no rows, but marks this one as gone, so the next run would not notice it.
-        if has_moved or (is_leaving and self._risks["unknown"]):
+        may_have_returned = has_moved or (is_leaving and self._risks["unknown"])
+        if may_have_returned and await self._has_decisions(old):
             self._risks["lost_decisions"] += bool(has_moved or has_no_id)
             self._counts["gone_decided"] += 1
             if len(self._gone_decided_ids) < _MAX_LISTED_IDS:
                 self._gone_decided_ids.append(str(old.id))
+
+    async def _has_decisions(self, entry: Entry) -> bool:
+        """Return True if a row's runs or their children have a decision, even an unapplied one."""
+        if entry.decided or entry.edited_by or entry.accepted == BY_HUMAN:  # These outlive the log.
+            return True
+        if not entry.has_run:
+            return False
+        run_id = self._table.run_id(entry)
+        # A decision moves from the held decisions to an inbox, so read them in this order.
+        held = await HeldDecisions(self._logs).read()
+        if any(one.run_id.startswith(self._table.run_id(entry, 0)) for one in held.values()):
+            return True
+        try:
+            state = await self._logs.fold(run_id)
+        except (RunExpired, RunNotFound):
+            return False
+        except LogCorrupted:
+            return True
+        decisions = await lineage_decisions(self._logs, state, state.plan, 0)
+        decisions += await decisions_of_children(self._logs, state, state.plan)
+        return any(decision.kind != "discarded" for decision in decisions)
 
     def _count_effects(self, entry: Entry) -> None:
         if entry.has_effects:

@@ -8,8 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from agentraft_ray import Pipeline, Step, wrap
+from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.client import Decision
 from agentraft_ray.errors import PlanRejected
 from agentraft_ray.evaluation import Audit
 
@@ -17,7 +18,7 @@ from agentraft_ray.evaluation import Audit
 class Office:
     """A folder of receipts, whose steps note their calls."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, key: bytes | None) -> None:
         self.folder, self.reads, self.paid = folder, [], []
 
         async def pay(ctx) -> str:
@@ -32,7 +33,7 @@ class Office:
             return self.reads[-1]
 
         steps = [Step("pay", pay), Step("read", read)]
-        self.coordinator = wrap(Pipeline(steps), store="memory")
+        self.coordinator = wrap(Pipeline(steps), store="memory", encryption_key=key)
 
     @property
     def batch(self) -> AsyncBatch:
@@ -45,11 +46,11 @@ class Office:
         return {row.id: row.output for row in await self.batch.rows()}
 
 
-@pytest.fixture
-async def office(tmp_path: Path) -> AsyncIterator[Office]:
+@pytest.fixture(params=[None, bytes(range(32))], ids=["plain", "encrypted"])
+async def office(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Office]:
     for name in "abc":
         (tmp_path / f"{name}.txt").write_text(f"Receipt {name}")
-    office = Office(tmp_path)
+    office = Office(tmp_path, request.param)
     async with office.coordinator:
         await office.batch.run()
         [row] = await office.batch.rows(ids=["a.txt"])
@@ -130,8 +131,62 @@ async def test_audit_omits_rows_that_have_left_the_input(office: Office) -> None
     (office.folder / "b.txt").unlink()
     await office.batch.run()
     audit = Audit(office.coordinator, "b")
-    await audit.draw()
     (office.folder / "c.txt").unlink()
+    await audit.draw()
     given = {item.row_id: item.given for item in await audit.unlabelled(None)}
     assert "b.txt" not in given
     assert "cannot be read" in given["c.txt"]
+
+
+async def test_labelled_case_has_the_new_path(office: Office) -> None:
+    office.rename("b.txt", "z.txt")
+    await office.batch.run()
+    audit = Audit(office.coordinator, "b")
+    await audit.draw()
+    [row] = await office.batch.rows(ids=["z.txt"])
+    effects = {item.row_id: item.effects for item in await audit.unlabelled(None)}
+    assert "Receipt b" in effects["z.txt"][0]
+    await audit.label(row.run_id, "right")
+    [case] = await audit.cases()
+    assert case.request.task.inputs["file"].read() == b"Receipt b"
+
+
+@pytest.mark.parametrize("forks", [False, True])
+async def test_erasure_leaves_neither_id(office: Office, forks: bool) -> None:
+    office.rename("a.txt", "z.txt")
+    await office.batch.run()
+    await Audit(office.coordinator, "b").draw()
+    if forks:
+        await office.batch.fork("pay", ids=["z.txt"])
+    client = office.coordinator.client
+    assert len((await client.erase(batch="b", row="z.txt")).run_ids) == 1 + forks
+    await office.batch.run()
+    assert {*await office.outputs()} == {None, "b.txt", "c.txt"}
+    stored = repr((vars(client.store), vars(client.store.table)))
+    assert not [text for text in ("a.txt", "z.txt", "Receipt a", "Corrected") if text in stored]
+
+
+@pytest.mark.parametrize("place", ["nowhere", "held", "inbox", "log"])
+@pytest.mark.parametrize("choice", ["accept", "reject"])
+@pytest.mark.parametrize("depth", [0, 2])
+async def test_pending_and_nested_decisions_count(depth: int, choice: str, place: str) -> None:
+    def parent_of(child: Step) -> Step:
+        return Step("outer", lambda ctx: ctx.run(Pipeline([child]), Task("Read")))
+
+    refuses = choice == "reject"
+    step = Step("read", lambda ctx: "Read", needs_approval=not refuses, approve_before=refuses)
+    for _ in range(depth):
+        step = parent_of(step)
+    rows = [{"text": "a"}]
+    async with wrap(step, store="memory") as coordinator:
+        batch, client = coordinator.batch(rows, name="b", goal="Read").aio, coordinator.client
+        await batch.run()
+        view = await client.view((await batch.rows())[0].run_id)
+        [wait] = view.waits or view.child_waits
+        if place != "nowhere":
+            undo_s = 30 if place == "held" else 0
+            await client.decide(Decision(wait.run_id, wait.id, choice, undo_s=undo_s))
+        if place == "log":
+            await batch.run()
+        rows[0]["text"] = "edited"
+        assert ("lost_decisions" in (await batch.plan()).stops) == (place != "nowhere")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -13,6 +14,8 @@ from agentraft_ray._protocol.records import HumanDecision, Payload
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._values.comparison import canonical_bytes
+from agentraft_ray._values.file import File
+from agentraft_ray._values.instances import json_value
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
@@ -94,8 +97,9 @@ class AuditReader:
             row.add(shown)
         if entry.effects and row.is_last_step:
             actions = [effect.action(run_id) for effect in entry.effects]
+            inputs = task_copy(entry.located(log.state.task)).inputs if log else {}
             row.effects = tuple(
-                f"{action.name} {compact(dict(action.arguments))}: {action.status}"
+                f"{action.name} {_arguments_text(action.arguments, inputs)}: {action.status}"
                 for action in ((await self.client.result(run_id)).effects if log else actions)
             )
         if old is not None:
@@ -169,7 +173,7 @@ class AuditReader:
         return [
             # A label does not name the type of an error, so use the type of a reviewer's rejection.
             LabelledCase(
-                log.request(data),
+                replace(log.request(data), task=task_copy(entry.located(log.state.task))),
                 ErrorType.NONE if verdicts[data] else ErrorType.GOAL_DRIFT,
                 row.content.hex(),
                 log.state.plan.spec.name,
@@ -178,6 +182,19 @@ class AuditReader:
             for data in outputs
             if data in verdicts
         ]
+
+
+def _arguments_text(arguments: Mapping[str, Any], inputs: Mapping[str, Any]) -> str:
+    """Return an effect's arguments as text, reading input files at their latest locations."""
+    files = {one: one for one in inputs.values() if isinstance(one, File)}
+    located = {
+        name: files.get(one, one) if isinstance(one, File) else one
+        for name, one in arguments.items()
+    }
+    try:
+        return compact(located)
+    except FileUnavailable:  # One deleted file must not block the audit.
+        return compact(json_value(located))
 
 
 def _by_key(verdicts: dict[bytes, bool], log: StepLog) -> dict[bytes, bool]:
