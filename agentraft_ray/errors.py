@@ -266,6 +266,7 @@ class CallRejected(CallFailed):
         call: The name of the call.
         error_type: The verdict's `ErrorType`, as a string.
         hint: The verifier's feedback for the next attempt.
+        verifier: The name of the verifier.
     """
 
 

@@ -256,6 +256,7 @@ class FailureCause(str, Enum):
     WORKER_LOST = "worker_lost"
     NO_MAJORITY = "no_majority"
     FILE_UNAVAILABLE = "file_unavailable"
+    REJECTED_BY_EVALUATION = "rejected_by_evaluation"
 
 
 class Advice(str, Enum):

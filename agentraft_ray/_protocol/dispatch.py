@@ -61,6 +61,7 @@ _HALF_DELAY_ATTEMPTS = 20
 _FINAL_ERRORS = {
     FailureCause.NON_RETRYABLE.value: "NonRetryableError",
     FailureCause.FILE_UNAVAILABLE.value: "FileUnavailable",
+    FailureCause.REJECTED_BY_EVALUATION.value: "NonRetryableError",
 }
 
 

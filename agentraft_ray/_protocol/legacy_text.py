@@ -1,4 +1,4 @@
-"""The parsers for waits, causes and actions that release 0.4 stored only as text.
+"""The parsers for waits, causes, pauses and actions that release 0.4 stored only as text.
 
 Later releases store fields, so no other module parses these messages.
 """
@@ -51,3 +51,14 @@ def cause_kind(cause: str, reason: str) -> str:
     if kind in ("NonRetryableError", "MaxRetriesExceeded") and "FileUnavailable" in reason:
         return "FileUnavailable"
     return "approval" if kind in ("rejected", "disagreement") else kind
+
+
+def pause_fields(text: str) -> tuple[str, str]:
+    """Return the reason for a batch's pause, and the last failure before it."""
+    reason, _, failure = text.partition(" Last failure: ")
+    return reason, failure
+
+
+def rejecting_verifier(message: str) -> str:
+    """Return the name of the verifier in the message of a `CallRejected`."""
+    return message.partition(" rejected ")[0].partition(" could ")[0]

@@ -14,13 +14,14 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 
 from agentraft_ray._util.identity import digest
+from agentraft_ray._util.tracebacks import chain_of
 from agentraft_ray.errors import NonRetryableError
 
 __all__ = [
     "JOBS_PIPELINE",
-    "REJECTED",
     "evaluation_process",
     "in_evaluation",
+    "is_rejected_by_evaluation",
     "job_prefix",
     "mark_of_new_work",
     "may_be_evaluated",
@@ -32,7 +33,6 @@ __all__ = [
 in_evaluation: ContextVar[bool | None] = ContextVar("agentraft_in_evaluation", default=None)
 """True in an evaluated step, False in work that is known to be real, and otherwise None."""
 
-REJECTED = "an evaluation must not"
 JOBS_PIPELINE = "evaluation of "  # The start of the name of the pipeline that runs the jobs.
 _VARIABLE = "AGENTRAFT_IN_EVALUATION"
 
@@ -46,10 +46,19 @@ def reject_in_evaluation(action: str) -> None:
     if may_be_evaluated():
         note_unseen_effect()
         raise NonRetryableError(
-            f"{REJECTED} {action}. Pass the step's own context to effects, and start other "
-            "pipelines with ctx.run. If this is production work, run the evaluation in a separate "
-            "process, and restart the pools that it has used."
+            f"an evaluation must not {action}. Pass the step's own context to effects, and start "
+            "other pipelines with ctx.run. If this is production work, run the evaluation in a "
+            "separate process, and restart the pools that it has used.",
+            by_evaluation=True,
         )
+
+
+def is_rejected_by_evaluation(error: BaseException) -> bool:
+    """Return True if `reject_in_evaluation` has raised an error or one of its causes."""
+    return any(
+        isinstance(cause, NonRetryableError) and "by_evaluation" in cause.fields
+        for cause in chain_of(error)
+    )
 
 
 def may_be_evaluated() -> bool:

@@ -45,7 +45,7 @@ from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._providers.responses import ModelResponse
 from agentraft_ray._util.blocking import default_executor
-from agentraft_ray._util.in_evaluation import in_evaluation
+from agentraft_ray._util.in_evaluation import in_evaluation, is_rejected_by_evaluation
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
@@ -530,6 +530,9 @@ class RunningStep:
                 is_unread = isinstance(cause, FileUnavailable)
                 kind = FailureCause.FILE_UNAVAILABLE if is_unread else FailureCause.NON_RETRYABLE
                 return self._raised(kind, message, final=True)
+        if self._interceptor is not None and is_rejected_by_evaluation(error):
+            kind = FailureCause.REJECTED_BY_EVALUATION
+            return self._raised(kind, described(error), final=True, error=error)
         final = is_final(error)
         return self._raised(
             FailureCause.NON_RETRYABLE if final else FailureCause.RAISED,

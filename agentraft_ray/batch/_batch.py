@@ -61,7 +61,7 @@ from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
 from agentraft_ray.batch._layout import Layout
-from agentraft_ray.batch._limits import LAST_FAILURE, pause, publish_budget, unpause
+from agentraft_ray.batch._limits import pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, decided_rows, read_output, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
 from agentraft_ray.batch._planner import (
@@ -765,7 +765,8 @@ class AsyncBatch:
                 status, decided=len(await decided_rows(self._client, table, held))
             )
         if status.state == "interrupted" and not head.is_read:
-            return replace_field(status, reason=_UNREAD.format(head.size))
+            reason = _UNREAD.format(head.size)
+            return replace_field(status, reason=reason, redacted_reason=reason)
         return status
 
     async def _refresh(
@@ -1457,8 +1458,7 @@ async def _warn_about_other_code(table: BatchTable, version: PipelineVersion) ->
 def _warn_about(status: BatchStatus) -> None:
     name = status.name
     if status.state == "paused":
-        # A failure may quote a row.
-        _log.warning("Batch %s is paused. %s", name, status.reason.partition(LAST_FAILURE)[0])
+        _log.warning("Batch %s is paused. %s", name, status.redacted_reason)
     for note in leftovers(status):
         _log.warning("Batch %s: %s", name, note)
 
@@ -1491,7 +1491,7 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
     started_at, ended_before = head.started
     elapsed_s = (time.time() if state == "running" else head.updated_at) - started_at
     rate = (head.ended - ended_before) / elapsed_s if elapsed_s > 0 else 0.0
-    pause_kind, reason = head.pause if head.pause is not None and state == "paused" else (None, "")
+    pause_kind = head.pause[0] if head.pause is not None and state == "paused" else None
     concurrency, bottleneck = head.pace if head.pace and state == "running" else (None, None)
     return BatchStatus(
         name=name,
@@ -1500,7 +1500,8 @@ def _status_of(name: str, head: Head, *, is_driven: bool) -> BatchStatus:
         pipeline_version=head.version,
         state=state,
         pause_kind=pause_kind,
-        reason=reason,
+        reason=head.pause_reason() if pause_kind else "",
+        redacted_reason=head.pause_reason(is_redacted=True) if pause_kind else "",
         total=total,
         done=sum(counts[status] for status in FINISHED),
         pending=pending,

@@ -46,7 +46,7 @@ async def entries_of_block(
             is_own = entry.is_erased or (given.content == entry.content and not is_replaced)
             shown = entry if is_own else _not_run(given, entry)
             if shown.status == "pending" and head.pause is not None:
-                shown = replace(shown, cause=f"paused:{head.pause[0]}", reason=head.pause[1])
+                shown = replace(shown, cause=f"paused:{head.pause[0]}", reason=head.pause_reason())
             if job and not is_own and shown.cause == "DuplicateId":
                 duplicates.append((entry.position, partial(note, given)))
             results.append(shown)

@@ -28,7 +28,6 @@ from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Cost
 
 __all__ = [
-    "LAST_FAILURE",
     "admit",
     "is_failing",
     "note_end",
@@ -37,8 +36,6 @@ __all__ = [
     "run_budget",
     "unpause",
 ]
-
-LAST_FAILURE = " Last failure: "
 
 _MIN_RECENT = 20
 _NEARLY_ALL = 0.9
@@ -176,7 +173,8 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
             head,
             "blocked",
             f"{head.blocked} consecutive rows cannot continue. Fix the cause and run the batch "
-            f"again.{LAST_FAILURE}{new.reason}",
+            "again.",
+            new.reason,
         )
     elif head.settings.budget_usd is not None and charged.unpriced:
         pause(
@@ -187,7 +185,7 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
     elif head.is_canary:
         _check_canary(head)
     elif turn is not None and (excess := _excess(head, turn, mark)):
-        pause(head, "failure_rate", f"{excess}. {_advice(head)}")
+        pause(head, "failure_rate", f"{excess}. {_advice(head)}", head.last_failure)
 
 
 def _count_disputes(head: Head, texts: Collection[str]) -> None:
@@ -197,7 +195,7 @@ def _count_disputes(head: Head, texts: Collection[str]) -> None:
     counts = Counter(dict(head.disputed)) + Counter(texts)
     head.disputed = tuple(counts.most_common(_MAX_DISPUTED_FIELDS))
     if max(counts.values()) >= _MIN_RECENT and _disputed_field(head):
-        pause(head, "disputed_field", _advice(head))
+        pause(head, "disputed_field", _advice(head), head.last_failure)
 
 
 def _disputed_field(head: Head) -> str:
@@ -263,6 +261,7 @@ def _check_canary(head: Head) -> None:
             head,
             "canary",
             f"{failed} of the {size} rows of the canary did not pass. {_advice(head)}",
+            head.last_failure,
         )
     else:
         # Interrupted or cancelled rows have no outcome, so other rows replace them in the canary.
@@ -274,14 +273,13 @@ def _advice(head: Head) -> str:
     remedy = (
         "set max_failure_rate=1" if rate is None or disputed else f"raise max_failure_rate={rate:g}"
     )
-    return (
-        f"{disputed}Fix the cause or {remedy}, then run it again.{LAST_FAILURE}{head.last_failure}"
-    )
+    return f"{disputed}Fix the cause or {remedy}, then run it again."
 
 
-def pause(head: Head, kind: PauseKind, reason: str) -> None:
+def pause(head: Head, kind: PauseKind, reason: str, failure: str = "") -> None:
     """Stop new rows from starting. If the batch is already paused, its reason is kept."""
-    head.pause = head.pause or (kind, reason)
+    if head.pause is None:
+        head.pause, head.pause_failure = (kind, reason), failure
 
 
 def unpause(head: Head) -> None:
@@ -292,6 +290,7 @@ def unpause(head: Head) -> None:
     """
     if head.pause is not None:
         head.pause, head.canary_marks, head.blocked = None, b"", 0
+        head.pause_failure = None
         head.order.forget()
         head.disputed, head.disputed_since = (), head.ended
         if head.canary_started is not None:

@@ -110,6 +110,7 @@ class BatchStatus:
         pause_kind: The limit that paused the batch, or None. "blocked" means that rows cannot
             continue until an error, such as an invalid API key, is fixed.
         reason: Why the batch is paused or interrupted, or "".
+        redacted_reason: The reason without the last failure, which may quote a row.
         total: The number of rows, or None until an input of unknown length has been read.
         done: The number of rows that have succeeded, failed or been cancelled.
         pending: The number of rows that have not started, as far as they are known.
@@ -149,6 +150,7 @@ class BatchStatus:
     state: BatchState
     pause_kind: PauseKind | None
     reason: str
+    redacted_reason: str = ""
     total: int | None
     done: int
     pending: int

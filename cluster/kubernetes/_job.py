@@ -25,7 +25,6 @@ from agentraft_ray._engine.window import undecided
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch import AsyncBatch, BatchStatus, list_batches
 from agentraft_ray.batch._display import leftovers
-from agentraft_ray.batch._limits import LAST_FAILURE
 from agentraft_ray.client import Client
 from agentraft_ray.cluster.kubernetes._job_protocol import (
     FINAL_EXIT_CODE,
@@ -296,7 +295,5 @@ def _report_of(name: str, status: BatchStatus | None, message: str) -> JobReport
         tokens=status.cost.tokens,
         usd=status.cost.usd,
         # A failure may quote a row, which must not be copied to etcd.
-        message=message
-        or status.reason.partition(LAST_FAILURE)[0].strip()
-        or " ".join(leftovers(status)),
+        message=message or status.redacted_reason or " ".join(leftovers(status)),
     )

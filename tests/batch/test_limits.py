@@ -22,6 +22,7 @@ from agentraft_ray import (
 )
 from agentraft_ray._engine.window import undecided
 from agentraft_ray.batch import AsyncBatch
+from agentraft_ray.checkpoint._batches.table import Head
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import CallableVerifier
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
@@ -126,6 +127,7 @@ async def test_failure_rate_pauses_the_batch() -> None:
         status = await batch.run()
         assert (status.pause_kind, status.failed, shop.count("reply")) == ("failure_rate", 50, 20)
         assert "no answer" in status.reason
+        assert status.redacted_reason.endswith("then run it again.")
         assert (await batch.process([{"id": 59}], bookkeeping=True))["cause"].to_pylist() == [
             "paused:failure_rate"
         ]
@@ -271,3 +273,9 @@ async def test_breaker_that_stays_open_pauses_the_batch(monkeypatch: pytest.Monk
         status = await batch_of(coordinator, tickets(50), max_concurrency=8).run()
     assert (status.pause_kind, status.running) == ("blocked", 0)
     assert "stays open" in status.reason
+
+
+def test_pause_of_release_0_4_is_redacted() -> None:
+    head = Head(salt=b"", created_at=0, pause=("canary", "Fix it. Last failure: private"))
+    assert head.pause_reason(is_redacted=True) == "Fix it."
+    assert head.pause_reason() == "Fix it. Last failure: private"

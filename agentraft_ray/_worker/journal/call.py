@@ -471,4 +471,5 @@ def _rejection(name: str, verdict: VerificationResult) -> CallRejected:
         kind=CallRejected.__name__,
         error_type=verdict.error_type.value,
         hint=verdict.hint or "",
+        verifier=verdict.verifier,
     )

@@ -387,11 +387,6 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         return any(effect.status != "failed" for effect in self.effects)
 
     @property
-    def has_decisions(self) -> bool:
-        """True if a human has decided on the row's run, or accepted the output of a child run."""
-        return bool(self.decided or self.edited_by) or self.accepted == BY_HUMAN
-
-    @property
     def result(self) -> Result | None:
         """The result of the latest generation that has succeeded."""
         if (self.redo or self).status != "succeeded":
@@ -478,6 +473,7 @@ class Head(Counters):
         disputed: The number of rows that have disputed each text field.
         disputed_since: The value of `ended` when that count began.
         renames: How often a row has received a new id.
+        pause_failure: The last failure before the pause. Release 0.4 stored it in `pause`.
     """
 
     salt: bytes
@@ -510,6 +506,14 @@ class Head(Counters):
     disputed: tuple[tuple[str, int], ...] = ()
     disputed_since: int = 0
     renames: int = 0
+    pause_failure: str | None = None
+
+    def pause_reason(self, *, is_redacted: bool = False) -> str:
+        """Return the reason for the pause, or "". Unless it is redacted, it may quote a row."""
+        reason, failure = self.pause[1] if self.pause else "", self.pause_failure
+        if failure is None:
+            reason, failure = legacy_text.pause_fields(reason)
+        return f"{reason} Last failure: {failure}" if failure and not is_redacted else reason
 
     def stale(self, version: str) -> int:
         """Return the number of rows whose unfinished run or result has another version."""
@@ -646,7 +650,7 @@ class Transaction:
         """Remove the data of a row that was loaded, and the texts in the head that may quote it."""
         head, reason = self.head, "The row was erased, and never runs again."
         head.erased += not old.is_erased  # This replaces the head, and so empties the journal.
-        head.last_failure = ""
+        head.last_failure = head.pause_failure = ""
         if head.pause is not None:
             head.pause = head.pause[0], "The batch was paused before a row was erased."
         blank = Entry(

@@ -69,7 +69,7 @@ from agentraft_ray.evaluation._faults.library import FAULTS
 from agentraft_ray.evaluation._faults.recording import read_recording
 from agentraft_ray.evaluation._faults.report import EvaluationReport
 from agentraft_ray.evaluation._faults.sandbox import Answer, NoVerifier, check_placement
-from agentraft_ray.evaluation._faults.scoring import NOT_HAPPENED, Scorer, scorer_parameters
+from agentraft_ray.evaluation._faults.scoring import Scorer, scorer_parameters
 from agentraft_ray.evaluation._faults.tools import known_tools
 from agentraft_ray.evaluation._faults.trials import CleanRun, Evaluation, Mode, Trial, parts_at
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
@@ -864,14 +864,10 @@ class _Driver:
                 "Approvals that the clean run needed were granted without review, so faults that "
                 "a reviewer would notice count as silent."
             )
-        if stubbed := [
-            trial.verified.detail.partition(". ")[0].rstrip(".")
-            for trial in trials
-            if NOT_HAPPENED in trial.verified.detail
-        ]:
+        if stubbed := [trial.verified.stale_read for trial in trials if trial.verified.stale_read]:
             yield (
                 f"{len(stubbed)} trials are inconclusive because of a read after a stubbed "
-                f"effect. {stubbed[0]}. If no effect changes a tool's results, list it in "
+                f"effect. {stubbed[0]} If no effect changes a tool's results, list it in "
                 "independent_reads= (--independent-read)."
             )
         if self._jobs.tools:

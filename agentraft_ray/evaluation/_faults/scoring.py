@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from agentraft_ray._protocol import legacy_text
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
@@ -18,7 +19,6 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._util.blocking import in_thread, is_async
-from agentraft_ray._util.in_evaluation import REJECTED
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -34,11 +34,10 @@ from agentraft_ray.evaluation._faults.recording import (
 )
 from agentraft_ray.evaluation._faults.sandbox import SandboxRun
 from agentraft_ray.evaluation._faults.trials import Catch, TrialOutcome, TrialRun
-from agentraft_ray.taxonomy import Cost
+from agentraft_ray.taxonomy import Cost, FailureCause
 
 __all__ = [
     "MAX_REASON_CHARS",
-    "NOT_HAPPENED",
     "Judge",
     "Objection",
     "Scorer",
@@ -52,7 +51,6 @@ Scorer = Callable[..., Any]
 
 _PARAMETERS = ("task", "output", "outputs", "effects", "expected")
 MAX_REASON_CHARS = 300
-NOT_HAPPENED = "which has not really happened"
 _NEEDS_SCORER = "Pass a scorer to decide whether that is correct."
 
 
@@ -118,7 +116,8 @@ def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
             and record.error.kind == CallRejected.__name__
         ):
             by, reason, subject = (
-                record.error.message.partition(" rejected ")[0].partition(" could ")[0],
+                record.error.fields.get("verifier")
+                or legacy_text.rejecting_verifier(record.error.message),
                 record.error.message,
                 record.arguments,
             )
@@ -242,6 +241,7 @@ class Judge:
             extra=cost.less(self._clean.state.cost).view(),
             spent=run.spent.view(),
             has_wrong_action=outcome == "silent" and bool(found.unexpected),
+            stale_read=self._read_after_stub(run, found)[1] if outcome == "inconclusive" else "",
         )
 
     async def _wrong_action(self, run: SandboxRun, found: _Comparison, stability: Stability) -> str:
@@ -284,9 +284,13 @@ class Judge:
             ),
         ):
             return "inconclusive", doubt
-        for objection in objections(live):
-            if REJECTED in objection.catch.reason:  # In production, the step would have continued.
-                return "inconclusive", objection.catch.reason
+        for _, _, record in live:
+            if (
+                isinstance(record, AttemptFailed)
+                and record.cause == FailureCause.REJECTED_BY_EVALUATION.value
+            ):
+                # In production, the step would have continued.
+                return "inconclusive", abbreviated(record.message, MAX_REASON_CHARS)
         if read := self._read_after_stub(run, found)[1]:
             return (
                 "inconclusive",
@@ -417,7 +421,7 @@ class Judge:
             ):
                 return position, (
                     f"The tool {record.details.name} ran after the effect {write.public_name}, "
-                    f"{NOT_HAPPENED}."
+                    "which has not really happened."
                 )
         return len(run.recording.records), ""
 

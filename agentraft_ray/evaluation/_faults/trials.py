@@ -76,6 +76,7 @@ class TrialRun:
             recorded cost. If a price is unknown, `usd_at_least` compares only the known prices.
         spent: The cost of the work that ran live. It counts against the evaluation's budget.
         has_wrong_action: Whether the fault was silent and caused a changed or extra effect.
+        stale_read: In an inconclusive run, a description of a read after a stubbed effect, or "".
     """
 
     outcome: TrialOutcome
@@ -85,6 +86,7 @@ class TrialRun:
     extra: CostView = CostView()
     spent: CostView = CostView()
     has_wrong_action: bool = False
+    stale_read: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

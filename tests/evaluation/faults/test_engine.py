@@ -33,7 +33,7 @@ from agentraft_ray import (
     Vote,
     wrap,
 )
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.evaluation import NOT_APPLICABLE, EvaluationReport, Fault, Trial, evaluate
 from agentraft_ray.evaluation._faults.trials import Evaluation
 from agentraft_ray.telemetry.metrics import collect, stop_collecting
@@ -599,6 +599,39 @@ async def test_read_after_stubbed_write_is_inconclusive() -> None:
     assert (trial.verified.outcome, trial.verified.output) == ("inconclusive", "r11")
     [trial] = await trials_of([ten, act], [OUTPUT], stubs=stubs, independent_reads=[total])
     assert trial.verified.outcome == "silent"
+
+
+@pytest.mark.parametrize("text", ["an evaluation must not", "which has not really happened"])
+async def test_text_of_an_error_decides_nothing(text: str) -> None:
+    def act(ctx: StepContext) -> str:
+        if ctx.outputs["ten"] != 10:
+            raise NonRetryableError(text)
+        return "done"
+
+    report = await evaluate(
+        Pipeline([ten, act]), TASKS[:1], faults=[OUTPUT], verifier=MockVerifier()
+    )
+    assert [trial.verified.outcome for trial in report.evaluation.trials] == ["stopped"]
+    assert "stubbed" not in str(report.evaluation.warnings)
+
+
+@pytest.mark.parametrize("place", ["step", "call", "child"])
+async def test_effect_that_the_evaluation_rejects_is_inconclusive(place: str) -> None:
+    def send(_: object = None) -> None:
+        try:
+            StepContext(task=Task("Send"), step_name="inner").once("send", str)
+        except NonRetryableError as error:
+            raise NonRetryableError("The mail was not sent. " * 20) from error
+
+    def act(ctx: StepContext) -> Any:
+        if ctx.outputs["ten"] == 10:
+            return "done"
+        if place == "child":
+            return ctx.run(Pipeline([send]), Task("Send"))
+        return ctx.call(send) if place == "call" else send()
+
+    [trial] = await trials_of([ten, act], [OUTPUT], confirm=True)
+    assert trial.verified.outcome == "inconclusive"
 
 
 async def test_trials_are_not_counted_as_runs_of_the_pipeline() -> None:
