@@ -19,6 +19,7 @@ from agentraft_ray.errors import NonRetryableError
 
 __all__ = [
     "JOBS_PIPELINE",
+    "REJECTED",
     "evaluation_process",
     "in_evaluation",
     "is_rejected_by_evaluation",
@@ -33,6 +34,7 @@ __all__ = [
 in_evaluation: ContextVar[bool | None] = ContextVar("agentraft_in_evaluation", default=None)
 """True in an evaluated step, False in work that is known to be real, and otherwise None."""
 
+REJECTED = "an evaluation must not"
 JOBS_PIPELINE = "evaluation of "  # The start of the name of the pipeline that runs the jobs.
 _VARIABLE = "AGENTRAFT_IN_EVALUATION"
 
@@ -46,7 +48,7 @@ def reject_in_evaluation(action: str) -> None:
     if may_be_evaluated():
         note_unseen_effect()
         raise NonRetryableError(
-            f"an evaluation must not {action}. Pass the step's own context to effects, and start "
+            f"{REJECTED} {action}. Pass the step's own context to effects, and start "
             "other pipelines with ctx.run. If this is production work, run the evaluation in a "
             "separate process, and restart the pools that it has used.",
             by_evaluation=True,

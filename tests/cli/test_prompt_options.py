@@ -56,8 +56,9 @@ def test_unnamed_job_of_release_0_4_is_not_replaced(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:
     settings = ascii(("Repeat {net}", SCHEMA, "openai:small"))
-    name = f"prompt-{digest(ascii((settings, str(project / 'in.csv'))).encode()).hex()[:12]}"
-    command = ("batch", "run", *PROMPT, "in.csv", "-o", "out.csv")
+    name = f"prompt-{digest(ascii((settings, str(project / 'old.csv'))).encode()).hex()[:12]}"
+    (project / "old.csv").write_text((project / "in.csv").read_text())
+    command = ("batch", "run", *PROMPT, "old.csv", "-o", "reviewed.csv")
     (project / "prompt.txt").write_text("Repeat {net}")
     agentraft(*command, "--name", name, code=0)
     assert agentraft(*command, "--json").document["name"] == name

@@ -19,6 +19,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.in_evaluation import REJECTED
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -116,7 +117,7 @@ def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
             and record.error.kind == CallRejected.__name__
         ):
             by, reason, subject = (
-                record.error.fields.get("verifier")
+                str(record.error.fields.get("verifier", ""))
                 or legacy_text.rejecting_verifier(record.error.message),
                 record.error.message,
                 record.arguments,
@@ -291,6 +292,10 @@ class Judge:
             ):
                 # In production, the step would have continued.
                 return "inconclusive", abbreviated(record.message, MAX_REASON_CHARS)
+        # If the user's code in another process passes that error on as text, no field survives.
+        for objection in objections(live):
+            if REJECTED in objection.catch.reason:
+                return "inconclusive", objection.catch.reason
         if read := self._read_after_stub(run, found)[1]:
             return (
                 "inconclusive",

@@ -601,11 +601,10 @@ async def test_read_after_stubbed_write_is_inconclusive() -> None:
     assert trial.verified.outcome == "silent"
 
 
-@pytest.mark.parametrize("text", ["an evaluation must not", "which has not really happened"])
-async def test_text_of_an_error_decides_nothing(text: str) -> None:
+async def test_text_of_an_error_is_no_read_after_a_stub() -> None:
     def act(ctx: StepContext) -> str:
         if ctx.outputs["ten"] != 10:
-            raise NonRetryableError(text)
+            raise NonRetryableError("a payment which has not really happened")
         return "done"
 
     report = await evaluate(
