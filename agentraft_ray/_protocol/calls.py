@@ -44,6 +44,8 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     CallsForgotten,
     CostReported,
+    DecisionDeferred,
+    HumanDecision,
     Wait,
 )
 from agentraft_ray._protocol.run import Run
@@ -212,10 +214,17 @@ def _decide(
             start = state.trace_changed_from(step, since)
             trace = state.trace_of(step, attempt.calls[call], start)
             return None, TraceChanges(start, state.index, trace.positions)
-        case ReadEffects(inherited):
+        case ReadEffects(inherited, refusals):
+            _adopt(run, step, refusals)
             for record in inherited:
                 _inherit(run, attempt, record)
             return None, KnownEffects(known_effects(state, step))
+
+
+def _adopt(run: Run, step: int, refusals: tuple[HumanDecision, ...]) -> None:
+    for refusal in refusals:
+        if all(known.id != refusal.id for known in run.state.decisions.all()):
+            run.persist(DecisionDeferred(step, replace(refusal, step=step), run.now))
 
 
 def effect_status(run: Run, step: int, call: int, request: FindEffect) -> EffectStatus:

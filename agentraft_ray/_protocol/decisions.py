@@ -15,7 +15,7 @@ import msgspec
 from agentraft_ray._protocol.messages import OutputKey
 from agentraft_ray._protocol.records import HumanDecision
 
-__all__ = ["Decisions", "describe"]
+__all__ = ["Decisions", "describe", "describe_objection"]
 
 
 class Decisions(msgspec.Struct, gc=False):
@@ -126,3 +126,11 @@ def describe(decision: HumanDecision, subject: tuple[str, bytes] | None = None) 
     if decision.name != subject[0]:
         return f"{text} of the former step {decision.name!r}"
     return f"{text} for another input"
+
+
+def describe_objection(decision: HumanDecision) -> str:
+    """Describe a decision that contradicts a committed output. See `RunState.objections`."""
+    author = decision.by or "A reviewer"
+    if decision.kind == "accept":
+        return f"{author} has entered another value for the output of {decision.name!r}."
+    return f"{author} has labelled the output of {decision.name!r} as wrong."

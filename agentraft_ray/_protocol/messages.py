@@ -299,9 +299,13 @@ class ReadTrace(_Event, frozen=True):
 
 
 class ReadEffects(_Event, frozen=True):
-    """A request for the step's `KnownEffects`, after logging the `inherited` ones of other runs."""
+    """A request for the step's `KnownEffects`, after logging the `inherited` ones of other runs.
+
+    The run also adopts the `refusals` of a child run.
+    """
 
     inherited: tuple[CallRecorded, ...] = ()
+    refusals: tuple[HumanDecision, ...] = ()
 
 
 JournalRequest = (
@@ -569,7 +573,6 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
         missing: The records of other runs' effects and child runs that this run lacks.
         expired: The runs that may have further effects, but whose logs have expired.
         root_task: For a child run, the task of its outermost ancestor, which its guards read.
-        refusals: For a child run, the refusals that its ancestors have inherited.
         may_lack_effects: Whether other runs may have effects that this run was not created with.
     """
 
@@ -578,7 +581,6 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     missing: tuple[CallRecorded, ...] = ()
     expired: tuple[str, ...] = ()
     root_task: TaskRecord | None = None
-    refusals: tuple[RefusedAction, ...] = ()
     may_lack_effects: bool = False
 
 

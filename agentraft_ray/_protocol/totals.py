@@ -35,6 +35,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_undecided_again: Whether only votes are undecided, and they have reused all samples.
         may_have_decisions: Whether the run, its inbox or its children may hold a decision.
         objections: See `RunState.objections`. They omit the values.
+        refusals: The refused actions, which also hold for the run's parent.
         retried_index: The log position of the latest retry, or 0.
     """
 
@@ -55,6 +56,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_undecided_again: bool = False
     may_have_decisions: bool = False
     objections: tuple[HumanDecision, ...] = ()
+    refusals: tuple[HumanDecision, ...] = ()
     retried_index: int = 0
 
     @classmethod
@@ -67,6 +69,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.charged,
             state.inherited,
             versions=state.versions,
+            refusals=tuple(decisions.refusals("action")),
             retried_index=state.reopened_position,
             estimated=state.estimated,
             edited_by="; ".join(

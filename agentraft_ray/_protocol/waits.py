@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from agentraft_ray._protocol.decisions import describe_objection
 from agentraft_ray._protocol.messages import CommandReceived, WaitEntry
 from agentraft_ray._protocol.records import HumanDecision, Question, WaitCause
 from agentraft_ray._protocol.state import RunState
@@ -178,15 +179,8 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
             f"the output of step {step!r} has not passed verification. Correct or reject it, "
             "or give the reason for accepting it as a note."
         )
-    if kind == "approve" and command.is_bulk and wait.step in state.invalid_edits:
-        return f"a reviewer has tried to correct the output of step {step!r}. Review it singly."
-    if (
-        kind == "approve"
-        and command.is_bulk
-        and any(it.is_refusal or not it.is_bulk for it in earlier_decisions(state, wait))
-    ):
-        what = "start" if wait.about == "running" else "output"
-        return f"a reviewer has decided on an earlier {what} of step {step!r}. Review it singly."
+    if kind == "approve" and command.is_bulk and (reason := _reason_to_look(state, wait)):
+        return f"{reason} Review it singly."
     if kind == "pick" and state.polls[wait.step].find(value) is None:
         known = ", ".join(candidate.id for candidate in state.polls[wait.step].candidates())
         return f"the candidate must be one of {known}, got {value!r:.100}."
@@ -196,3 +190,14 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
             f"{', '.join(map(repr, options))}, got {value!r:.100}"
         )
     return ""
+
+
+def _reason_to_look(state: RunState, wait: OpenWait) -> str:
+    """Return the reason why a bulk approval skips a wait, or ""."""
+    step = state.plan.name(wait.step)
+    if wait.step in state.invalid_edits:
+        return f"a reviewer has tried to correct the output of step {step!r}."
+    if any(it.is_refusal or not it.is_bulk for it in earlier_decisions(state, wait)):
+        what = "start" if wait.about == "running" else "output"
+        return f"a reviewer has decided on an earlier {what} of step {step!r}."
+    return " ".join(map(describe_objection, state.objections()))

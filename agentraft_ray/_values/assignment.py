@@ -243,7 +243,7 @@ class Assignment:
                 if not is_argument and result is not MISSING and is_same_value(earlier, item):
                     return result
             problem = f"{kind.__name__} computes this field, or has no field of this name"
-            raise TypeMismatch(("", _CHANGES if is_argument else problem))
+            raise TypeMismatch(("", f"{_CHANGES}, {result!r:.100}" if is_argument else problem))
 
         finals = convert_all(((name, final, name) for name in fields), ".{}".format)
         if private := _private(old_rest):

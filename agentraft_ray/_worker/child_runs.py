@@ -161,7 +161,7 @@ class ChildRuns:
             budget: The limits on further spending, if the child is started or retried.
             parent: The id of the parent run.
             mode: See `ChildMode`.
-            replaced: The earlier children whose decisions hold for a new child.
+            replaced: See `decisions_for_child`.
         """
         task = replace(task, parent=parent)
         with self._wrapped(pipeline).in_use() as wrapped:

@@ -451,6 +451,7 @@ class StepJournal:
             task=task,
             expected=expected,
             history=self.history,
+            gate=self.gate,
         )
         return self._start(kind, scope, spec)
 

@@ -11,10 +11,11 @@ from typing import Any
 
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._values.agreement import Comparer, Key, compares_fields
+from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.compiled_pipeline import StepFunction
-from agentraft_ray.errors import NonRetryableError, OutputMismatch
+from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.pipeline import Task
 
 __all__ = ["Compare", "matches_answer", "readings_of"]
@@ -24,12 +25,19 @@ Compare = Callable[[Any, Any], bool | Awaitable[bool | None] | None]
 
 
 async def matches_answer(
-    output: Any, answer: Any, step: StepFunction, task: Task, compare: Compare | None = None
+    output: Any,
+    answer: Any,
+    step: StepFunction,
+    task: Task,
+    compare: Compare | None = None,
+    *,
+    is_exact: bool = False,
 ) -> bool | None:
     """Return whether a step's output is right, or None if the answer is missing or unusable.
 
     `compare` receives the answer as it was read. By default, the answer is converted to the form of
-    an output, and compared as in a vote, with the step's `Vote.key` if it has one.
+    an output, and compared as in a vote, with the step's `Vote.key` if it has one. See
+    `readings_of` for `is_exact`.
 
     Raises:
         NonRetryableError: The key cannot be computed here, for example without its database.
@@ -39,7 +47,7 @@ async def matches_answer(
     if compare is not None:
         verdict = await in_thread(compare, output, answer)
         return None if verdict is None else bool(verdict)
-    typed, readings = readings_of(answer, output, step)
+    typed, readings = readings_of(answer, output, step, is_exact=is_exact)
     if step.key is not None:
         for reading in (*typed, *readings):
             if (expected := await _key_digest(step.key, reading, task)) is not None:
@@ -52,12 +60,21 @@ async def matches_answer(
     return found in [await _key_digest(None, reading, task) for reading in (*typed, *readings)]
 
 
-def readings_of(answer: Any, output: Any, step: StepFunction) -> tuple[list[Any], list[Any]]:
-    """Return the values that an answer may stand for, in the step's type and as plain data."""
+def readings_of(
+    answer: Any, output: Any, step: StepFunction, *, is_exact: bool = False
+) -> tuple[list[Any], list[Any]]:
+    """Return the values that an answer may stand for, in the step's type and as plain data.
+
+    If the answer `is_exact`, a human has entered its final form, which no parser may change.
+    """
     readings, typed = [_like(output, one) for one in _readings(answer, output)], []
     for reading in readings:
-        with contextlib.suppress(OutputMismatch):
-            typed.append(step.output_type.validate(reading, "The known answer"))
+        with contextlib.suppress(Exception):  # A user's parser may raise anything.
+            typed.append(
+                step.output_type.assign(output_as_json(reading), "The label", [output])
+                if is_exact
+                else step.output_type.validate(reading, "The known answer")
+            )
     return typed, readings
 
 

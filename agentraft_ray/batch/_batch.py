@@ -58,7 +58,7 @@ from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, Origin, check_destination, input_urls
 from agentraft_ray.batch._given_rows import entries_of_block, entry_of, selected, with_columns
 from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._included import Included
+from agentraft_ray.batch._included import Included, task_of_row
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._limits import pause, publish_budget, unpause
@@ -889,10 +889,7 @@ class AsyncBatch:
         run_id, inputs, result = table.run_id(entry) if entry.has_run else None, None, entry.result
         if with_inputs and run_id is not None:
             with contextlib.suppress(RunNotFound, RunExpired):
-                source = table.run_id(entry, (result or entry).generation)
-                inputs = decode_output(
-                    entry.located((await self._client.logs.first_record(source)).task).inputs
-                )
+                inputs = decode_output((await task_of_row(self._client.logs, table, entry)).inputs)
         return BatchRow(
             id=entry.id,
             position=entry.position,

@@ -12,10 +12,11 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._schema import Record, with_locations
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
+from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
 
-__all__ = ["Included"]
+__all__ = ["Included", "task_of_row"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -50,7 +51,7 @@ class Included:
         if entry.has_run and (self._inputs is None or self._inputs or self._steps):
             run_id = table.run_id(entry, (entry.result or entry).generation)
             try:
-                task = entry.located((await self._client.logs.first_record(run_id)).task)
+                task = await task_of_row(self._client.logs, table, entry)
                 steps = await self._outputs(run_id) if self._steps else {}
                 self._has_read = True
             except (RunNotFound, RunExpired) as error:
@@ -108,3 +109,12 @@ class Included:
                     f"{kind} must name {kind} of the selected rows, got {min(names)!r}. Correct "
                     "the name."
                 )
+
+
+async def task_of_row(logs: RunLogs, table: BatchTable, entry: Entry) -> TaskRecord:
+    """Return the task of a row's result or run, with the latest locations of its files."""
+    task = (await logs.first_record(table.run_id(entry, (entry.result or entry).generation))).task
+    if task.locations != entry.locations:  # A later run may have received a renamed file.
+        latest = (await logs.first_record(table.run_id(entry))).task
+        task = latest if latest.identity == task.identity else task
+    return entry.located(task)

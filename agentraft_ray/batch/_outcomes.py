@@ -12,6 +12,7 @@ from typing import Any, TypedDict
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.budget import BATCH_RESOURCES, batch_stop
+from agentraft_ray._protocol.decisions import describe_objection
 from agentraft_ray._protocol.records import (
     HumanDecision,
     Wait,
@@ -116,10 +117,14 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
     result, totals, waits = outcome.result, outcome.result.totals, outcome.waits
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
     inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
+    cause = wait_cause(waits) if waits else _result_cause(result)
+    for wrong in map(objection_cause, totals.objections[-1:]):
+        reason = f"{wrong['reason']} {cause['reason']}"
+        cause = wrong if result.success else cause | {"reason": reason}
     return replace(
         entry,
         status=result.status,
-        **(wait_cause(waits) if waits else _result_cause(result)),
+        **cause,
         started_at=0,
         log_index=totals.log_index,
         attempts=attempts + totals.attempts,
@@ -205,8 +210,7 @@ def applied(
 
 def objection_cause(decision: HumanDecision) -> Cause:
     """Return the cause of a row that has succeeded with an output that a human has found wrong."""
-    kind = "LabelledWrong"
-    reason = f"{decision.by or 'A reviewer'} has labelled the output of {decision.name!r} as wrong."
+    kind, reason = "LabelledWrong", describe_objection(decision)
     if is_unchecked_correction(decision):
         kind, reason = CORRECTION_PENDING, f"{reason} Run the batch to apply the correct value."
     reason = _short(f"{reason} {decision.note}".rstrip())
@@ -220,8 +224,6 @@ def is_unchecked_correction(decision: HumanDecision) -> bool:
 
 
 def _result_cause(result: RunResult) -> Cause:
-    if result.success and result.totals.objections:
-        return objection_cause(result.totals.objections[-1])
     cause, reason = _cause_of(result), result.error or ""
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]

@@ -310,7 +310,11 @@ async def deliver(
         if state.finished is not None:
             await amend(logs, state, command)
         elif not run.is_idle or not await push(logs, run_id, stored_command(command)):
-            raise WaitEnded(f"run {run_id} is about to change. Let it continue.", run_id=run_id)
+            raise WaitEnded(
+                f"run {run_id} is running or has an unapplied decision. Run its batch to the end, "
+                "and then repeat this label.",
+                run_id=run_id,
+            )
         return 0
 
     # Reopen a failed run, and collect the other reviewers' support.

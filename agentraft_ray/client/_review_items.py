@@ -9,7 +9,7 @@ from difflib import SequenceMatcher
 from itertools import accumulate
 from typing import Any
 
-from agentraft_ray._protocol.decisions import describe
+from agentraft_ray._protocol.decisions import describe, describe_objection
 from agentraft_ray._protocol.records import Certificate, Payload, abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait, earlier_decisions
@@ -160,6 +160,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
     count = state.disputed(wait.step) if wait.cause == "disagreement" else None
     if earlier := earlier_decisions(state, wait):
         findings.append(describe(earlier[-1], state.subject(wait.step)))
+    findings += map(describe_objection, state.objections())
     return ReviewEntry(
         wait=view,
         pipeline=state.plan.spec.name,

@@ -72,6 +72,8 @@ async def test_renamed_document_keeps_its_row(office: Office, command: str) -> N
     await office.batch.fork("pay", ids=["z.txt"])
     [row] = await office.batch.rows(ids=["z.txt"])
     assert (row.cause, len(office.paid)) == ("approval:read", 3)
+    await office.batch.export(table := office.folder.with_suffix(".csv"))
+    assert "a.txt" not in table.read_text()
 
 
 @pytest.mark.parametrize(("erased", "kept"), ["az", "za"])

@@ -123,6 +123,19 @@ async def test_refusal_outlives_its_child_run(resumes: bool, is_child: bool) -> 
     await shop.assert_asks_once(run_id)
 
 
+@pytest.mark.parametrize("in_child", [(True, False), (False, True), (True, True)], ids=str)
+async def test_refusal_binds_the_whole_run(in_child: tuple[bool, bool]) -> None:
+    first = Shop(ignores_blocks=True, is_child=in_child[0])
+    second = replace(first, calls=[("ann", 50)], step="again", is_child=in_child[1])
+    steps = [shop.coordinator.compiled.pipeline.steps[0] for shop in (first, second)]
+    coordinator = wrap(Pipeline(steps), store="memory")
+    await coordinator.run(TASK)
+    await coordinator.answer("r", "no", by="eve")
+    await coordinator.resume("r")
+    [wait] = await coordinator.client.waits("r")
+    assert (wait.step, "eve has refused" in wait.question, first.paid) == ("again", True, [])
+
+
 async def test_smaller_call_in_the_same_attempt_asks() -> None:
     await (shop := Shop([("ann", 500), ("ann", 50)], ignores_blocks=True)).refuse()
     await shop.assert_asks_once("r")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.decisions import describe
-from agentraft_ray._protocol.messages import LedgerView, RefusedAction
+from agentraft_ray._protocol.messages import RefusedAction
 from agentraft_ray._protocol.records import ActionKey, GuardCheck, GuardVerdict, HumanDecision
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._worker.effects.gate import Gate
@@ -50,15 +50,15 @@ class CallApproval:
             )
             if is_refused or (
                 self.question_id(rule, position) in gate.asked
-                and not await self.ask(position, LedgerView(), rule)
+                and not await self.ask(position, rule)
             ):
                 verdict = GuardVerdict(rule, "refused", call.spec.arguments, REFUSAL_HINT)
                 return GuardCheck(call.public_name, rules, (verdict,))
         return None
 
-    def is_missing(self, position: int, ledger: LedgerView, check: GuardCheck | None) -> bool:
+    def is_missing(self, position: int, check: GuardCheck | None) -> bool:
         """Return True if an earlier refusal covers the call, and no human has approved it."""
-        if self._earlier(ledger) is None:
+        if self._earlier() is None:
             return False
         gate, rules = self._gate, (*(check.rules if check else ()), _NO_RULE)
         return gate.approved.isdisjoint(self.question_id(rule, position) for rule in rules) and (
@@ -73,15 +73,13 @@ class CallApproval:
         parts = (call.ctx.step_name.encode(), call.id, call.spec.arguments, rule.encode())
         return digest_of_parts(b"guard", *parts, b"%d" % position)[:16]
 
-    async def ask(
-        self, position: int, ledger: LedgerView, rule: str = _NO_RULE, reason: str = ""
-    ) -> bool:
+    async def ask(self, position: int, rule: str = _NO_RULE, reason: str = "") -> bool:
         """Return True if a human approves the call. Suspend the step until there is an answer."""
         execution, question_id = self._call.execution, self.question_id(rule, position)
         text = f"May {self._action.name} run with {as_json(self._effect.arguments)}?"
         if rule:
             text += f" The rule {rule} could not decide. {reason[:MAX_HINT_CHARS]}".rstrip()
-        if earlier := self._earlier(ledger):
+        if earlier := self._earlier():
             text += f" ({describe(earlier)})"
         max_chars = execution.limits.max_payload_bytes
         question = checked_question(text, ("yes", "no"), None, None, None, max_chars)
@@ -91,8 +89,8 @@ class CallApproval:
             self._gate.approved.add(question_id)
         return question_id in self._gate.approved
 
-    def _earlier(self, ledger: LedgerView) -> HumanDecision | None:
-        refusals = reversed((*ledger.refusals, *self._gate.refusals))
+    def _earlier(self) -> HumanDecision | None:
+        refusals = reversed(self._gate.refusals)
         return next((it.decision for it in refusals if self._is_covered(it)), None)
 
     def _is_covered(self, refusal: RefusedAction) -> bool:

@@ -8,12 +8,20 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.budget import batch_stop
-from agentraft_ray._protocol.messages import CallEvent, ChildStatus, ReportCost, StartChild
+from agentraft_ray._protocol.messages import (
+    CallEvent,
+    ChildStatus,
+    ReadEffects,
+    RefusedAction,
+    ReportCost,
+    StartChild,
+)
 from agentraft_ray._protocol.records import CallStage
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import ChildMode, child_record_id
+from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.journal.call import CallOutcome, StepCall
 from agentraft_ray._worker.journal.execution import Pause
@@ -39,10 +47,11 @@ class ChildCall(StepCall):
         task: Task,
         expected: OutputType | None,
         history: EffectHistory,
+        gate: Gate,
     ) -> None:
         super().__init__(*arguments)
         self._pipeline, self._task, self._expected = pipeline, task, expected
-        self._history = history
+        self._history, self._gate = history, gate
         self._key, self._own_id = digest(self.scope.path)[:16], self.spec.name
 
     async def result(self) -> Any:
@@ -129,6 +138,8 @@ class ChildCall(StepCall):
         execution, run_id, interceptor = self.execution, self.spec.name, self.execution.interceptor
         pipeline = self._pipeline if interceptor is None else interceptor.child(self._pipeline)
         replaced = await self._history.replaced_children(self.id, self._pipeline.name)
+        if self._gate.refusals:  # They also hold for a new child.
+            replaced += (self.ctx.run_id,)
         # The calling thread may lack the step's context.
         with assigned(agent_step, None), assigned(current_interceptor, interceptor):
             result = await execution.recorder.run(
@@ -144,6 +155,10 @@ class ChildCall(StepCall):
             await execution.wait_outside(
                 self.scope, Pause(children=waits, children_due=result.resume_at)
             )
+        known = {it.decision.id for it in self._gate.refusals}
+        if refusals := tuple(it for it in result.totals.refusals if it.id not in known):
+            await execution.request(ReadEffects(refusals=refusals))
+            self._gate.refusals += tuple(map(RefusedAction, refusals))
         self.scope.charge(result.cost.to_cost())  # Only the trace shows this amount.
         if result.cost.tokens or result.is_generated:
             self.scope.mark_generated()

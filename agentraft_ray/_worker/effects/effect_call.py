@@ -143,7 +143,7 @@ class EffectCall(StepCall):
             holder = lease.holder
             if self._rules is not None and holder is None:
                 check = await self._rules.check(position, resumed, lease, ledger)
-        needs_human = resumed is None and self._approval.is_missing(position, ledger, check)
+        needs_human = resumed is None and self._approval.is_missing(position, check)
         if holder or is_changed or needs_human or (check and not check.allows(self.spec.arguments)):
             return await self._give_way(ledger, status, holder, check, is_changed=is_changed)
 
@@ -175,9 +175,9 @@ class EffectCall(StepCall):
             await self._history.account_for(self.scope, repr(self.spec.name))
             await self._ask_about_similar_effects()
         elif self._rules and check and not check.allows(self.spec.arguments):
-            await self._rules.wait(status.position, ledger)
+            await self._rules.wait(status.position)
         else:
-            await self._approval.ask(status.position, ledger)
+            await self._approval.ask(status.position)
         return None
 
     async def _enter(self) -> LedgerView:

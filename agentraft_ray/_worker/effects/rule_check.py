@@ -92,13 +92,13 @@ class RuleCheck:
                 self._undecided = verdict
         return replace(self._unchecked, verdicts=tuple(recorded))
 
-    async def wait(self, position: int, ledger: LedgerView) -> None:
+    async def wait(self, position: int) -> None:
         """Wait for the service or the human that the latest check needs."""
         verdict = self._undecided
         if verdict is None:  # A rule was added since the call began.
             self._unchecked = replace(self._unchecked, rules=self._guard.rule_names(self._tool))
         elif verdict.outage is None:
-            await self._approval.ask(position, ledger, verdict.rule, verdict.hint)
+            await self._approval.ask(position, verdict.rule, verdict.hint)
         else:
             error = verdict.error or VerifierUnavailable(
                 f"the rule {verdict.rule!r} is unavailable ({verdict.outage.kind.value})"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -17,10 +17,17 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 
 
 async def decisions_for_child(
-    logs: RunLogs, parent: str, replaced: Iterable[str], plan: Plan
+    logs: RunLogs, parent: str, replaced: Collection[str], plan: Plan
 ) -> tuple[HumanDecision, ...]:
-    """Return the decisions of the `replaced` children, for a new child of `parent`."""
-    found = await _decisions_in(logs, replaced, plan)
+    """Return the decisions of the `replaced` children, for a new child of `parent`.
+
+    If `replaced` includes the parent, the child also receives the parent's refused actions.
+    """
+    found = await _decisions_in(logs, [run for run in replaced if run != parent], plan)
+    if parent in replaced:
+        known, state = {item.id for item in found}, await logs.fold(parent)
+        refusals = (item for item in state.decisions.refusals("action") if item.id not in known)
+        found += tuple(replace(item, step=plan.size - 1) for item in refusals)
     for record, _ in await logs.records(parent) if found else ():
         if isinstance(record, RunAdmitted | RunReopened) and "decisions" in record.discards:
             later = [item for item in found if item.at > record.at]

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.messages import LedgerView, RefusedAction
+from agentraft_ray._protocol.messages import LedgerView
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import (
     ORPHANED,
@@ -166,9 +166,6 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
     replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
     ancestors = await logs.ancestors(state.task.parent) if reads_logs else []
     root_task = next((first.task for first in ancestors if not first.task.parent), None)
-    refusals = tuple(
-        RefusedAction(it) for first in ancestors for it in first.decisions if it.is_refusal
-    )
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
         if lineage.excludes(state.task):
@@ -179,7 +176,6 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
                 lineage.term,
                 replaced_by,
                 root_task=root_task,
-                refusals=refusals,
                 may_lack_effects=lacks,
             )
         active = await _active_run(logs, lineage)
@@ -201,7 +197,6 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             await _missing_effects(logs, run_id, filter(None, others.values())),
             tuple(expired),
             root_task,
-            refusals,
         )
     raise table.contention()
 

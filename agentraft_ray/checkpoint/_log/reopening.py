@@ -8,6 +8,7 @@ import uuid
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.commands import take_command
+from agentraft_ray._protocol.decisions import describe_objection
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.plan import BudgetSpec
@@ -181,5 +182,11 @@ def _check_is_retryable(state: RunState) -> None:
         raise AgentRaftError(
             f"run {run_id} has succeeded and cannot be retried. Fork it to rerun some of its "
             "steps.",
+            run_id=run_id,
+        )
+    for wrong in (it for it in state.objections() if it.about == "label"):
+        raise AgentRaftError(
+            f"run {run_id} cannot continue. {describe_objection(wrong)} Fork it at that step, or "
+            "retry its row with the batch.",
             run_id=run_id,
         )

@@ -239,10 +239,10 @@ class Audit:
         row = next((row for row in rows.values() if row.shown and row.run_id == run_id), None)
         if row is None or not sample.id or row.sample != sample.id:
             raise InvalidConfig(f"run_id must be in the audit sample, got {run_id!r:.150}.")
-        if row.labeller is not None and row.labeller != labeller:
+        if row.labeller is not None and labeller not in (row.labeller, (row.labeller[0], "")):
             raise WaitEnded(
                 f"{row.labeller[0] or 'Another auditor'} has already labelled run {run_id}. Only "
-                "the author can revise a label.",
+                "the author can revise a label, in the same browser tab or with Audit.label.",
                 run_id=run_id,
             )
         return sample, row

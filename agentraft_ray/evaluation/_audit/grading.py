@@ -90,7 +90,7 @@ class RowGrader:
         decode = PastType(step.output_type).decode
         outputs = {digest: decode(data) for digest, data in row.outputs.items()}
         value = outputs[row.shown] if row.judgment else decode_output(correct)
-        return _Comparison(step, task, outputs, row.shown, value)
+        return _Comparison(step, task, outputs, row.shown, value, bool(row.judgment or row.value))
 
 
 @dataclass(frozen=True)
@@ -102,6 +102,7 @@ class _Comparison:
     outputs: dict[bytes, Any]
     shown: bytes
     correct: Any
+    is_label: bool
 
     async def with_label(self) -> Grades:
         forms = {*map(canonical_bytes, self._forms())}
@@ -118,12 +119,16 @@ class _Comparison:
 
     async def _matches(self, compare: Compare | None) -> dict[bytes, bool | None]:
         return {
-            at: await matches_answer(output, self.correct, self.step, self.task, compare)
+            at: await matches_answer(
+                output, self.correct, self.step, self.task, compare, is_exact=self.is_label
+            )
             for at, output in self.outputs.items()
         }
 
     def _forms(self) -> list[Any]:
-        typed, plain = readings_of(self.correct, self.outputs[self.shown], self.step)
+        typed, plain = readings_of(
+            self.correct, self.outputs[self.shown], self.step, is_exact=self.is_label
+        )
         return typed + plain
 
     def grades(self, right: set[bytes]) -> Grades:

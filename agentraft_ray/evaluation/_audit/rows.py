@@ -90,8 +90,12 @@ class AuditReader:
             output = None
         # Repairing the errors that an audit has found must not lower its estimate.
         row.uncorrected = old.uncorrected if old else None
-        if output and row.is_last_step and row.uncorrected and row.uncorrected[0] == run_id:
-            output = row.uncorrected[1]
+        if output and row.is_last_step and row.uncorrected:
+            # In a later run, only the correction has kept a passing output from shipping.
+            held = (
+                it.data for it in replies if it.verdict and it.verdict.passed and it.verdict.is_held
+            )
+            output = row.uncorrected[1] if row.uncorrected[0] == run_id else next(held, output)
         row.is_result = output is not None
         if shown := output or next((one.data for one in reversed(replies) if one.data), None):
             row.add(shown)

@@ -76,7 +76,7 @@ export class ItemCard {
   // The decisions on earlier outputs of the step. The finding says why the latest one does not apply.
   earlier() {
     const { decided, decided_fields: fields, finding } = this.item;
-    if (!decided.length) return this.wait.cause === "approval" && !this.wait.invalid_edit && finding && h("p", { class: "finding is-approval" }, finding);
+    if (!decided.length) return ["approval", "question"].includes(this.wait.cause) && !this.wait.invalid_edit && finding && h("p", { class: "finding is-approval" }, finding);
     return h("div", { class: "finding is-approval" }, h("strong", {}, finding), decided.map((one, at) => h("details", { open: !at || one === this.accepted },
       h("summary", {}, `${one.kind === "accept" ? "Accepted" : "Rejected"} by ${one.by || "a reviewer"}${one.note && `: ${one.note}`}`), this.record.draw(fields[at], true))));
   }

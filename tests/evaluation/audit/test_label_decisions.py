@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel, PositiveInt
+from pydantic import AfterValidator, BaseModel, BeforeValidator, PositiveInt
 
 from agentraft_ray import Pipeline, Step, StepContext, Vote, wrap
 from agentraft_ray.batch import BatchRow
-from agentraft_ray.errors import InvalidConfig, WaitEnded
+from agentraft_ray.errors import AgentRaftError, InvalidConfig, WaitEnded
 from agentraft_ray.evaluation import Audit
 from tests.expiry import delete_finished
 
@@ -54,6 +54,10 @@ async def test_value_corrects_the_row_but_not_the_estimate(vote: Any, has_pipeli
         estimate = await job.audit.estimate()
         assert (estimate.wrong, estimate.is_outdated) == (1, False)
     assert (await job.batch.fork("read")).waiting == 1
+    await job.coordinator.accept((await job.row()).run_id, "read", Receipt(total=60))
+    await job.batch.run()
+    await job.audit.draw(again=True)
+    assert (await job.audit.estimate()).wrong == 1
 
 
 async def test_invalid_value_is_rejected_with_its_label() -> None:
@@ -96,10 +100,17 @@ async def test_wrong_earlier_step_is_shown_and_waits_next_time(state: str) -> No
     run_id = await (job := Job(Step("book", book, needs_approval=state == "waiting"))).draw()
     await job.audit.label(run_id, fields={"total": "60"}, by="ann")
     assert (await job.row()).status == state
+    if state == "waiting":
+        assert await job.batch.accept() == 0
+        await job.batch.run()
+        [entry] = (await job.coordinator.client.reviews.page()).entries
+        assert all("ann has labelled" in it for it in (entry.finding, (await job.row()).reason))
+        await job.coordinator.accept(run_id, "book")
     if state == "failed":
+        with pytest.raises(AgentRaftError, match="Fork"):
+            await job.coordinator.retry(run_id)
         await job.batch.retry()
     else:
-        await job.batch.accept()
         await job.batch.run()
         assert (await job.row()).reason == "ann has labelled the output of 'read' as wrong."
         await job.batch.fork("book")
@@ -145,3 +156,23 @@ async def test_row_without_a_log_is_marked() -> None:
     await delete_finished(job.coordinator.client.store)
     await job.audit.label(run_id, fields={"total": "60"})
     assert (await job.row()).cause == "LabelledWrong:read"
+
+
+class Parsed(BaseModel):
+    euros: Annotated[float, BeforeValidator(lambda cents: cents / 100)]
+    weight: Annotated[float, BeforeValidator(lambda text: float(text.replace(",", ".")))]
+    shop: Annotated[str, AfterValidator(str.title)]
+
+
+async def test_parsers_never_read_an_auditors_value() -> None:
+    async def read(_: StepContext) -> Parsed:
+        return Parsed(euros=150, weight="0,5", shop="mill")
+
+    coordinator = wrap(Step("read", read), store="memory")
+    await (batch := coordinator.batch([{"n": 1}], name="b", goal="Read").aio).run()
+    await (audit := Audit(coordinator, "b")).draw()
+    [item] = await audit.unlabelled()
+    with pytest.raises(InvalidConfig, match="would change"):
+        await audit.label(item.run_id, fields={"shop": "MILL"})
+    await audit.label(item.run_id, fields={"euros": 150})
+    assert ((await batch.rows())[0].output.euros, (await audit.estimate()).wrong) == (150, 1)
