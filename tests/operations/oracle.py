@@ -49,6 +49,7 @@ _QUESTIONS = {
     "could not decide": "abstention",
     "May the agent call": "consent",
     "Do you consent": "consent",
+    "has refused an earlier call": "after a refusal",
 }
 
 
@@ -149,6 +150,8 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
             is_old = ticket.was_interrupted and named[0] in ticket.passed
             fits = named[0].amount <= before.remaining(named[0].order_id)
             is_needed = named[0].amount >= LARGE_AMOUNT and (fits or is_old)
+        case "after a refusal":
+            is_needed = any(refund.order_id == named[0].order_id for refund in ticket.refused)
         case "unknown effect":
             # A key resolves the doubt, unless a rule has come to forbid the repeat.
             is_resolvable = code.is_keyed and not _is_forbidden(run, named[0], bank)

@@ -186,7 +186,7 @@ async def deployments(world: World) -> str:
 
     await world.store.put_document("breakers:MARKER_document", b"MARKER_breaker")
     with closing(Spool(logs)) as spool:  # Its own file has no name.
-        spool.add_row(InputRow("MARKER_spool", "key", b"", None), None)
+        spool.add_row(InputRow("MARKER_spool", "key", b"", None), None, starts=True)
         (world.directory / "spool").write_bytes(spool._db.serialize())
     return "document breaker spool"
 
