@@ -31,8 +31,9 @@ from agentraft_ray.actors.rpc.messages import decode
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_declared, as_pipeline
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier._checks import as_verifier
 
 __all__ = ["PickledDefinition", "definition_of", "load_compiled", "pickled", "sources_of"]
 
@@ -232,7 +233,7 @@ class PickledDefinition(Definition, frozen=True):
 
 
 def definition_of(
-    pipeline: Pipeline | str, verifier: Verifier | str | None, settings: RunSettings
+    pipeline: Pipeline | str, verifier: VerifierLike | str | None, settings: RunSettings
 ) -> Definition:
     """Build the `Definition` for the arguments of `wrap`.
 
@@ -263,7 +264,7 @@ def definition_of(
     if by_value:
         # Other processes lack the source of the main program.
         given = import_object(verifier) if isinstance(verifier, str) else verifier
-        by_value["versions"] = step_versions(found, given)
+        by_value["versions"] = step_versions(found, None if given is None else as_verifier(given))
         value, imported = _pickled(by_value, found.name)
         return PickledDefinition(
             pipeline_path, verifier_path, settings, value=value, modules=imported
@@ -294,7 +295,7 @@ def load_compiled(data: bytes, pipeline: Pipeline | None = None) -> CompiledPipe
         from agentraft_ray.coordinator._wrap import default_verifier  # noqa: PLC0415 - rarely needed, and slows worker startup
 
         verifier = default_verifier(pipeline)
-    _check_kind(verifier, Verifier, definition.verifier)
+    verifier = as_verifier(verifier, definition.verifier or "verifier")
     compiled = compile_pipeline(
         pipeline, verifier, definition.settings, versions=by_value.get("versions")
     )

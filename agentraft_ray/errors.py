@@ -219,7 +219,7 @@ class InvalidFile(NonRetryableError):
 
 
 class OutputRejected(AgentRaftError):
-    """A model's reply is unusable. Raise it in a step to reject the attempt, as a verifier would.
+    """An output is unusable. Raise it in a step or a verifier function to reject the attempt.
 
     The retry receives the hint, and repeats the model calls after the step's last effect.
 

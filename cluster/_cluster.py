@@ -46,8 +46,8 @@ from agentraft_ray.errors import (
     StoreError,
 )
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._step import ray_options_of
-from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Cluster"]
 
@@ -340,7 +340,7 @@ class Cluster:
     def coordinator(
         self,
         pipeline: Pipeline | str,
-        verifier: Verifier | str | None,
+        verifier: VerifierLike | str | None,
         settings: RunSettings,
         on_event: EventHook | None,
     ) -> Coordinator:

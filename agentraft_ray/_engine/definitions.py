@@ -14,8 +14,8 @@ from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, RunSetting
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.errors import StoreFull
 from agentraft_ray.pipeline import Pipeline
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_declared
-from agentraft_ray.verifier.base import Verifier
 
 __all__ = [
     "Definition",
@@ -125,7 +125,7 @@ class DefinitionRecorder:
     def __init__(
         self,
         pipeline: Pipeline | str,
-        verifier: Verifier | str | None,
+        verifier: VerifierLike | str | None,
         settings: RunSettings,
         plan: Plan,
     ) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
@@ -37,7 +37,7 @@ from agentraft_ray.breaker._scoped import step_policy
 from agentraft_ray.checkpoint._log.commands import budget_spec
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.sanitize import checked_verdict
-from agentraft_ray.errors import InvalidConfig, InvalidPipeline
+from agentraft_ray.errors import InvalidConfig, InvalidPipeline, NonRetryableError
 from agentraft_ray.limits import (
     Budget,
     Limits,
@@ -47,9 +47,10 @@ from agentraft_ray.limits import (
     RateLimit,
     RetryPolicy,
 )
-from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext
+from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, Task
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
+from agentraft_ray.verifier._checks import FunctionCheck, as_verifier, checks_in
 from agentraft_ray.verifier._combined import may_call_model
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
@@ -207,11 +208,30 @@ class CompiledPipeline:
         """Return the verifier of the step at this position in the pipeline."""
         return self.verifiers[step % len(self.verifiers)]
 
+    @cached_property
+    def _checks(self) -> list[tuple[str, FunctionCheck, Collection[str]]]:
+        """Each distinct use of a check, with the names of its step and of the earlier steps."""
+        found: dict[object, tuple[str, FunctionCheck, Collection[str]]] = {}
+        for position, verifier in enumerate(self.verifiers):
+            for check in checks_in(verifier):
+                steps = dict.fromkeys(map(self.plan.name, self.plan.ancestors(position)))
+                use = check.parameters, *check.parameters.select(steps)
+                found.setdefault(use, (self.plan.name(position), check, steps))
+        return list(found.values())
+
+    def check_parameters(self, task: Task) -> None:
+        """Raise NonRetryableError if the check of any step cannot be called for this task."""
+        for name, check, steps in self._checks:
+            try:
+                check.check_names(steps, task.inputs)
+            except InvalidConfig as error:
+                raise NonRetryableError(f"step {name!r}: {error}") from None
+
     @property
     def own_verifiers(self) -> tuple[Verifier, ...]:
         """The verifiers that are set on individual steps."""
         return tuple(
-            step.verifier for step in self.pipeline.block if isinstance(step.verifier, Verifier)
+            as_verifier(step.verifier) for step in self.pipeline.block if step.verifier is not None
         )
 
     @property
@@ -309,7 +329,7 @@ def _verifier_of(step: Step, general: Verifier) -> Verifier:
 
 def _own_identity(step: Step) -> str:
     """Return the identity of the checks that a step adds to the pipeline's verifier, or ""."""
-    own, bound = (step.verifier.identity if step.verifier else "", step.bound)
+    own, bound = (as_verifier(step.verifier).identity if step.verifier else "", step.bound)
     return own if bound is None or bound.threshold is None else f"{own}(score<={bound.threshold})"
 
 
@@ -324,16 +344,9 @@ def _combined(step: Step, general: Verifier) -> Verifier:
 
     if isinstance(general, ImplicitVerifier) and not general.judges(step):
         general = TieredVerifier(l1=general.l1)
-    own = step.verifier
-    if own is None:
+    if step.verifier is None:
         return general
-    if not isinstance(own, Verifier):
-        kind = own.__name__ if isinstance(own, type) else type(own).__name__
-        raise InvalidConfig(
-            f"step {step.name!r}: verifier must be a Verifier, got {kind}. Wrap a function in "
-            "CallableVerifier."
-        )
-    return StepVerifier(general, own)
+    return StepVerifier(general, as_verifier(step.verifier, f"step {step.name!r}: verifier"))
 
 
 def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettings) -> Plan:

@@ -226,6 +226,7 @@ class RunningStep:
                     else (b"", False)
                 )
                 return StepReturned(self.call, substitute, self.bill(), *key)
+            self._compiled.check_parameters(ctx.task)
             if self._replay.budget is not None and ctx.task.parent:
                 await self.journal.execution.budget.check()
             if self.is_async:

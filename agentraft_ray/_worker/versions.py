@@ -30,6 +30,7 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = [
@@ -88,7 +89,7 @@ def bound_digests(
     """Return a digest of each part of a step on which its error bound depends."""
     vote, retries = step.vote, retry.max_retries if step.max_retries is None else step.max_retries
     attempts = retries, step.max_errors, vote and vote.max_samples
-    identities = general.identity, step.verifier and step.verifier.identity
+    identities = general.identity, step.verifier and as_verifier(step.verifier).identity
     return version.settings | {
         "goal or version": short_digest(step.goal, step.version),
         "models": short_digest(vote.voters, vote.margin) if vote else "",

@@ -54,8 +54,10 @@ from agentraft_ray.limits import (
     policy_of,
 )
 from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_pipeline
 from agentraft_ray.pipeline._step import ray_options_of
+from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier
 
@@ -89,7 +91,7 @@ class ClusterPort(Protocol):
     def coordinator(
         self,
         pipeline: Pipeline | str,
-        verifier: Verifier | str | None,
+        verifier: VerifierLike | str | None,
         settings: RunSettings,
         on_event: EventHook | None,
     ) -> Coordinator:
@@ -102,7 +104,7 @@ class ClusterPort(Protocol):
 def wrap(
     pipeline: Pipeline | Step | str,
     *,
-    verifier: Verifier | str | None = None,
+    verifier: VerifierLike | str | None = None,
     store: CheckpointStore | str | Path | None = None,
     max_retries: int = _UNSET,
     failure_threshold: int | None = None,
@@ -137,7 +139,8 @@ def wrap(
     Args:
         pipeline: A `Pipeline` or a `Step`, or its import path ``"package.module:attribute"``.
         verifier: The verifier for every output, or its import path. The default applies rules, and
-            then the model that the environment configures, if any.
+            then the model that the environment configures, if any. As in `Step`, it may be a
+            function or a list.
         store: A store object, "memory", "embedded" (a local server with its data in `.agentraft`),
             a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
             configured store, and to "memory" if none is configured.
@@ -207,8 +210,10 @@ def wrap(
     pipeline = pipeline if isinstance(pipeline, str) else as_pipeline(pipeline)
     found = as_pipeline(import_object(pipeline)) if isinstance(pipeline, str) else pipeline
     loaded_verifier = import_object(verifier) if isinstance(verifier, str) else verifier
-    _check_types(found, loaded_verifier, on_event, config)
+    _check_types(found, on_event, config)
     given = config or AgentRaftConfig()
+    declared = given.verifier if loaded_verifier is None else loaded_verifier
+    chosen = None if declared is None else as_verifier(declared)
     store = given.store if store is None else store
     limits = given.limits if limits is None else limits
     if not isinstance(limits, Limits):
@@ -251,7 +256,6 @@ def wrap(
             pipeline, given.verifier if verifier is None else verifier, settings, hook
         )
     plain = _plain_breaker(given.breaker, failure_threshold, cooldown_seconds)
-    chosen = given.verifier if loaded_verifier is None else loaded_verifier
     compiled = compile_pipeline(
         found,
         _verifier_or_default(chosen, found),
@@ -299,7 +303,7 @@ def wrap(
     def rewrap(other: Pipeline | Step | str) -> Coordinator:
         other = other if isinstance(other, str) else as_pipeline(other)
         found = as_pipeline(import_object(other)) if isinstance(other, str) else other
-        _check_types(found, None, None, None)
+        _check_types(found, None, None)
         general = default_verifier(found) if chosen is None else chosen
         return host(other, compile_pipeline(found, general, settings, plain), owns_store=False)
 
@@ -455,7 +459,7 @@ def _limits_with_store(limits: Limits, store: RunStore) -> Limits:
     )
 
 
-def _check_types(pipeline: object, verifier: object, on_event: object, config: object) -> None:
+def _check_types(pipeline: object, on_event: object, config: object) -> None:
     if not isinstance(pipeline, Pipeline):
         raise InvalidConfig(
             f"wrap() expects a Pipeline or a Step, got {type(pipeline).__name__}. Use "
@@ -463,16 +467,6 @@ def _check_types(pipeline: object, verifier: object, on_event: object, config: o
         )
     if config is not None and not isinstance(config, AgentRaftConfig):
         raise InvalidConfig(f"config must be an AgentRaftConfig, got {type(config).__name__}.")
-    if verifier is not None and not isinstance(verifier, Verifier):
-        if isinstance(verifier, type) and issubclass(verifier, Verifier):
-            raise InvalidConfig(
-                f"verifier must be a Verifier instance, got the class {verifier.__name__}. Use "
-                f"{verifier.__name__}()."
-            )
-        raise InvalidConfig(
-            f"verifier must be a Verifier, got {type(verifier).__name__}. To use a function, wrap "
-            "it in CallableVerifier."
-        )
     if on_event is not None and not callable(on_event):
         raise InvalidConfig(
             f"on_event must be a function that takes an Event, got {type(on_event).__name__}."

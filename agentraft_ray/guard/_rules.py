@@ -13,6 +13,7 @@ from agentraft_ray._util.blocking import awaited, in_thread, is_async
 from agentraft_ray._util.declarations import checked_declaration, declaration_on, mark
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, outage_of
+from agentraft_ray._util.parameters import Parameters
 from agentraft_ray._util.tracebacks import brief, without_secrets
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig
@@ -84,35 +85,19 @@ class _Precondition:
     """A Python function as a rule."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
-        parameters = inspect.signature(function).parameters.values()
-        if any(
-            parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL)
-            for parameter in parameters
-        ):
-            raise InvalidConfig(
-                f"rule {name!r} must not have positional-only parameters or *args, because its "
-                "arguments are passed by name."
-            )
-        named = [
-            parameter for parameter in parameters if parameter.kind is not parameter.VAR_KEYWORD
-        ]
+        self._signature = Parameters.of(function, f"rule {name!r}", allows_kwargs=True)
         self.name = name
-        self.parameters = [tool.name for tool in named if tool.name not in _TRACE_PARAMETERS]
+        self.parameters = [one for one in self._signature.names if one not in _TRACE_PARAMETERS]
         self._function = function
         self._is_async = is_async(function)
-        self.takes_all = len(named) < len(parameters)
-        self._trace_parameters = [tool.name for tool in named if tool.name in _TRACE_PARAMETERS]
+        self._trace_parameters = [one for one in self._signature.names if one in _TRACE_PARAMETERS]
         self.takes_trace = bool(self._trace_parameters)
         self._hint = " ".join((function.__doc__ or "").split()) if is_routine(function) else ""
         self._passed = RuleVerdict(name, "pass")
 
     async def check(self, trace: GuardTrace, *, use_threads: bool) -> RuleVerdict:
         reads, arguments = ReadLog(self._is_async), snapshot(trace.call.arguments)
-        keywords = (
-            dict(arguments)
-            if self.takes_all
-            else {name: arguments[name] for name in self.parameters if name in arguments}
-        )
+        keywords = self._signature.select(arguments)
         if self.takes_trace:
             own = replace(trace, call=replace(trace.call, arguments=arguments), _reads=reads)
             keywords.update(dict.fromkeys(self._trace_parameters, own))

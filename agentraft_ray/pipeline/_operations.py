@@ -23,6 +23,10 @@ class AnyVerifier(Protocol):
     async def verify(self, request: Any) -> Any: ...
 
 
+VerifierLike = AnyVerifier | Callable[..., Any] | Sequence[AnyVerifier | Callable[..., Any]]
+"""A verifier, a function whose parameters are bound by name, or a list of them."""
+
+
 class CallOptions(TypedDict, total=False):
     """The options of `StepContext.call`.
 

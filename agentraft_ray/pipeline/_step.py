@@ -18,7 +18,7 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
-from agentraft_ray.pipeline._operations import AnyVerifier
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]
@@ -178,7 +178,8 @@ class Step:
         num_gpus: The number of GPUs that Ray reserves for the step. Requires a cluster.
         resources: The custom Ray resources that the step needs. Requires a cluster.
         verifier: An additional verifier for this step. Both it and the pipeline's verifier must
-            pass the output.
+            pass the output. It may be a function whose parameters name `output`, `task`, `request`,
+            earlier steps or inputs. With a list, every member must pass the output.
         may_be_empty: Whether an empty output, such as an empty list, is valid. Otherwise verifiers
             reject it, unless the step `is_typed`.
         ray_options: Further Ray options for the step's workers: `memory`, `accelerator_type`,
@@ -195,6 +196,7 @@ class Step:
     goal: str | None = None
     criticality: Criticality = Criticality.MEDIUM
     max_retries: int | None = None
+    _: KW_ONLY
     after: Sequence[str] | str | None = None
     timeout_s: float | None = None
     max_errors: int | None = None
@@ -206,7 +208,7 @@ class Step:
     num_cpus: float | None = None
     num_gpus: float | None = None
     resources: Mapping[str, float] | None = None
-    verifier: AnyVerifier | None = None
+    verifier: VerifierLike | None = None
     may_be_empty: bool = False
     ray_options: Mapping[str, Any] | None = None
     calibration: ErrorBound | str | os.PathLike[str] | None = None
@@ -353,7 +355,7 @@ class StepOptions(TypedDict, total=False):
     num_cpus: float | None
     num_gpus: float | None
     resources: Mapping[str, float] | None
-    verifier: AnyVerifier | None
+    verifier: VerifierLike | None
     may_be_empty: bool
     ray_options: Mapping[str, Any] | None
     calibration: ErrorBound | str | os.PathLike[str] | None

@@ -7,10 +7,11 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
+from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._util.blocking import in_thread, is_async
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.errors import InvalidConfig, OutputRejected
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.taxonomy import ErrorType, VerificationResult
+from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 from agentraft_ray.verifier.base import (
     Verifier,
     VerifyInput,
@@ -27,8 +28,8 @@ class CallableVerifier(Verifier):
     """A verifier that calls a function.
 
     The function returns a bool, an `ErrorType` (NONE passes) or a `VerificationResult`. Any other
-    value, including None, is a verifier fault, so a forgotten ``return`` never passes. An exception
-    propagates, and the runtime treats it as a fault.
+    value, including None, is a verifier fault, so a forgotten ``return`` never passes. Raise
+    `OutputRejected` to reject with a specific hint. The runtime treats other exceptions as faults.
 
     For False or an `ErrorType`, the first paragraph of the function's docstring is the finding and
     the retry's hint, so state the requirement there.
@@ -58,7 +59,7 @@ class CallableVerifier(Verifier):
                 f"fn must be callable and error_type must not be NONE, got fn={fn!r}, "
                 f"error_type={error_type}."
             )
-        self._fn = fn
+        self._fn: Callable[..., Any] = fn
         self._name = name or str(getattr(fn, "__name__", type(fn).__name__))
         self._error_type = error_type
         self._blocking = blocking
@@ -82,10 +83,22 @@ class CallableVerifier(Verifier):
         # A sync function that does not block cannot make network requests.
         return not self._blocking and not is_async(self._fn)
 
+    async def _answer(self, request: VerifyInput) -> Any:
+        return await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
+
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Call the function, and convert its return value to a verdict."""
-        answer = await (in_thread if self._blocking else answer_of)(self._fn, listed(request))
+        try:
+            answer = await self._answer(request)
+        except IncompleteResponse:  # The function's own model failed, and the output may be right.
+            raise
+        except OutputRejected as error:
+            answer = VerificationResult.fail(
+                error.error_type,
+                hint=(error.hint or self._requirement)[:MAX_HINT_CHARS] or None,
+                reasoning=(str(error) or error.hint or self._requirement)[:MAX_HINT_CHARS],
+            )
         verdict = verdict_of(answer, self._name, self._error_type)
         if verdict.passed or not isinstance(answer, (bool, ErrorType)):
             return verdict

@@ -464,7 +464,7 @@ def test_invalid_arguments_are_usage_errors(agentraft: Agentraft, project: Path)
         ),
         (
             ("run", "more:gated", "--goal", "g", "--verifier", "more:broken"),
-            "'more:broken' must refer to a Verifier, got Pipeline",
+            "more:broken must be a Verifier, a function or a non-empty list of them, got Pipeline",
         ),
         (("run", "more:alone", "--goal", "g"), "sets isolate=, which requires a cluster"),
         (("run", "memo", "--goal", "g", "--id", "bad id"), "run id must have"),

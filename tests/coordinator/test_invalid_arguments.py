@@ -16,7 +16,7 @@ PIPELINE = Pipeline([lambda ctx: "done"])
     ("settings", "message"),
     [
         ({"verifier": RulesVerifier}, r"Use RulesVerifier\(\)"),
-        ({"verifier": lambda request: True}, "wrap it in CallableVerifier"),
+        ({"verifier": lambda: True}, "must have a parameter"),
         ({"budget": 20}, "budget must be a Budget, got 20"),
         ({"max_retries": "3"}, "non-negative numbers, got .*'3'"),
     ],

@@ -189,7 +189,7 @@ async def test_higher_tier_of_step_verifier_can_overrule_lower_tier() -> None:
     assert result.steps[0].verification.verifier == "rules-l1+step:llm-custom:dear"
 
 
-@pytest.mark.parametrize("wrong", [SchemaVerifier, lambda request: True, "module:name"])
+@pytest.mark.parametrize("wrong", [SchemaVerifier, [], [None], "module:name"])
 def test_invalid_step_verifier_error_names_the_step(wrong: Any) -> None:
     with pytest.raises(InvalidConfig, match="step 'letter': verifier must be a Verifier"):
         wrap(Pipeline([Step("letter", Writer(), verifier=wrong)]), store="memory")

@@ -14,6 +14,7 @@ import pytest
 
 from agentraft_ray import File, Pipeline, RulesVerifier, Step, StepContext, Task, wrap
 from agentraft_ray.cluster import Cluster
+from agentraft_ray.errors import OutputRejected
 from agentraft_ray.verifier import CallableVerifier
 
 pytestmark = pytest.mark.ray
@@ -66,3 +67,20 @@ def test_file_that_a_worker_cannot_read_names_the_remedy(cluster: Cluster, tmp_p
     assert coordinator.run_sync(Task("Read", inputs)).output == "Paid"
     path.unlink()
     assert "shared folder" in str(coordinator.run_sync(Task("Read", inputs)).error)
+
+
+def test_functions_verify_with_named_values(cluster: Cluster) -> None:
+    def adds_up(output: int, net: int, fee: int) -> bool:
+        if output != net + fee:
+            raise OutputRejected("Add the fee.")
+        return True
+
+    steps = [
+        Step("net", lambda ctx: ctx.attempt),
+        Step("currency", lambda ctx: "EUR"),
+        Step("total", lambda ctx: 5 if ctx.hint == "Add the fee." else 1, verifier=adds_up),
+    ]
+    checks = [RulesVerifier(), lambda output: output != 0]
+    coordinator = wrap(Pipeline(steps, "fees"), verifier=checks, cluster=cluster)
+    assert coordinator.run_sync(Task("Add", {"fee": 4})).output == 5
+    assert "got ['fee']" in str(coordinator.run_sync(Task("Add")).error)

@@ -472,6 +472,13 @@ class History(Sequence[tuple[str, Any]]):
         far = [step for step in self._steps() if step not in self._near]
         return len(self._outputs.cached_outputs(far)) < len(far)
 
+    def named(self, names: Sequence[str]) -> dict[str, Any]:
+        """Return the outputs of the ancestors with these names, without loading the others."""
+        steps = map(self._outputs.plan.index_of, names)
+        return dict(
+            self._pair(step) for step in steps if step is not None and step in self._steps()
+        )
+
     def _steps(self) -> Sequence[int]:
         if self._ancestors is None:
             plan = self._outputs.plan

@@ -74,8 +74,8 @@ from agentraft_ray.evaluation._faults.tools import known_tools
 from agentraft_ray.evaluation._faults.trials import CleanRun, Evaluation, Mode, Trial, parts_at
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_pipeline
-from agentraft_ray.verifier.base import Verifier
 
 __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
 
@@ -100,7 +100,7 @@ _NEVER = 1_000_000_000  # A failure threshold so high that the breaker never ope
 class PipelineOptions(TypedDict, total=False):
     """The keyword arguments of `wrap` that `evaluate` accepts."""
 
-    verifier: Verifier | str | None
+    verifier: VerifierLike | str | None
     max_retries: int
     rollback_on_failure: bool
     config: AgentRaftConfig | None

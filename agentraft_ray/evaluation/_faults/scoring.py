@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -20,6 +19,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.in_evaluation import REJECTED
+from agentraft_ray._util.parameters import Parameters
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -61,16 +61,9 @@ def scorer_parameters(scorer: Scorer | None) -> tuple[str, ...]:
         return ()
     if not callable(scorer):
         raise InvalidConfig(f"scorer must be a function, got {type(scorer).__name__}.")
-    parameters = inspect.signature(scorer).parameters.values()
-    if unknown := [
-        parameter.name
-        for parameter in parameters
-        if parameter.name not in _PARAMETERS and parameter.default is parameter.empty
-    ]:
-        raise InvalidConfig(
-            f"the parameters of a scorer must be among {', '.join(_PARAMETERS)}, got {unknown}."
-        )
-    return tuple(parameter.name for parameter in parameters if parameter.name in _PARAMETERS)
+    parameters = Parameters.of(scorer, "a scorer")
+    parameters.check({"a value of the run": _PARAMETERS})
+    return tuple(name for name in parameters.names if name in _PARAMETERS)
 
 
 class Objection(NamedTuple):

@@ -1,0 +1,81 @@
+"""Checks: plain functions as verifiers, whose parameters are bound by name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from functools import partial
+from typing import Any
+
+from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.parameters import Parameters
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._step import function_name
+from agentraft_ray.verifier._combined import CombinedVerifier
+from agentraft_ray.verifier.base import Verifier, VerifyInput, listed
+from agentraft_ray.verifier.callable import CallableVerifier
+from agentraft_ray.verifier.composite import AllOf
+
+__all__ = ["FunctionCheck", "as_verifier", "checks_in"]
+
+_BUILT_IN = ("output", "task", "request")
+
+
+class FunctionCheck(CallableVerifier):
+    """A verifier that passes a function the values that its parameters name."""
+
+    def __init__(self, fn: Callable[..., Any]) -> None:
+        super().__init__(fn, function_name(fn.func if isinstance(fn, partial) else fn))
+        self.parameters = Parameters.of(fn, f"check {self.name!r}")
+        if not self.parameters.names:
+            raise InvalidConfig(
+                f"check {self.name!r} must have a parameter, such as `output`. If it creates a "
+                "verifier, pass its result."
+            )
+
+    def check_names(self, steps: Collection[str], inputs: Collection[str]) -> None:
+        """Raise InvalidConfig if a parameter is unknown or ambiguous."""
+        self.parameters.check(
+            {"a built-in value": _BUILT_IN, "an input": inputs, "an earlier step": steps}
+        )
+
+    async def _answer(self, request: VerifyInput) -> Any:
+        if is_async(self._fn):  # Reading an earlier output may block.
+            return await self._fn(**await in_thread(self._arguments, request))
+        return await in_thread(lambda: self._fn(**self._arguments(request)))
+
+    def _arguments(self, request: VerifyInput) -> dict[str, Any]:
+        history, inputs = vars(request)["history"], request.task.inputs
+        # The runtime's history loads only the outputs that are needed.
+        steps = history.named(self.parameters.names) if hasattr(history, "named") else dict(history)
+        self.check_names(steps, inputs)
+        own = {"output": request.output, "task": request.task, "request": listed(request)}
+        return self.parameters.select({**inputs, **steps, **own})
+
+
+def as_verifier(given: object, subject: str = "verifier") -> Verifier:
+    """Return a verifier, a function or a list of them as one verifier, or raise InvalidConfig."""
+    if isinstance(given, Verifier):
+        return given
+    if isinstance(given, list | tuple) and given:
+        members = [as_verifier(member, subject) for member in given]
+        return AllOf(*members) if len(members) > 1 else members[0]
+    if isinstance(given, type):
+        raise InvalidConfig(
+            f"{subject} must be a Verifier instance or a function, got the class {given.__name__}."
+            + f" Use {given.__name__}()." * issubclass(given, Verifier)
+        )
+    if not callable(given):
+        raise InvalidConfig(
+            f"{subject} must be a Verifier, a function or a non-empty list of them, got "
+            f"{type(given).__name__}."
+        )
+    return FunctionCheck(given)
+
+
+def checks_in(verifier: Verifier) -> Iterator[FunctionCheck]:
+    """Yield the checks among a verifier and its members."""
+    if isinstance(verifier, FunctionCheck):
+        yield verifier
+    elif isinstance(verifier, CombinedVerifier):
+        for part in verifier._parts():
+            yield from checks_in(part)
