@@ -50,6 +50,7 @@ from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.running_step import propagate_to_thread_pools, running_step
 from agentraft_ray._util.tracebacks import at_work
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import ChildDefinitions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.journal.bridges import AttemptOver, HostLoop
@@ -136,6 +137,7 @@ class RunningStep:
         "_meter",
         "_outputs",
         "_replay",
+        "_replies",
         "_reported",
         "_runner",
         "_stopped_s",
@@ -173,6 +175,8 @@ class RunningStep:
         self._host = host
         self._compiled = compiled
         self._replay = replay
+        # The replies of prompts that the step has called: each value, its type and its encoding.
+        self._replies: tuple[tuple[Any, OutputType, bytes], ...] = ()
         self._outputs = outputs
         # The number of calls that have paused the step's clock, and the time at which it was
         # paused.
@@ -566,10 +570,29 @@ class RunningStep:
         self._close()
         return StepRaised(self.call, FailureCause.RAISED, "the attempt was cancelled", self.bill())
 
+    def runs(self, fn: object) -> bool:
+        """Return True if `fn` is the step's own function, whose output the runtime validates."""
+        return fn is self._function.fn
+
+    def note_reply(self, value: Any, declared: OutputType) -> None:
+        """Note a value that a prompt has validated, so that it is not converted again."""
+        if any(
+            code in declared.validating_code for code in self._function.output_type.validating_code
+        ):
+            self._replies += ((value, declared, declared.encode(value, "stored")),)
+
+    def _encoded(self, output: Any) -> bytes:
+        own = self._function.output_type
+        for value, declared, data in self._replies:
+            is_reply = value is output and declared.annotation == own.annotation
+            if is_reply and declared.encode(output, "stored") == data:  # The step may edit it.
+                return own.encode(output, "stored")
+        return own.encode(output, "typed" if self._replies else None)
+
     async def _returned(self, output: Any) -> StepReturned | StepRaised:
         max_bytes = self._runner.max_bytes
         try:
-            data = self._function.output_type.encode(output)
+            data = self._encoded(output)
         except OutputNotEncodable as error:
             return self._raised(
                 FailureCause.NOT_ENCODABLE, plain_text(f"OutputNotEncodable: {error}")

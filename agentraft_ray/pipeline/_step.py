@@ -244,6 +244,8 @@ class Step:
                 'version="2", for example.'
             )
         self._check_limits()
+        if self.vote is None and (models := getattr(self.fn, "__dict__", {}).get("prompt_models")):
+            self.vote = Vote([[model] for model in models])
         if self.vote is not None and not isinstance(self.vote, Vote):
             raise InvalidPipeline(
                 f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
@@ -251,8 +253,8 @@ class Step:
             )
         if self.vote is not None and self.vote.voters and self.max_retries:
             raise InvalidPipeline(
-                f"step {self.name!r}: max_retries must not be set with Vote(voters=), because "
-                "stages replace retries. Repeat a stage instead."
+                f"step {self.name!r}: max_retries must not be set with Vote(voters=) or a list of "
+                "models, because stages replace retries. Repeat a stage instead."
             )
         if inspect.isfunction(self.fn) and (
             check := vars(self.fn).get("check_voters")

@@ -6,12 +6,12 @@ import datetime as dt
 import json
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, TypedDict
 
 import jsonschema
 import msgspec
 import pytest
-from pydantic import BaseModel, Field, NaiveDatetime
+from pydantic import AfterValidator, BaseModel, Field, NaiveDatetime, create_model
 
 from agentraft_ray import (
     Budget,
@@ -23,6 +23,7 @@ from agentraft_ray import (
     Step,
     StepContext,
     Task,
+    Vote,
     llm,
     wrap,
 )
@@ -398,3 +399,66 @@ def test_unknown_placeholder_is_an_error(template: str) -> None:
 def test_invalid_argument(wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidConfig, match=f"{next(iter(wrong))} must"):
         llm(**{"prompt": "{text}", "model": "openai:gpt-4o", **wrong})
+
+
+async def run_step(step: Step) -> RunResult:
+    async with wrap(step, verifier=RulesVerifier(), store="memory") as coordinator:
+        return await coordinator.run(TASK)
+
+
+def prompt_at(server: ModelServer, output: Any, model: Any = "openai:small") -> Any:
+    return llm(
+        "{text}", output=output, model=model, base_url=server.base_url("openai"), api_key="key"
+    )
+
+
+async def test_rejection_moves_to_the_next_model(server: ModelServer) -> None:
+    server.script = lambda request: Reply(text=request.body["model"])
+    prompt = prompt_at(server, str, ["openai:small", "openai:large", "openai:largest"])
+    result = await run_step(Step("name", prompt, verifier=lambda output: output != "small"))
+    assert (result.output, len(server.requests)) == ("large", 2)
+
+
+async def test_list_of_models_is_never_ignored(server: ModelServer) -> None:
+    prompt = prompt_at(server, str, ["openai:small", "openai:large"])
+    for vote in (Vote(margin=2), Vote(["openai:other"])):
+        with pytest.raises(InvalidConfig, match="without other voters"):
+            Step("name", prompt, vote=vote)
+
+    async def route(ctx: StepContext) -> Any:
+        return await prompt(ctx)
+
+    assert "must be the function of a Step" in str((await run_step(Step("route", route))).error)
+
+
+async def test_prompt_inside_a_step_enforces_its_type(server: ModelServer) -> None:
+    replies = iter([{**BREMEN, "postcode": "281"}, BREMEN])
+    server.script = lambda _: Reply(verdict=next(replies))
+
+    async def route(ctx: StepContext) -> Any:
+        return (await prompt_at(server, Address)(ctx)).postcode, ctx.hint
+
+    postcode, hint = (await run_step(Step("route", route))).output
+    assert postcode == "28195"
+    assert "postcode" in hint
+
+
+@pytest.mark.parametrize("declares", ["nothing", "same", "list"])
+@pytest.mark.parametrize("is_record", [False, True])
+async def test_reply_inside_a_step_is_converted_once(
+    server: ModelServer, declares: str, is_record: bool
+) -> None:
+    seen = []
+    cents = Annotated[int, AfterValidator(lambda euros: seen.append(euros) or euros * 100)]
+    kind = create_model("Fee", cents=(cents, ...)) if is_record else cents
+    server.script = lambda _: Reply(text='{"cents": 5}' if is_record else "5")
+
+    async def route(ctx: StepContext) -> Any:
+        reply = await prompt_at(server, kind)(ctx)
+        return [reply] if declares == "list" else reply
+
+    route.__annotations__["return"] = {"nothing": Any, "same": kind, "list": list[kind]}[declares]
+    output = (await run_step(Step("route", route))).output
+    value = output[0] if declares == "list" else output
+    assert (dict(value)["cents"] if is_record else value) == 500
+    assert declares == "list" or seen == [5]

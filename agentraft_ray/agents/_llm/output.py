@@ -64,7 +64,7 @@ class OutputFormat:
         return "" if verdict is None else verdict.reasoning
 
     def parse(self, reply: str, prompt: str) -> Any:
-        """Return a reply's data, which the runtime converts to the type. Raises OutputRejected."""
+        """Return a reply's data, before its conversion to the type. Raises OutputRejected."""
         answer = without_reasoning(
             reply, prompt, is_text=not self.instructions, has_answer=_JSON_START.match
         )

@@ -23,13 +23,21 @@ from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._values.file import File
+from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.recording import lasting
+from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
 from agentraft_ray.agents._llm.template import check_template, names_in, render
 from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import as_final_error, correction
-from agentraft_ray.errors import AgentRaftError, InvalidConfig, NonRetryableError
+from agentraft_ray.errors import (
+    AgentRaftError,
+    InvalidConfig,
+    NonRetryableError,
+    OutputMismatch,
+    OutputRejected,
+)
 from agentraft_ray.pipeline import StepContext
 
 _Parts = Sequence[str | File]
@@ -46,7 +54,7 @@ class ModelUnavailable(AgentRaftError):
 def llm(
     prompt: Prompt,
     *,
-    model: str | None = None,
+    model: str | Sequence[str] | None = None,
     output: object = str,
     system: str = "",
     max_tokens: int = 4096,
@@ -69,7 +77,8 @@ def llm(
             ``goal``, and ``{name.field}`` is a field. A `File` or bytes value is attached, and
             other values are written as JSON. A function returns text, or a list of text and files.
         model: ``provider:name``, where the provider is bedrock, openai, anthropic or gemini.
-            With `Vote(voters=)`, each sample calls its voter instead.
+            With `Vote(voters=)`, each sample calls its voter instead. A list is short for stages of
+            one voter, so each rejection moves to the next model.
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
             Schema. The request uses the strongest output format that the server accepts.
         system: The system prompt. It is not a template.
@@ -91,10 +100,9 @@ def llm(
     """
     if type(max_tokens) is not int or max_tokens < 1:
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
-    if isinstance(prompt, str):
-        check_template(prompt)
-    elif not callable(prompt):
-        raise InvalidConfig(f"prompt must be a string or a function, got {type(prompt).__name__}.")
+    _check_prompt(prompt)
+    models = tuple(model) if isinstance(model, list | tuple) else ()
+    default = None if models or model is None else str(model)
     form, servers = OutputFormat(output), Servers(base_url, api_key)
     limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
     instructions = _paragraphs(system, form.instructions)
@@ -114,32 +122,37 @@ def llm(
 
     def check_voters(stages: Sequence[Sequence[str]]) -> None:
         voters = [name for stage in stages for name in stage]
-        configs = map(config_of, [*voters, *([model] if model or not voters else [])])
+        if models and not (voters and {*voters} <= {*models}):
+            raise InvalidConfig(
+                "llm(model=[...]) must be the function of a Step without other voters, because the "
+                "list becomes that step's vote. Pass one model, or name the models only in Vote."
+            )
+        configs = map(config_of, [*voters, *([default] if default or not voters else [])])
         servers.check([f"{config.provider}:{config.model}" for config in configs])
 
     def prepare(name: str | None, stages: Sequence[Sequence[str]]) -> ProviderConfig:
-        config = config_of(name)
-        if base_url or api_key:  # `Step` cannot check a function that other code calls.
+        if base_url or api_key or models:  # `Step` cannot check a function that other code calls.
             with as_final_error():
                 check_voters(stages or [[str(name)]])
-        return config
+        return config_of(name)
 
     async def step(ctx: StepContext) -> Any:
-        ask = _sender(prepare, name := ctx.voter or model, ctx.voters)
+        ask = _sender(prepare, name := ctx.voter or default, ctx.voters)
         parts = await _parts_of(prompt, ctx)
         if hint := correction(ctx):
             parts = [*parts, f"\n\n{hint}"]
         text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
         reply = await ctx.call(_with_files(ask, parts), instructions, text, name=name, kind="model")
-        return form.parse(reply, system + text)
+        data = form.parse(reply, system + text)
+        return data if output is str else _validated(data, step, ctx)
 
-    if model is not None:
-        config_of(model)
+    for name in models if default is None else [default]:
+        config_of(name)
     settings = {
         "prompt": prompt,
         "instructions": instructions,
         "format": form.request.schema_json,
-        "model": model,
+        "model": default,
         "max_tokens": max_tokens,
         "temperature": temperature,
         "servers": servers.addresses(),
@@ -148,12 +161,40 @@ def llm(
     vars(step).update(
         check_voters=check_voters, declared_settings=lambda: settings, prompt_output=output
     )
-    vars(step).update(schema_problem=form.schema_problem, schema_shape=form.shape)
+    vars(step).update(
+        schema_problem=form.schema_problem, schema_shape=form.shape, prompt_models=models
+    )
     vars(step)["reads_goal"] = isinstance(prompt, str) and "goal" in names_in(prompt)
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)
     return step
+
+
+def _check_prompt(prompt: object) -> None:
+    if isinstance(prompt, str):
+        check_template(prompt)
+    elif not callable(prompt):
+        raise InvalidConfig(f"prompt must be a string or a function, got {type(prompt).__name__}.")
+
+
+_output_type = lru_cache(maxsize=_MAX_PREPARED)(OutputType)
+
+
+def _validated(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
+    """Convert a reply to the prompt's type, unless the runtime does so. Raises OutputRejected."""
+    host = ctx.host if isinstance(ctx.host, RunningStep) else None
+    if host is not None and host.runs(prompt):
+        return data
+    declared = _output_type(prompt, ctx.step_name)
+    try:
+        value = declared.decode(declared.encode(data), is_new=True)
+    except OutputMismatch as error:
+        hint = f"The output does not have the required form. {'; '.join(error.flaws)}."
+        raise OutputRejected(str(error), hint=hint, output=data) from None
+    if host is not None:
+        host.note_reply(value, declared)
+    return value
 
 
 @lru_cache(maxsize=_MAX_PREPARED)
