@@ -45,6 +45,7 @@ from agentraft_ray.verifier.base import (
     Spending,
     Verifier,
     VerifyInput,
+    empty_rejection,
     is_empty,
     listed,
     nonblocking,
@@ -179,12 +180,7 @@ class BedrockGuardrailsVerifier(Verifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.is_unexpectedly_empty:
-            return VerificationResult.fail(
-                ErrorType.INCOMPLETE,
-                reasoning="the output is empty",
-                verifier=self.name,
-                is_fact=True,
-            )
+            return empty_rejection(self.name)
         if is_empty(request.output):
             return VerificationResult.ok(
                 reasoning="the output is empty, which the step allows", verifier=self.name

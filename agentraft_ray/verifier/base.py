@@ -53,6 +53,7 @@ __all__ = [
     "ask",
     "ask_now",
     "billed",
+    "empty_rejection",
     "fault",
     "flaw_of",
     "is_empty",
@@ -465,6 +466,17 @@ def is_empty(output: Any) -> bool:
     if output is None:
         return True
     return isinstance(output, (Mapping, list, tuple, Set)) and len(output) == 0
+
+
+def empty_rejection(verifier: str) -> VerificationResult:
+    """Return a verifier's rejection of an empty output."""
+    return VerificationResult.fail(
+        ErrorType.INCOMPLETE,
+        hint="The output is empty. Return the result that the step asks for.",
+        reasoning="the output is empty",
+        verifier=verifier,
+        is_fact=True,
+    )
 
 
 def _is_blank(text: str) -> bool:

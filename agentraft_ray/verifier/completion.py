@@ -12,7 +12,7 @@ from agentraft_ray._values.quoting import evidence_line, quoted
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import Verifier, VerifyInput, settable
+from agentraft_ray.verifier.base import Verifier, VerifyInput, empty_rejection, settable
 from agentraft_ray.verifier.grounding._mentions import language_of
 
 __all__ = ["CompletionVerifier"]
@@ -125,12 +125,7 @@ class CompletionVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Reject the output if the report or the trace shows unfinished work."""
         if request.is_unexpectedly_empty:
-            return VerificationResult.fail(
-                ErrorType.INCOMPLETE,
-                reasoning="the output is empty",
-                verifier=self.name,
-                is_fact=True,
-            )
+            return empty_rejection(self.name)
         problem = next(_problems(structured(request.output), request.calls), None)
         if problem is None:
             return VerificationResult.ok(verifier=self.name)

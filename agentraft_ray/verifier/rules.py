@@ -18,7 +18,13 @@ from agentraft_ray._values.quoting import escaped, evidence_line, quoted
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking, settable
+from agentraft_ray.verifier.base import (
+    Verifier,
+    VerifyInput,
+    empty_rejection,
+    nonblocking,
+    settable,
+)
 
 __all__ = ["RulesVerifier"]
 
@@ -544,10 +550,7 @@ class RulesVerifier(Verifier):
         if not has_content and (
             request.is_unexpectedly_empty or (is_text and is_no_value(output, request))
         ):
-            return self._reject(
-                "the output is empty",
-                "The output is empty. Return the result that the step asks for.",
-            )
+            return empty_rejection(self.name)
         found = (
             failure_in(request)
             if self._forbid_errors and (is_text or not isinstance(output, (bool, int, float)))

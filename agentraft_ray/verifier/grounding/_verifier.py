@@ -35,6 +35,7 @@ from agentraft_ray.verifier.base import (
     Verifier,
     VerifyInput,
     answer_of,
+    empty_rejection,
     is_long,
     nonblocking,
     read_in_time,
@@ -212,16 +213,12 @@ class GroundingVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Look up the output's values, names and quotations in the sources."""
         if request.is_unexpectedly_empty:
-            return VerificationResult.fail(
-                ErrorType.INCOMPLETE,
-                reasoning="the output is empty",
-                verifier=self.name,
-                is_fact=True,
-            )
+            return empty_rejection(self.name)
         output = structured(request.output)
         if isinstance(output, str) and self._has_unread_slots(output):
             return VerificationResult.fail(
                 ErrorType.FORMAT,
+                hint="The output has the expected fields but is not valid JSON. Fix its syntax.",
                 reasoning="the output has the expected fields but is not valid JSON",
                 verifier=self.name,
             )

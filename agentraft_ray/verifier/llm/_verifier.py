@@ -82,6 +82,7 @@ from agentraft_ray.verifier.base import (
     Spending,
     Verifier,
     VerifyInput,
+    empty_rejection,
     nonblocking,
     settable,
     time_limit_s,
@@ -319,12 +320,7 @@ class LLMVerifier(ThresholdVerifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Request the model's verdict on each window of the output."""
         if request.is_unexpectedly_empty:
-            return VerificationResult.fail(
-                ErrorType.INCOMPLETE,
-                reasoning="the output is empty",
-                verifier=self.name,
-                is_fact=True,
-            )
+            return empty_rejection(self.name)
         started = time.perf_counter()
         try:
             sources, parts = await self._build(request, partial(self._prepare, request))
@@ -553,7 +549,7 @@ class LLMVerifier(ThresholdVerifier):
         facts.setdefault("score", (1.0 + judgement.confidence) / 2)
         return VerificationResult.fail(
             judgement.error_type,
-            hint=_cut(judgement.hint),
+            hint=_cut(judgement.hint or judgement.reasoning),
             reasoning=judgement.reasoning[:MAX_HINT_CHARS],
             **facts,
         )

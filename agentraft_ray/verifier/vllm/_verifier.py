@@ -19,6 +19,7 @@ from agentraft_ray.verifier._threshold import ThresholdVerifier
 from agentraft_ray.verifier.base import (
     Spending,
     VerifyInput,
+    empty_rejection,
     nonblocking,
     settable,
     time_limit_s,
@@ -147,12 +148,7 @@ class VLLMVerifier(ThresholdVerifier):
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         if request.is_unexpectedly_empty:
-            return VerificationResult.fail(
-                ErrorType.INCOMPLETE,
-                reasoning="the output is empty",
-                verifier=self.name,
-                is_fact=True,
-            )
+            return empty_rejection(self.name)
         started, spending = time.perf_counter(), request.spending.part()
         facts: dict[str, Any] = {
             "verifier": self.name,

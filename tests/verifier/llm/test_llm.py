@@ -383,3 +383,9 @@ async def test_timeout_is_a_fault_in_first_window_and_abstention_later():
         request("word " * 50, deadline_s=0.2)
     )
     assert (short.kind, short.failure.kind) == (VerdictKind.FAULT, FaultKind.TIMEOUT)
+
+
+async def test_reasoning_replaces_a_missing_hint():
+    reply = verdict_json("HALLUCINATION", reasoning="The total is in no source.")
+    verdict = await LLMVerifier(complete_fn=Model(reply)).verify(request())
+    assert verdict.hint == "The total is in no source."
