@@ -45,9 +45,9 @@ def note(ctx: StepContext) -> None:
 
 
 def executions(tally: Path) -> list[Execution]:
-    """Read all executions from a tally file."""
+    """Read the executions from a tally file, without a line that is still being written."""
     return (
-        [Execution(*json.loads(line)) for line in tally.read_text().splitlines()]
+        [Execution(*json.loads(line)) for line in tally.read_text().split("\n")[:-1]]
         if tally.exists()
         else []
     )
