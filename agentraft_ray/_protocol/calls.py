@@ -91,10 +91,11 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
 def _refusals(state: RunState, step: int) -> Iterator[RefusedAction]:
     history = state.history(step)
     for decision in state.decisions.refusals("action"):
-        age = history.attempt - decision.attempt
         is_own = (decision.run, decision.step) == (state.run_id, step)
-        if is_own and age <= history.rejections + history.errors:
-            yield RefusedAction(decision, "retry" if age else "attempt")
+        if is_own and decision.attempt >= history.first_attempt:
+            yield RefusedAction(
+                decision, "retry" if decision.attempt < history.attempt else "attempt"
+            )
         else:
             yield RefusedAction(decision)
 

@@ -25,6 +25,7 @@ class StepHistory:
 
     Attributes:
         attempt: The number of the open or next attempt. It never decreases.
+        first_attempt: The value of `attempt` after the last rollback or manual retry.
         attempts_ended: The number of attempts that have ended, including those before a rollback.
         rejections: The number of rejections, abstentions and lost votes since the last rollback or
             manual retry.
@@ -46,6 +47,7 @@ class StepHistory:
 
     lineage: int = 0
     attempt: int = 0
+    first_attempt: int = 0
     attempts_ended: int = 0
     rejections: int = 0
     errors: int = 0
@@ -75,6 +77,7 @@ class StepHistory:
             self.last_rejection = None
         self.lineage += 1
         self.attempt += 1
+        self.first_attempt = self.attempt
         self.rejections = self.errors = 0
         self.final = False
         self.outage, self.free_since = None, 0.0
@@ -111,6 +114,7 @@ class StepHistory:
 
         Earlier rejections are discarded too, because the verifier may have been fixed.
         """
+        self.first_attempt = self.attempt
         self.rejections = self.errors = 0
         self.final = False
         self.outage, self.free_since = None, 0.0

@@ -1371,7 +1371,6 @@ class RunState:
         if step not in self.ready:
             self._reject_record(f"step {step} is not ready to run")
         history = self.histories.setdefault(step, StepHistory())
-        history.reset_retries()
         self._end_poll(step)
         self.decisions.restart(step)
         self.blocks.pop(step, None)
@@ -1383,6 +1382,7 @@ class RunState:
         # The attempt that proposed the output is over.
         if self.proposed.pop(step, None) is not None:
             history.attempt += 1
+        history.reset_retries()
 
     def _reported(self, record: CostReported) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)

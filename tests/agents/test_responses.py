@@ -9,6 +9,7 @@ import genai_prices
 import pytest
 
 from agentraft_ray import ErrorType, Pipeline, RunResult, Step, Task, VerificationResult, wrap
+from agentraft_ray.testing._crashes import run_answering
 from agentraft_ray.verifier import CallableVerifier, GroundingVerifier
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE, WIRES, driver_for
 from tests.conformance.agents import AgentSpec, Kit, PlannedCall
@@ -37,7 +38,7 @@ class Scripted(Kit):
         return self.replies.pop(0) if len(self.replies) > 1 else self.replies[0]
 
     async def run(
-        self, *replies: dict[str, Any], verifier: Any = None, **options: Any
+        self, *replies: dict[str, Any], verifier: Any = None, answer: Any = None, **options: Any
     ) -> RunResult:
         self.replies = list(replies)
         agent = driver_for(self.framework).step(self)
@@ -48,8 +49,9 @@ class Scripted(Kit):
 
         verifier = verifier or CallableVerifier(lambda _: VerificationResult.ok())
         pipeline = Pipeline([Step("agent", step, max_errors=0)])
-        return await wrap(pipeline, verifier=verifier, store="memory", **options).run(
-            Task("When is it?")
+        coordinator = wrap(pipeline, verifier=verifier, store="memory", **options)
+        return await run_answering(
+            coordinator, coordinator.client.logs, Task("When is it?"), answer
         )
 
 
@@ -199,7 +201,12 @@ async def test_hints_do_not_share_a_turn_with_tool_results_on_bedrock() -> None:
     agent = Scripted("langgraph", "converse", streamed=False)
     again = {"tools": [("send", {"input": "B8"})]}
     result = await agent.run(
-        SEND, {"text": "Done."}, again, ANSWER, verifier=CallableVerifier(check)
+        SEND,
+        {"text": "Done."},
+        again,
+        ANSWER,
+        verifier=CallableVerifier(check),
+        answer=lambda _: "continue",
     )
     assert (result.success, agent.sent) == (True, ["B7", "B8"])
     for request in agent.requests[2:]:

@@ -141,6 +141,9 @@ class World:
         if "happen" in question:
             self._effect_checks += 1
             return "no"
+        # A timeout starts another attempt, in which a new call of an earlier effect asks first.
+        if question.startswith("An earlier attempt") and "timeout" in self._ended.values():
+            return "continue"
         decisions = [
             granted
             for (tool, argument), granted in self._decisions.items()

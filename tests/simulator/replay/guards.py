@@ -105,7 +105,7 @@ class Verdicts:
         verdict.is_recorded |= record.stage == "began" and [
             item.arguments for item in check.verdicts
         ] == [record.arguments]
-        if check.is_blocked and check.objections[0].question:
+        if check.is_blocked and check.rules and check.objections[0].outcome == "refused":
             self._refused.add((run, check.tool))
             self._world.seen["verdict refused"] += 1
 

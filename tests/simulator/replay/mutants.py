@@ -184,8 +184,8 @@ def ignores_running_effects(status: Any) -> Any:
     )
 
 
-def forgets_blocks(replay_for: Any) -> Any:
-    return lambda run, attempt: replace(replay_for(run, attempt), blocks=())
+def forgets_refusals(replay_for: Any) -> Any:
+    return lambda run, attempt: replace(replay_for(run, attempt), refusals=())
 
 
 # --- what the next attempt replays ---
@@ -288,7 +288,7 @@ BUGS: dict[str, Bug] = {
     "guard_overtakes_an_abandoned_effect": planted(
         (calls, "effect_status", ignores_running_effects), _NO_SHARED_LEASE
     ),
-    "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_blocks)),
+    "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_refusals)),
     "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journals"))),
     "timeout_rewinds": planted(
         (calls, "forget_after_failure", rewinds_after(FailureCause.TIMED_OUT, rewinds=True))
