@@ -110,11 +110,11 @@ CHANCES: dict[str, Callable[[int, Faults], float]] = {
 # These seeds are tried first. A seed that is out of date only costs time;
 # `python -m tests.simulator --bug NAME` lists new ones.
 CAUGHT_BY = {
-    "blame_is_believed": 5,
+    "blame_is_believed": 17,
     "effect_repeated_by_the_next_owner": 19,
     "samples_lost_with_their_owner": 10,
     "verifier_overruled_implicitly": 445,
-    "rewind_unnoticed": 233,
+    "rewind_unnoticed": 68,
     "approval_of_another_output": 514,
     "fault_is_a_pass": 14,
     "calls_lost_with_their_owner": 3,
@@ -132,13 +132,13 @@ CAUGHT_BY = {
     "rewind_passes_the_last_effect": 1851,
     "effects_undone_by_a_rollback": 2019,
     "restored_under_another_token": 944,
-    "reply_of_an_earlier_epoch": 2300,
+    "reply_of_an_earlier_epoch": 1788,
     "lapse_unnoticed": 2783,
-    "command_lost_during_an_append": 2098,
+    "command_lost_during_an_append": 2498,
     "answer_outlives_a_rejection": 1571,
     "timeouts_refunded": 1890,
-    "rollback_lists_too_little": 2498,
-    "rollback_keeps_a_dependent": 2498,
+    "rollback_lists_too_little": 2756,
+    "rollback_keeps_a_dependent": 2756,
     "effects_undone_by_a_rejection": 1351,
     "late_result_dropped": 1759,
     "owner_by_epoch_only": 2847,
@@ -147,7 +147,7 @@ CAUGHT_BY = {
     "parent_not_woken": 103,
     "earlier_decision_ignored": 300,
     "repeat_judged_alike": 27,
-    "lost_end_unnoticed": 1415,
+    "lost_end_unnoticed": 90,
 }
 
 
