@@ -291,7 +291,7 @@ class LogModel:
             ):
                 self.rulings.setdefault((step, self.inputs(step), record.output), []).append(kind)
                 self.hinted |= {step} if kind == "deny" else set()
-            case DecisionDeferred(step=step, output=output):
+            case DecisionDeferred(step=step, output=output) if not record.decision.is_refusal:
                 kind = "deny" if record.decision.kind == "reject" else "approve"
                 self.rulings.setdefault((step, self.inputs(step), output.digest), []).append(kind)
             case DecisionApplied(step=step, output=output):

@@ -212,3 +212,9 @@ def test_passing_seeds_print_event_counts(capsys: pytest.CaptureFixture[str]) ->
     printed = capsys.readouterr().out
     assert "3 seeds, 0 broken" in printed
     assert "StepCommitted" in printed
+
+
+@pytest.mark.slow
+def test_refused_start_rejects_no_output() -> None:
+    outcome = simulate(780185)
+    assert not outcome.invariant, outcome.what
