@@ -24,6 +24,7 @@ from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample
 from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
 from agentraft_ray.verifier._prompt import JudgeSources, compact
+from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
 
 __all__ = ["AuditItem", "AuditReader"]
@@ -134,7 +135,7 @@ class AuditReader:
         log = await self._log(row)
         given = f"The run has expired. The id of its row is {entry.id}."
         if log:
-            request = replace(log.request(data), task=task_copy(entry.located(log.state.task)))
+            request = _located_request(log, entry, data)
             try:
                 given = JudgeSources(request).document(max_chars=_MAX_GIVEN_CHARS).text
             except FileUnavailable as error:  # One deleted file must not block the later items.
@@ -177,7 +178,7 @@ class AuditReader:
         return [
             # A label does not name the type of an error, so use the type of a reviewer's rejection.
             LabelledCase(
-                replace(log.request(data), task=task_copy(entry.located(log.state.task))),
+                _located_request(log, entry, data),
                 ErrorType.NONE if verdicts[data] else ErrorType.GOAL_DRIFT,
                 row.content.hex(),
                 log.state.plan.spec.name,
@@ -186,6 +187,12 @@ class AuditReader:
             for data in outputs
             if data in verdicts
         ]
+
+
+def _located_request(log: StepLog, entry: Entry, output: bytes) -> VerifyInput:
+    """Return a verifier's request with the latest locations of its files. It keeps the run's id."""
+    request, inputs = log.request(output), decode_output(entry.located(log.state.task).inputs)
+    return replace(request, task=replace(request.task, inputs=inputs))
 
 
 def _arguments_text(arguments: Mapping[str, Any], inputs: Mapping[str, Any]) -> str:
