@@ -49,7 +49,7 @@ async def send_label(
     label: HumanDecision,
     value: bytes | None,
     compiled: CompiledPipeline | None,
-) -> None:
+) -> bool:
     """Record an auditor's label in the current run of a row, and update the row.
 
     Args:
@@ -59,6 +59,9 @@ async def send_label(
         label: The rejection of the audited output, or with the kind "discarded" its withdrawal.
         value: The encoded correct output of the last step, if the auditor has entered one.
         compiled: The pipeline. Without it, a value replaces the result in `apply_unchecked`.
+
+    Returns:
+        Whether the value replaces the row's current result.
 
     Raises:
         InvalidConfig: The value does not fit the step's type.
@@ -73,11 +76,12 @@ async def send_label(
             run = await RunDecisions.read(client.logs, table.run_id(entry))
         except (RunExpired, RunNotFound):
             await table.update(entry.position, partial(_labelled_without_log, label))
-            return
+            return False
         made = await _decisions_of_label(client, run.state, label, value, compiled)
         await _amend(client, run, made)
     if is_unchecked_correction(made[-1]):
         await table.transact(list_row)
+    return made[-1].kind == "accept" and not made[-1].needs_approval
 
 
 async def _decisions_of_label(

@@ -17,9 +17,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._engine.entities.table import release_unknown
-from agentraft_ray._protocol.decisions import describe
+from agentraft_ray._protocol.decisions import describe, describe_objection
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.records import CommandTaken
+from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import (
     DECISION_OF,
     DecisionKind,
@@ -42,7 +43,7 @@ from agentraft_ray.checkpoint._log.commands import (
 from agentraft_ray.checkpoint._log.reopening import amend, reopen
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.sanitize import plain_text
-from agentraft_ray.checkpoint._log.wait_index import index_entries
+from agentraft_ray.checkpoint._log.wait_index import batch_of, index_entries
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
@@ -234,6 +235,17 @@ class RunDecisions:
         return command
 
 
+async def inherited_objections(
+    logs: RunLogs, state: RunState, folds: FoldCache | None = None
+) -> list[str]:
+    """Describe the `RunState.objections` of the batch row that a child run belongs to."""
+    ancestors = await logs.ancestors(state.task.parent) if batch_of(state.run_id) else []
+    if not ancestors:
+        return []
+    row = await RunDecisions.read(logs, ancestors[-1].run, folds)
+    return list(map(describe_objection, row.state.objections()))
+
+
 def _has_value(decision: Decision) -> bool:
     return decision.value is not ... or bool(decision.fields or decision.candidate)
 
@@ -284,6 +296,10 @@ async def send_decision(
 
     # Check the decision against its wait, and its value against the type if that is known here.
     command, wait = await run.command(decision, command_id), run.wait(decision.wait_id)
+    is_bulk_approval = command.kind == "approve" and command.is_bulk
+    if is_bulk_approval and (found := await inherited_objections(logs, state, folds)):
+        message = f"run {state.run_id}: {' '.join(found)} Review it singly."
+        raise AgentRaftError(message, run_id=state.run_id)
     if wait.about == "result":
         made = correction(state, wait, command, compiled)
         command = replace(command, kind="amend", decisions=(made,))

@@ -21,6 +21,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.wait_index import batch_of, cursor_of
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import located_task, row_ids
+from agentraft_ray.client._decisions import inherited_objections
 from agentraft_ray.client._outputs import display_text, highlights, payload_data
 from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view
 from agentraft_ray.trace import Action, BlockedAction
@@ -168,7 +169,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
         batch=batch_of(state.run_id) or None,
         row_id=(await row_ids(logs, [state.run_id])).get(state.run_id),
         started_at=state.admitted_at,
-        finding="; ".join(findings),
+        finding="; ".join(findings + await inherited_objections(logs, state)),
         disputed=tuple(one.field for one in count.fields if not one.is_agreed) if count else (),
         cursor=cursor_of(state.run_id, wait.entry(state)),
     )

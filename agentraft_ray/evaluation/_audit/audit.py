@@ -261,9 +261,11 @@ class Audit:
         row.judgment, row.value = judgment, value
         await self._grader.grade(row, before, known)
         corrected = value if row.is_labelled_wrong and row.is_last_step else None
+        run_id, compiled = row.run_id, self._grader.compiled
         if row.is_labelled_wrong or was_wrong:
             made = await self._reader.decision(row, labeller[0])
-            await send_label(self._client, table, before, made, corrected, self._grader.compiled)
+            if await send_label(self._client, table, before, made, corrected, compiled):
+                run_id = table.run_id(before)  # A later run may have repeated the audited output.
 
         async def store(sample: Sample, rows: dict[int, AuditRow]) -> None:
             for stored in rows.values():
@@ -271,7 +273,7 @@ class Audit:
                 if corrected and row.is_result and stored.uncorrected is None:
                     sample.corrected += before.accepted != BY_HUMAN
                 if corrected and row.is_result:
-                    stored.uncorrected = table.run_id(before), row.outputs[row.shown]
+                    stored.uncorrected = run_id, row.outputs[row.shown]
                 await self._grader.grade(stored, before, sample)
             sample.see(positions, await table.head())
 

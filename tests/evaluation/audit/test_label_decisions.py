@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import pytest
 from pydantic import AfterValidator, BaseModel, BeforeValidator, PositiveInt
 
-from agentraft_ray import Pipeline, Step, StepContext, Vote, wrap
+from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, wrap
 from agentraft_ray.batch import BatchRow
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, WaitEnded
 from agentraft_ray.evaluation import Audit
@@ -20,11 +20,13 @@ class Receipt(BaseModel):
 
 
 class Job:
-    """An audited batch whose model reads every total as 70."""
+    """An audited batch whose model reads every total as `total`."""
+
+    total = 70
 
     def __init__(self, *later: Step, rows: int = 1, has_pipeline: bool = True, **options: Any):
         async def read(_: StepContext) -> Receipt:
-            return Receipt(total=70)
+            return Receipt(total=self.total)
 
         self.coordinator = wrap(Pipeline([Step("read", read, **options), *later]), store="memory")
         self.batch = self.coordinator.batch([{"n": n} for n in range(rows)], name="b", goal="R").aio
@@ -117,6 +119,29 @@ async def test_wrong_earlier_step_is_shown_and_waits_next_time(state: str) -> No
     assert (await job.row()).cause == "approval:read"
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("gate", ["approve_before", "needs_approval"])
+async def test_bulk_approval_skips_child_runs_after_a_wrong_step(gate: str, depth: int) -> None:
+    def in_child_run(inner: Step) -> Step:
+        async def delegate(ctx: StepContext) -> str:
+            return await ctx.run(Pipeline([inner], name="child"), Task("Book"))
+
+        return Step("delegate", delegate)
+
+    step = Step("book", lambda _: "Booked.", **{gate: True})
+    for _ in range(depth):
+        step = in_child_run(step)
+    run_id = await (job := Job(step, rows=2)).draw()
+    await job.audit.label(run_id, "wrong", by="ann")
+    assert await job.batch.accept() == 1
+    assert (await job.batch.run()).waiting == 1
+    assert await job.batch.accept() == 0
+    [entry] = (await job.coordinator.client.reviews.page()).entries
+    assert "ann has labelled" in entry.finding
+    await job.coordinator.accept(entry.wait.run_id, "book")
+    assert (await job.batch.run()).succeeded == 2
+
+
 async def test_waiting_output_that_is_wrong_is_skipped_in_bulk() -> None:
     run_id = await (job := Job(needs_approval=True)).draw()
     await job.audit.label(run_id, fields={"total": "60"}, by="ann")
@@ -142,6 +167,16 @@ async def test_label_reaches_a_row_that_has_run_again() -> None:
     assert (await job.row()).output == Receipt(total=60)
     await job.audit.draw(again=True)
     assert (await job.audit.estimate()).wrong == 1
+
+
+async def test_label_of_an_earlier_output_does_not_count_against_a_correct_rerun() -> None:
+    run_id = await (job := Job()).draw()
+    job.total = 60
+    await job.batch.fork("read")
+    await job.audit.label(run_id, fields={"total": "60"})
+    assert (await job.audit.estimate()).wrong == 1
+    await job.audit.draw(again=True)
+    assert (await job.audit.estimate()).wrong == 0
 
 
 async def test_auditors_get_different_rows() -> None:
