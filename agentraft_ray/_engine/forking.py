@@ -626,7 +626,8 @@ def _with_decisions(admitted: RunAdmitted, fork: RunState, origin: str) -> RunAd
     kept = set(filter(fork.is_committed, fork.decisions.by_step))
     if "decisions" in admitted.discards:
         return replace(admitted, decisions=discarded(admitted.decisions, kept))
-    for other in fork.objections():
+    if objections := fork.objections():
+        other = objections[0]
         raise FingerprintMismatch(
             f"run {origin!r} cannot be forked at this step, because a reviewer has "
             f"replaced or rejected the output of step {other.name!r} in run {other.run!r}. "

@@ -259,7 +259,7 @@ class HumanDecision(_Value, frozen=True):
 
     @property
     def is_refusal(self) -> bool:
-        """Whether the human has refused an action or the start of a step."""
+        """True if the decision rejects an action or the start of a step."""
         return self.kind == "reject" and self.about in ("running", "action")
 
 

@@ -333,7 +333,7 @@ class RunState:
         self.opened: dict[int, dict[bytes, int]] = {}
         self.parked_position = self.reopened_position = 0
         self.originals: dict[int, Payload] = {}  # The outputs that reviewers have edited.
-        # The failed steps that wait for a human's value, with the position at which they began to.
+        # The failed steps that wait for a human's value, with the log position of each wait.
         self.unfilled: dict[int, int] = {}
         self.invalid_edits: dict[int, CommandTaken] = {}
         self.decisions = Decisions()

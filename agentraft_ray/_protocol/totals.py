@@ -86,9 +86,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             objections=tuple(
                 msgspec.structs.replace(it, output=msgspec.structs.replace(it.output, data=None))
                 for it in state.objections()
-            )
-            if decisions.by_step
-            else (),
+            ),
             accepted=state.impact.accepted,
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,

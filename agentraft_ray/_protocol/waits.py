@@ -54,7 +54,7 @@ class OpenWait(NamedTuple):
 
     @property
     def takes_value(self) -> bool:
-        """Whether a reviewer can enter the step's output."""
+        """True if a reviewer can enter the step's output."""
         return "edit" in self.decisions
 
     def entry(self, state: RunState) -> WaitEntry:
@@ -179,7 +179,7 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
             f"the output of step {step!r} has not passed verification. Correct or reject it, "
             "or give the reason for accepting it as a note."
         )
-    if kind == "approve" and command.is_bulk and (reason := _reason_to_look(state, wait)):
+    if kind == "approve" and command.is_bulk and (reason := _bulk_skip_reason(state, wait)):
         return f"{reason} Review it singly."
     if kind == "pick" and state.polls[wait.step].find(value) is None:
         known = ", ".join(candidate.id for candidate in state.polls[wait.step].candidates())
@@ -192,7 +192,7 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
     return ""
 
 
-def _reason_to_look(state: RunState, wait: OpenWait) -> str:
+def _bulk_skip_reason(state: RunState, wait: OpenWait) -> str:
     """Return the reason why a bulk approval skips a wait, or ""."""
     step = state.plan.name(wait.step)
     if wait.step in state.invalid_edits:

@@ -20,10 +20,10 @@ from typing import Any
 
 from agentraft_ray._values.annotations import (
     UNIONS,
+    bare,
     has_pydantic_rules,
     is_typed_dict,
     parts_of,
-    unwrapped,
 )
 from agentraft_ray._values.comparison import is_same_value
 from agentraft_ray._values.content import fields_of
@@ -66,7 +66,7 @@ class Assignment:
             for original in originals:
                 if original is value or self.key(original) == key:
                     return original
-        value = self._converted(value, unwrapped(annotation)[0], originals)
+        value = self._converted(value, bare(annotation), originals)
         if self.is_in_model:
             return value
         checked = self.validator.check(value, annotation)
@@ -114,7 +114,7 @@ class Assignment:
 
         def fits(one: Any, option: Any) -> bool:
             try:
-                return self.validator.validate(one, unwrapped(option)[0], "stored") is one
+                return self.validator.validate(one, bare(option), "stored") is one
             except TypeMismatch:
                 return False
 
@@ -156,7 +156,7 @@ class Assignment:
         def key(name: Any) -> Any:
             if name in known:
                 return known[name]
-            wanted = type(examples[0]) if examples and key_type is Any else unwrapped(key_type)[0]
+            wanted = type(examples[0]) if examples and key_type is Any else bare(key_type)
             with contextlib.suppress(ValueError):  # The keys of JSON are strings.
                 name = wanted(name) if _is_subclass(wanted, float) else name
                 name = int(name) if _is_subclass(wanted, int) else name

@@ -108,8 +108,8 @@ async def _decisions_of_label(
     if is_revision or result.subject == label.output.digest:
         return [await _checked(client, state, result, entered, compiled) if compiled else entered]
     # The auditor has not seen the present result, which may be another human's.
-    values = (decode_output(data) for data in (value or b"", await read_output(client, state)))
-    is_equal = len({*map(equality_digest, values)}) == 1
+    present = decode_output(await read_output(client, state))
+    is_equal = equality_digest(decode_output(value or b"")) == equality_digest(present)
     return [label if is_equal else replace(entered, needs_approval=True)]
 
 

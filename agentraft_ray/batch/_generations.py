@@ -153,23 +153,20 @@ class Generations:
             for plan in (old, new)
         )
         edited |= {name for name, step in after.items() if step != before.get(name)}
-        wrong = {decision.name for decision in state.objections()}
-        return (
-            wrong
-            | set(await unreadable_outputs(logs, state.run_id, self.coordinator.compiled))
-            | {
-                old.name(step)
-                for step in range(old.size)
-                if (state.is_committed(step) or step in state.proposed)
-                and (index := new.index_of(old.name(step))) is not None
-                and (
-                    old.step(step).name in edited
-                    or old.step(step).had_other_keys(new.step(index).output_keys)
-                    or old.policies.verifier != new.policies.verifier
-                    or step_identity(old, step) != step_identity(new, index)
-                )
-            }
-        )
+        unusable = {decision.name for decision in state.objections()}
+        unusable.update(await unreadable_outputs(logs, state.run_id, self.coordinator.compiled))
+        return unusable | {
+            old.name(step)
+            for step in range(old.size)
+            if (state.is_committed(step) or step in state.proposed)
+            and (index := new.index_of(old.name(step))) is not None
+            and (
+                old.step(step).name in edited
+                or old.step(step).had_other_keys(new.step(index).output_keys)
+                or old.policies.verifier != new.policies.verifier
+                or step_identity(old, step) != step_identity(new, index)
+            )
+        }
 
     async def _reopen(self, entry: Entry, redo: Redo, state: RunState) -> None:
         logs, end = self.coordinator.client.logs, state.finished

@@ -118,7 +118,8 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
     cost, charged, attempts = entry.earlier or (NOTHING, NOTHING, 0)
     inherited_cost, inherited_charge = map(Amount.of, totals.inherited)
     cause = wait_cause(waits) if waits else _result_cause(result)
-    for wrong in map(objection_cause, totals.objections[-1:]):
+    if totals.objections:
+        wrong = objection_cause(totals.objections[-1])
         reason = f"{wrong['reason']} {cause['reason']}"
         cause = wrong if result.success else cause | {"reason": reason}
     return replace(

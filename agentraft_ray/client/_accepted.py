@@ -95,7 +95,7 @@ class Offer:
 
     @property
     def _is_free_text(self) -> bool:
-        """Whether neither a value nor the step's type names the fields."""
+        """True if there is no output and the step's type declares no fields."""
         is_open = self.shape.type in ("", "object", "array") and not self.shape.parts
         return is_open and not (self.output or self.merged)
 

@@ -147,7 +147,7 @@ class RunDecisions:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the run waits, and no pending command can end it before it takes another."""
+        """True if the run is waiting and has no pending commands except labels."""
         return self.state.parked is not None and all(it.kind == "amend" for it in self._pending)
 
     def _is_pending(self, kind: str) -> bool:

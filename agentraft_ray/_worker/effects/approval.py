@@ -35,7 +35,7 @@ class CallApproval:
         self._action = ActionKey(name, entities, effect.key + call.spec.arguments)
 
     async def refusal(self, position: int) -> GuardCheck | None:
-        """Return a human's refusal of this very call, which stands even if its rules now pass.
+        """Return a human's refusal of this call. It applies even if its rules now pass.
 
         An automatic retry receives the refusal again. Any other run of the step asks again.
         """

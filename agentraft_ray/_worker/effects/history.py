@@ -259,7 +259,7 @@ class EffectHistory:
     async def finish(self) -> None:
         """Ask a human about the effects that a step has returned without, and give them up.
 
-        The answer does not waive them, because it is no permission for a new effect.
+        The effects are not waived, so the answer does not authorize a new effect.
         """
         execution = self._execution
 

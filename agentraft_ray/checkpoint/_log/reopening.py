@@ -133,7 +133,7 @@ async def amend(logs: RunLogs, seen: RunState, command: CommandReceived) -> None
     """Reopen an ended run, apply a command and end the run again, all in one append.
 
     Raises:
-        WaitEnded: The log is no longer in the state `seen`.
+        WaitEnded: The run has changed since `seen` was read.
     """
     run_id, head = seen.run_id, seen.head
     state = await logs.fold(run_id)
@@ -184,9 +184,9 @@ def _check_is_retryable(state: RunState) -> None:
             "steps.",
             run_id=run_id,
         )
-    for wrong in (it for it in state.objections() if it.about == "label"):
+    if labels := [it for it in state.objections() if it.about == "label"]:
         raise AgentRaftError(
-            f"run {run_id} cannot continue. {describe_objection(wrong)} Fork it at that step, or "
-            "retry its row with the batch.",
+            f"run {run_id} cannot continue. {describe_objection(labels[0])} Fork it at that step, "
+            "or retry its row with the batch.",
             run_id=run_id,
         )

@@ -196,8 +196,9 @@ class Audit:
         """Durably record a row's label, which overrides its author's last label or a known answer.
 
         A changed value of the last step corrects the row's result. Without a coordinator, that
-        happens when the batch next runs. Any other wrong output is marked in the row's reason, and
-        the step's later outputs wait for review. Estimates use the uncorrected result.
+        happens when the batch next runs. Any other wrong output is marked in the row's reason, or
+        in the inbox if it is waiting. The step's later outputs then wait for review. Estimates use
+        the uncorrected result.
 
         Args:
             run_id: The `AuditItem.run_id` of the row.
