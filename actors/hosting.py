@@ -314,8 +314,8 @@ class LoggedOutputs:
         """Read the task of the run from the store."""
         return self._runs.task(self._run_id)
 
-    def stored_output(self, payload: Payload, position: int) -> tuple[bytes, str]:
-        """Return an encoded output and its verifier; see `RunOutputs.stored_output`."""
+    def stored_output(self, payload: Payload, position: int) -> bytes:
+        """Return an encoded output; see `RunOutputs.stored_output`."""
         # This lookup does not need the run's state.
         outputs = RunOutputs(
             RunState(self._run_id), self._types, self._runs.store, self._runs.cipher, 0

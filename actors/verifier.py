@@ -13,7 +13,7 @@ from functools import partial
 from agentraft_ray._engine.judging import RunningVerdict, verify_output
 from agentraft_ray._engine.provider_guard import ProcessGuard
 from agentraft_ray._protocol.messages import VerdictReturned
-from agentraft_ray._protocol.records import Payload, TaskRecord
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._providers.connections import ProviderConnections, VerdictScope, in_verdict_scope
 from agentraft_ray._providers.endpoint import EndpointGuard
 from agentraft_ray._util.throttled_log import ThrottledWarning
@@ -51,7 +51,6 @@ from agentraft_ray.verifier.base import Spending, VerifyInput
 __all__ = ["VerifierActor", "VerifierSettings"]
 
 # A placeholder for a committed output, which is read from the log.
-_SUSPECT = Payload(b"", 0, None)
 _GRACE_S = 0.25  # Lets a verifier that enforces its own deadline return its verdict and cost.
 
 
@@ -108,26 +107,16 @@ class VerifierActor(RequestActor):
         message: VerdictRequest = request.message
         compiled: CompiledPipeline = request.definition
         outputs = self._outputs(request)
-        command, output = message.command, message.command.output or _SUSPECT
+        command, output = message.command, message.command.output
         permit = partial(self._permit, request) if self._settings.breaker else None
         running = request.running = RunningVerdict(command.call, command.allowance, permit)
-        task, parent_outputs, data, previous = (
-            message.task,
-            dict(message.parents),
-            output.data,
-            command.previous,
-        )
+        task, parent_outputs, data = message.task, dict(message.parents), output.data
         if task is None or data is None or None in parent_outputs.values():
             task, parent_outputs = await self._fetched(request, outputs)  # type: ignore[assignment]
             if data is None:
-                data, passed_by = await self._read(
-                    partial(outputs.stored_output, output, command.position)
-                )
-                # When a committed output is rechecked, only its commit record names the verifier
-                # that passed it.
-                previous = previous or passed_by
+                data = await self._read(partial(outputs.stored_output, output, -1))
         assert data is not None
-        if request.cached is not None and command.output is not None:
+        if request.cached is not None:
             # Once committed, this output is a parent in the run's next request.
             request.cached.add(output.digest, data)
         calls = (
@@ -146,10 +135,7 @@ class VerifierActor(RequestActor):
             calls,
             running.spending,
         )
-        checked, is_suspect = (
-            partial(checked_verdict, verifier=compiled.verifier.name),
-            command.position >= 0,
-        )
+        checked = partial(checked_verdict, verifier=compiled.verifier.name)
         with in_verdict_scope(
             VerdictScope(self._provider_connections(), self._jobs.leave_slot, self._jobs.take_slot)
         ):
@@ -158,9 +144,8 @@ class VerifierActor(RequestActor):
                 compiled,
                 command.step,
                 make,
-                previous,
+                command.previous,
                 checked,
-                is_suspect=is_suspect,
                 limits=limits,
             )
 

@@ -226,8 +226,10 @@ class OutputRejected(AgentRaftError):
     Args:
         message: The reason for the rejection.
         hint: The feedback for the model. Defaults to `message`.
+        blame: The earlier step that has caused the error, or one of its child runs as
+            ``"step/child"``. It is rolled back, and receives the hint instead of this step.
         output: The rejected reply, for `StepContext.rejection`.
-        error_type: The class of the error.
+        error_type: The class of the error. Defaults to FORMAT, or with `blame` to CONTRADICTION.
         **fields: Further attributes of the error.
     """
 
@@ -236,14 +238,24 @@ class OutputRejected(AgentRaftError):
         message: str = "",
         *,
         hint: str = "",
+        blame: str | None = None,
         output: object = None,
-        error_type: ErrorType = ErrorType.FORMAT,
+        error_type: ErrorType | None = None,
         **fields: object,
     ) -> None:
+        if not isinstance(blame, str | None):
+            raise TypeError(f"blame must be the name of a step, got {type(blame).__name__}.")
+        default = ErrorType.FORMAT if blame is None else ErrorType.CONTRADICTION
         # The journal records each attribute separately, and omits `fields` if it is large.
-        self.hint, self.error_type = str(hint or message), ErrorType(error_type)
+        self.hint, self.error_type = str(hint or message), ErrorType(error_type or default)
+        self.blame = blame
         super().__init__(
-            message, hint=self.hint, output=output, error_type=self.error_type, **fields
+            message,
+            hint=self.hint,
+            blame=blame,
+            output=output,
+            error_type=self.error_type,
+            **fields,
         )
 
 

@@ -48,7 +48,6 @@ class EventType(str, Enum):
     RUN_CLAIMED = "run_claimed"
     RUN_PARKED = "run_parked"
     RUN_REOPENED = "run_reopened"
-    SUSPECT_CLEARED = "suspect_cleared"
     COMMAND_TAKEN = "command_taken"
     STEP_WAITING = "step_waiting"
     STEP_CALL = "step_call"

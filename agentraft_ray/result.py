@@ -611,7 +611,7 @@ def _step_run(
             cost.view(),
             partial(outputs.value, step),
         )
-    proposal, load_verdict = state.proposed.get(step), None
+    proposal, load_verdict = state.of(step).proposal, None
     if history.error_type:
         load_verdict = partial(
             VerificationResult.fail,

@@ -376,7 +376,7 @@ class VerificationResult:
         verifier: The name of the verifier.
         kind: The kind of verdict. Defaults to PASS or REJECT, according to `passed`.
         evidence: The offending values and their locations.
-        blame: The name of an earlier step that the verifier suspects of causing the error.
+        blame: The earlier step that has caused the error; see `OutputRejected`.
         cost: The cost of the verification.
         prompt: The version of the verifier's prompt, or "".
         calibration: The version of the verifier's calibration, or "".

@@ -144,8 +144,8 @@ class CacheIndex:
             (step, data if data is not None and self._note(entry, digest, len(data)) else None)
             for (step, data), digest in zip(request.parents, caching.digests, strict=True)
         ]
-        if isinstance(request, VerdictRequest) and (judged := request.command.output) is not None:
-            self._note(entry, judged.digest, judged.size)
+        if isinstance(request, VerdictRequest):
+            self._note(entry, request.command.output.digest, request.command.output.size)
         if self._evicted:
             caching, self._evicted = replace(caching, evicted=tuple(self._evicted)), []
         return replace(request, task=task, parents=tuple(parents), caching=caching)

@@ -57,7 +57,6 @@ _MARKS = {
     "step_rollback": "↺",
     "step_retry": "⟳",
     "step_waiting": "⏸",
-    "suspect_cleared": "✓",
     "action_blocked": "⊘",
     "command_taken": "!",
     "run_parked": "⏸",
@@ -338,7 +337,6 @@ def event_line(event: Event) -> str:
         "run_parked": f"waiting for {describe_waits([event.detail])}",
         "command_taken": _without_id(event.detail),
         "action_blocked": event.detail,
-        "suspect_cleared": f"kept, {event.detail}",
     }.get(kind, f"{kind} {event.detail}".rstrip())
     more = ""
     if kind in {"step_committed", "step_failed", "step_waiting"}:

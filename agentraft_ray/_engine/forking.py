@@ -263,7 +263,7 @@ class Sharing:
         changed: dict[str, Any] = {
             name: new_indexes[getattr(record, name)]
             for name in ("step", "suspect", "accuser")
-            if hasattr(record, name)
+            if getattr(record, name, -1) >= 0
         }
         if isinstance(record, AttemptRejected) and record.blame >= 0:
             changed["blame"] = new_indexes[record.blame]

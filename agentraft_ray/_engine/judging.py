@@ -79,7 +79,6 @@ async def verify_output(
     previous: str,
     checked: Callable[[object], VerificationResult],
     *,
-    is_suspect: bool,
     limits: LimitScope | None,
 ) -> VerificationResult | None:
     """Verify an output with the pipeline's and the step's verifiers, and apply `checked`.
@@ -88,8 +87,7 @@ async def verify_output(
     the step's `needs_approval` function.
 
     If `previous` names a verifier, the verdict must come from a different verifier. If there is no
-    other verifier, return None. The exception is a committed step that is suspected of causing a
-    later failure (`is_suspect`), whose output the same verifier then checks again.
+    other verifier, return None.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
@@ -98,18 +96,13 @@ async def verify_output(
         try:
             verify_input = request()  # Decoding the output runs the user's types, which may raise.
         except OutputMismatch as error:
-            # The output was valid when it was committed, so the code has changed since.
-            if is_suspect:
-                raise
             return checked(type_mismatch_verdict(error))
-        if is_suspect:
-            verify_input = replace(verify_input, is_suspect=True)
         spending = verify_input.spending
-        result: object = await verifier.second_opinion(verify_input, previous) if previous else None
-        if result is None:
-            if previous and not is_suspect:
-                return None
+        result: object
+        if not previous:
             result = await verifier.verify(verify_input)
+        elif (result := await verifier.second_opinion(verify_input, previous)) is None:
+            return None
     except BaseException as error:
         if is_cancellation_or_exit(error):
             raise
@@ -122,11 +115,7 @@ async def verify_output(
             current_meter.reset(metered)
     verdict = checked(result)
     verdict = verdict if verdict.cost is not FREE else billed(verdict, spending)
-    return (
-        verdict
-        if is_suspect
-        else await with_approval(verdict, verify_input.step, lambda: request().output)
-    )
+    return await with_approval(verdict, verify_input.step, lambda: request().output)
 
 
 class RunningVerdict:
@@ -185,15 +174,7 @@ async def judge(
     Raises:
         StoreError: The output or its inputs cannot be read.
     """
-    previous, payload = command.previous, command.output
-    if payload is None:
-        record = await outputs.fetch_record(command.position)
-        previous, payload = record.certificate.verifier, record.output
-    data = (
-        payload.data
-        if payload.data is not None
-        else await outputs.fetch_payload(payload, command.position)
-    )
+    data = await outputs.fetch_payload(command.output)
     step = command.step
     parents = outputs.state.plan.parents(step)
     near = outputs.cached_outputs(parents) or await outputs.fetch(parents)
@@ -217,9 +198,8 @@ async def judge(
         hosted.compiled,
         step,
         request,
-        previous,
+        command.previous,
         hosted.checked,
-        is_suspect=command.output is None,
         limits=limits,
     )
 

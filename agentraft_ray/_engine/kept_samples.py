@@ -41,7 +41,7 @@ def _all_samples(run_id: str, records: list[Record]) -> list[SampleKept]:
         if isinstance(record, StepCommitted):
             state.keep_samples(record.certificate.step)
         state.apply(record, b"")
-    for step in state.polls:
+    for step in state.progress:
         state.keep_samples(step)
     return [kept for seats in state.kept_samples.values() for kept in seats.values()]
 

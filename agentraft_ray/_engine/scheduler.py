@@ -37,6 +37,7 @@ from agentraft_ray._protocol.messages import (
     OpenBreaker,
     PermitDenied,
     PermitGranted,
+    ReadCommit,
     Ready,
     ReleasePermit,
     RunStep,
@@ -289,8 +290,8 @@ class SchedulerHost(Protocol[R_contra]):
     def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
         """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
 
-    def on_count(self, run: R_contra, command: CountFields | ComputeKeys) -> None:
-        """Compare stored outputs, and pass the result to `Scheduler.answered`."""
+    def on_count(self, run: R_contra, command: CountFields | ComputeKeys | ReadCommit) -> None:
+        """Read or compare stored outputs, and pass the result to `Scheduler.answered`."""
 
     def on_spending(self, run: R_contra) -> None:
         """Charge the accounts of a run that has advanced or left."""
@@ -334,7 +335,7 @@ class _UnreadTrace(Sequence[TracedCall]):
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
     """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
     # A large output may be in the store only.
-    if command.output is None or command.output.data is None or command.previous:
+    if command.output.data is None or command.previous:
         return None
     hosted, step, data = run.hosted, command.step, command.output.data
     known = hosted.block[step % hosted.width]
@@ -758,7 +759,7 @@ class Scheduler(Generic[R]):
                 run.call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
                 self._cancel(run, command, now)  # type: ignore[arg-type]
-            elif kind is CountFields or kind is ComputeKeys:
+            elif kind in (CountFields, ComputeKeys, ReadCommit):
                 self.host.on_count(run, command)  # type: ignore[arg-type]
 
     def _run_step(self, run: R, command: RunStep, now: float) -> None:

@@ -21,7 +21,6 @@ from agentraft_ray._protocol.records import (
     RunParked,
     RunReopened,
     StepCommitted,
-    SuspectCleared,
     abbreviated,
     verdict_in,
 )
@@ -118,20 +117,6 @@ def announcements(state: RunState, record: Record, position: int) -> list[Announ
                     record.at,
                 )
             ]
-        case SuspectCleared():
-            detail = f"blamed by {state.plan.name(record.accuser)}"
-            return [
-                Announce(
-                    "suspect_cleared",
-                    record.suspect,
-                    0,
-                    position,
-                    0,
-                    record.certificate,
-                    detail=detail,
-                    at=record.at,
-                )
-            ]
         case CommandTaken():
             detail = f"{record.kind} {record.id}" + ("" if record.applied else " (no effect)")
             return [
@@ -216,7 +201,7 @@ def _describe_block(check: GuardCheck) -> str:
 def _after_failure(
     state: RunState, step: int, attempt: int, hint: str, position: int, at: float, rejected: bool
 ) -> list[Announce]:
-    if state.exhausted(step) or step in state.accusations:
+    if state.exhausted(step) or state.of(step).blame:
         return []
     announced: list[Announce] = []
     if rejected and state.plan.policies.rollback_on_failure:

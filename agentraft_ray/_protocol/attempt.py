@@ -21,7 +21,7 @@ __all__ = ["EXTERNAL_WAIT_PHASES", "PERMIT_PHASES", "Attempt", "Phase", "Running
 class Phase(Enum):
     """The phase of an attempt. Each value describes the event that the attempt waits for.
 
-    The phases from `BACKOFF` to `RECHECK` end automatically. The phases in `EXTERNAL_WAIT_PHASES`
+    The phases from `BACKOFF` to `READING` end automatically. The phases in `EXTERNAL_WAIT_PHASES`
     depend on a human, a service or another run.
     """
 
@@ -38,7 +38,8 @@ class Phase(Enum):
     COMPARING = "the comparison of an output with earlier decisions"
     VERIFYING = "a verifier"
     FAULTED = "the delay before retrying the verifier"
-    RECHECK = "a new verdict on the blamed step"
+    READING = "the blamed output, from the log"
+    BLAME = "the decision whether to roll back an earlier step"
     GATE = "approval to run"
     APPROVAL = "approval of the output"
     ANSWER = "answers to questions, or waiting child runs"
@@ -48,7 +49,15 @@ class Phase(Enum):
 
 
 EXTERNAL_WAIT_PHASES = frozenset(
-    {Phase.GATE, Phase.APPROVAL, Phase.ANSWER, Phase.BREAKER, Phase.OUTAGE, Phase.BLOCKED}
+    {
+        Phase.BLAME,
+        Phase.GATE,
+        Phase.APPROVAL,
+        Phase.ANSWER,
+        Phase.BREAKER,
+        Phase.OUTAGE,
+        Phase.BLOCKED,
+    }
 )
 PERMIT_PHASES = frozenset({Phase.PERMIT, Phase.PROBE})
 """The phases that wait for a breaker permit. A waiting run may request one without resuming."""

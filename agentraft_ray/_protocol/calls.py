@@ -71,20 +71,21 @@ _MAX_NAME_CHARS = 200
 def replay_for(run: Run, attempt: Attempt) -> Replay:
     """Return the recorded calls, side effects and feedback for a step's next execution."""
     state, step = run.state, attempt.step
-    journal, history = state.journals.get(step), state.history(step)
+    journal, history = state.of(step).journal, state.history(step)
     return Replay(
         () if journal is None else journal.to_replay(),
         known_effects(state, step) if state.effects or state.started_children else (),
         history.feedback,
         bool(attempt.outage_since),
-        (*state.questions.get(step, ()), *(() if journal is None else journal.answers)),
-        state.blocks.get(step, 0),
+        (*state.of(step).questions, *(() if journal is None else journal.answers)),
+        state.of(step).blocks,
         () if journal is None else tuple(journal.clarifications().items()),
         history.last_rejection if run.policies.keep_rejected else None,
         (limits, budget.spent(run)) if (limits := budget.limits_spending(run)) else None,
         attempt.spec.may_act(history.rejections),
         history.rejected_calls,
         tuple(_refusals(state, step)) if state.decisions.by_step else (),
+        blamed_child=state.of(step).blamed_child,
     )
 
 
@@ -102,7 +103,8 @@ def _refusals(state: RunState, step: int) -> Iterator[RefusedAction]:
 
 def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
     """Return the effects and child runs that are not held by other steps, or are in the journal."""
-    journal = state.journals.get(step, Journal())
+    journal = state.of(step).journal
+    journal = Journal() if journal is None else journal
     attempt, is_last = state.history(step).attempt, step == state.plan.size - 1
     paths: dict[bytes, list[bytes]] = {}
     for path, use in journal.effects.items():
@@ -205,9 +207,9 @@ def _decide(
             child = _child_status(run, attempt, event)
             return None if child.is_over or child.is_taken else event, child
         case AskQuestion(question_id, question):
-            journal = state.journals.get(step)
+            journal = state.of(step).journal
             answer = None if journal is None else journal.answers.get(question_id)
-            is_new = answer is None and question_id not in state.questions.get(step, ())
+            is_new = answer is None and question_id not in state.of(step).questions
             name = question.text[:_MAX_NAME_CHARS]
             asked = CallEvent(question_id, "question", "began", name, question=question)
             return asked if is_new else None, QuestionStatus(answer)
@@ -377,7 +379,7 @@ def _record(run: Run, step: int, lineage: int, number: int, logged: CallEvent, c
 
 def await_answers(run: Run, attempt: Attempt) -> None:
     """Make a suspended attempt wait for the answers to its questions and for its child runs."""
-    questions = run.state.questions.get(attempt.step, {}).values()
+    questions = run.state.of(attempt.step).questions.values()
     attempt.phase = Phase.ANSWER
     attempt.due = min(
         filter(None, [attempt.children_due, *(question.until for question in questions)]),
@@ -389,7 +391,7 @@ def await_answers(run: Run, attempt: Attempt) -> None:
 
 def forget_causes(run: Run, attempt: Attempt, causes: tuple[bytes, ...]) -> None:
     """Discard the failed calls that reported an outage, so that the step repeats them."""
-    if causes and attempt.step in run.state.journals:
+    if causes and run.state.of(attempt.step).journal is not None:
         run.persist(CallsForgotten(attempt.step, causes, run.now))
 
 
@@ -402,7 +404,7 @@ def forget_after_failure(
     that caused the exception are discarded. If the retry fails again without progress, an earlier
     result may be the cause, so all calls after the last effect are discarded.
     """
-    journal, history = run.state.journals.get(attempt.step), run.state.history(attempt.step)
+    journal, history = run.state.of(attempt.step).journal, run.state.history(attempt.step)
     if not journal or cause in _INTERRUPTIONS:
         return
     has_raised = history.cause == cause.value and history.outage is None

@@ -67,7 +67,7 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
         # A batch that runs a row again cancels its waiting run without resuming it.
         _record(run, unapplied_decisions(run.state, command, run.state.decisions.all(), run.now))
     elif command.kind == "pick":
-        candidate = run.state.polls[wait.step].find(command.value)
+        candidate = run.state.poll(wait.step).find(command.value)
         assert candidate is not None
         _take(run, command, True, wait._replace(subject=candidate.output.digest))
         verification.verify_replacement(run, attempt, candidate.output, candidate.first.sample)
@@ -113,7 +113,7 @@ def unapplied_decisions(
     if kind == "edit":
         output = state.payload_of(command.data)
     else:
-        picked = state.polls[step].find(command.value) if kind == "pick" else None
+        picked = state.poll(step).find(command.value) if kind == "pick" else None
         output = (picked or state.proposed[step]).output
     approves = kind != "pick" and wait.about == "output"
     approves &= state.plan.step(step).needs_approval is True
@@ -207,7 +207,8 @@ def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> No
     # An undecided output has used all retries, so the reviewer's note gets one more.
     may_retry = spec.max_retries > 0 and not spec.voters
     is_first = not run.state.history(attempt.step).free_since
-    hint = command.note or "A person refused this output."
+    found = certificate.remarks.hint if certificate.is_blame and certificate.remarks else ""
+    hint = command.note or found or "A person refused this output."
     why = f"{command.by or 'a reviewer'} denied the output{_because(command)}"
     by = HUMAN + command.by
     verification.reject(

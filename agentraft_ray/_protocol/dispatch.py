@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol import budget, calls, outage, verification
+from agentraft_ray._protocol import blame, budget, calls, outage, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.blame_targets import target_of
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -33,7 +34,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.votes import Poll, describe_unusable, needs_field_count, standing
 from agentraft_ray._util.outages import Outage
-from agentraft_ray.taxonomy import FREE, FailureCause
+from agentraft_ray.taxonomy import FREE, FailureCause, VerificationResult
 
 __all__ = [
     "answered",
@@ -70,28 +71,23 @@ _FINAL_ERRORS = {
 
 def open_attempt(run: Run, step: int) -> None:
     """Open the next attempt of a ready step, and choose its first phase from the run's state."""
-    state, spec = run.state, run.plan.step(step)
-    history = state.history(step)
-    attempt = run.attempts[step] = Attempt(
-        step, spec, history.lineage, history.attempt, history.hint
-    )
-    attempt.cost = attempt.booked = state.booked.get(step, FREE)
-    if step in state.accusations:
-        verification.recheck(run, attempt)
-    elif step in state.unfilled:
+    state, attempt = run.state, run.open(step)
+    if state.of(step).blame:
+        blame.resolve(run, attempt)
+    elif state.of(step).unfilled:
         attempt.phase = Phase.GATE
         why = "the step has failed, and needs a human's value"
         attempt.waits_for = Wait("approval", run.plan.name(step), why, cause="rejected")
-    elif state.exhausted(step):
+    elif state.exhausted(step) and not state.of(step).is_recalled:
         _fail_exhausted(run, step)
-    elif step in state.proposed:
-        verification.resume(run, attempt, state.proposed[step])
+    elif proposal := state.of(step).proposal:
+        verification.resume(run, attempt, proposal)
     elif state.needs_start_approval(step):
         attempt.phase = Phase.GATE
         attempt.waits_for = Wait("approval", run.plan.name(step), is_start=True)
-    elif state.questions.get(step):
+    elif state.of(step).questions:
         calls.await_answers(run, attempt)
-    elif not _start_backoff(run, attempt, history):
+    elif not _start_backoff(run, attempt, state.history(step)):
         request_permit(run, attempt)
 
 
@@ -142,6 +138,10 @@ def _start_backoff(run: Run, attempt: Attempt, history: StepHistory) -> bool:
 
 def request_permit(run: Run, attempt: Attempt) -> None:
     """Request a permit from the step's breaker, or dispatch immediately if there is no breaker."""
+    if blame.is_held(run.state, attempt.step):
+        run.release_probe(attempt, "released")
+        attempt.phase, attempt.due, attempt.waits_for = Phase.BLAME, None, None
+        return
     if not run.policies.breaker:
         _dispatch(run, attempt)
         return
@@ -274,7 +274,7 @@ def asked(run: Run, attempt: Attempt, event: StepAsked) -> None:
         run.record_late_costs(given_up=others, unmade=((attempt.step, attempt.number, sample),))
     run.release(attempt, "released")
     run.release_probe(attempt, "released")
-    name, questions = run.plan.name(attempt.step), run.state.questions.get(attempt.step, {})
+    name, questions = run.plan.name(attempt.step), run.state.of(attempt.step).questions
     attempt.children = tuple(replace(child, step=name) for child in event.children)
     attempt.children_due = event.children_due
     if attempt.is_woken or not (questions or attempt.children):  # The wait has already ended.
@@ -300,7 +300,9 @@ def resume_step(run: Run, attempt: Attempt) -> None:
 
 def answered(run: Run, attempt: Attempt) -> None:
     """Handle an answered or expired question, and resume the step if no question is open."""
-    if not run.state.questions.get(attempt.step):
+    if attempt.phase is Phase.BLAME:
+        run.release_held_steps()
+    elif not run.state.of(attempt.step).questions:
         wake(run, attempt)
     elif attempt.phase is Phase.ANSWER:
         calls.await_answers(run, attempt)
@@ -361,7 +363,7 @@ def _record_sample(
 
 def _count_votes(run: Run, attempt: Attempt) -> None:
     """Verify the winner of the attempt's stage, draw more samples, or end a lost stage."""
-    stage, poll = run.state.stage(attempt.step), run.state.polls.get(attempt.step) or Poll()
+    stage, poll = run.state.stage(attempt.step), run.state.poll(attempt.step)
     drawn, is_last = poll.drawn(attempt.number, stage), run.state.is_last_attempt(attempt.step)
     if needs_field_count(drawn):
         if not attempt.calls:  # The outcome must not depend on the order in which samples finish.
@@ -385,7 +387,7 @@ def _count_votes(run: Run, attempt: Attempt) -> None:
 def counted(run: Run, attempt: Attempt, event: CountReturned) -> None:
     """Verify a merged output, draw more samples, or end a stage that has left disputes."""
     run.close_call(attempt, event.call.number)
-    count, stage, poll = event.count, run.state.stage(attempt.step), run.state.polls[attempt.step]
+    count, stage, poll = event.count, run.state.stage(attempt.step), run.state.poll(attempt.step)
     output = None if count.data is None else run.stored(run.state.payload_of(count.data))
     if not count.wanted:
         run.persist(
@@ -482,6 +484,8 @@ def reused(run: Run, attempt: Attempt, event: KeysReturned) -> None:
 def _is_unusable_sample(run: Run, attempt: Attempt, event: StepRaised) -> bool:
     if not attempt.spec.votes or event.final or event.outage is not None:
         return False
+    if event.rejected is not None and event.rejected[1].blame is not None:
+        return False
     # A single voter's unusable reply is an ordinary rejection, whose hint a retry can use.
     is_alone = len(run.state.stage(attempt.step).voters) == 1
     return event.rejected is None or not is_alone or run.state.is_last_attempt(attempt.step)
@@ -505,7 +509,7 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         attempt.payload = run.state.payload_of(event.rejected[0])
         # The next voter must not replay this voter's calls.
         causes = () if attempt.spec.voters else event.causes
-        verification.reject(run, attempt, event.rejected[1], causes)
+        _reject_own_output(run, attempt, event.rejected[1], causes)
         return
     if event.outage is not None:
         outage.open_breaker(
@@ -521,6 +525,18 @@ def raised(run: Run, attempt: Attempt, event: StepRaised) -> None:
         event.outage,
         event.causes,
     )
+
+
+def _reject_own_output(
+    run: Run, attempt: Attempt, verdict: VerificationResult, causes: tuple[bytes, ...]
+) -> None:
+    """Handle a step that has raised a rejection. Without an output, unusable blame fails it."""
+    target = target_of(run.state, attempt.step, verdict)
+    if target.problem or target.is_overruled:
+        why = target.problem or f"{verdict.reasoning} (the output of {verdict.blame!r} was kept)"
+        fail_attempt(run, attempt, FailureCause.NON_RETRYABLE, why, True)
+    else:
+        verification.reject(run, attempt, verdict, causes)
 
 
 def _on_harmless_outage(run: Run, attempt: Attempt, sample: int, event: StepRaised) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from agentraft_ray._protocol.messages import LastRejection
+from agentraft_ray._protocol.messages import Finding, LastRejection
 from agentraft_ray._protocol.records import (
     HUMAN,
     AttemptRejected,
@@ -27,9 +27,12 @@ class StepHistory:
         attempt: The number of the open or next attempt. It never decreases.
         first_attempt: The value of `attempt` after the last rollback or manual retry.
         attempts_ended: The number of attempts that have ended, including those before a rollback.
-        rejections: The number of rejections, abstentions and lost votes since the last rollback or
-            manual retry.
-        errors: The number of errors since the last rollback or manual retry.
+        rejections: The number of rejections, abstentions, lost votes and blames since the last
+            manual retry, or the last rollback of an earlier step.
+        errors: The number of errors in the same period.
+        blamed: The finding on each output that was rolled back, by `RunState.context_digest` and
+            output digest.
+        accusations: The checks that have blamed an output; see `RunState.has_kept`.
         rejected: The records that rejected an output, keyed by (inputs digest, output digest,
             `Trace.evidence`). The evidence is None for a human's rejection.
         rejected_by: The verifier of the latest rejection.
@@ -66,22 +69,24 @@ class StepHistory:
     outage: Outage | None = None
     free_since: float = 0.0
     entries: int = 0
-    rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected | RolledBack, ...]] = (
-        field(default_factory=dict)
+    rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected, ...]] = field(
+        default_factory=dict
     )
+    blamed: dict[tuple[bytes, bytes], Finding] = field(default_factory=dict)
+    accusations: frozenset[tuple[str, bytes]] = frozenset()
 
-    def start_lineage(self, hint: str | None) -> None:
-        """Reset the retry counters after a rollback, and increment the rollback count `lineage`."""
-        self.feedback, self.cause = (self.attempt, hint) if hint else None, ""
-        if hint is None:  # The step was rolled back only because its inputs were.
-            self.last_rejection = None
+    def start_lineage(self) -> None:
+        """Increment the rollback count `lineage`, and begin a new attempt."""
         self.lineage += 1
         self.attempt += 1
         self.first_attempt = self.attempt
-        self.rejections = self.errors = 0
-        self.final = False
+        self.final, self.cause = False, ""
         self.outage, self.free_since = None, 0.0
-        self.hint = hint
+
+    def forget_failures(self) -> None:
+        """Reset the retries and the feedback of a step whose inputs are rolled back."""
+        self.rejections = self.errors = 0
+        self.hint = self.feedback = self.last_rejection = None
 
     def add_rejection(self, record: AttemptRejected | RolledBack, trace: Trace) -> None:
         """Remember a rejected output, so that it is recognized if the step returns it again.
@@ -90,7 +95,9 @@ class StepHistory:
         same too. A human's rejection applies regardless of the calls.
         """
         certificate = record.certificate
-        self.rejected_calls = trace.positions
+        self.rejected_calls, self.hint = trace.positions, record.hint
+        self.feedback = (certificate.attempt, record.hint) if record.hint else None
+        self.rejected_by, self.error_type = certificate.verifier, certificate.error_type
         self.last_rejection = LastRejection(
             certificate.output,
             dict(record.removed)[record.suspect] if isinstance(record, RolledBack) else -1,
@@ -100,7 +107,8 @@ class StepHistory:
             1 if self.last_rejection is None else self.last_rejection.count + 1,
         )
         # The step did not return a reply that it rejected itself, and an abstention is no finding.
-        if certificate.verifier == STEP_VERIFIER or certificate.kind != "reject":
+        is_finding = certificate.verifier != STEP_VERIFIER and certificate.kind == "reject"
+        if not is_finding or isinstance(record, RolledBack):
             return
         key = (
             certificate.inputs,
@@ -118,4 +126,4 @@ class StepHistory:
         self.rejections = self.errors = 0
         self.final = False
         self.outage, self.free_since = None, 0.0
-        self.rejected, self.cause = {}, ""
+        self.rejected, self.blamed, self.accusations, self.cause = {}, {}, frozenset(), ""

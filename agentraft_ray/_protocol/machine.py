@@ -226,7 +226,11 @@ class RunMachine(Run):
 
     def _wait_entries(self) -> tuple[WaitEntry, ...]:
         state = self.state
-        may_wait = state.opened or state.parked or state.unfilled or state.decisions.by_step
+        may_wait = (
+            state.parked
+            or state.decisions.by_step
+            or any(it.opened or it.unfilled for it in state.progress.values())
+        )
         return wait_entries(state) if may_wait or self._has_gates else ()
 
     # --- queries for the host ---
@@ -273,8 +277,8 @@ class RunMachine(Run):
         A new machine finds a step's child runs by replaying the step, which a question prevents.
         """
         return not (self.has_ready or self.running_effects or self.deferred) and all(
-            attempt.phase in (Phase.GATE, Phase.APPROVAL, Phase.ANSWER)
-            and not (attempt.children and self.state.questions.get(attempt.step))
+            attempt.phase in (Phase.BLAME, Phase.GATE, Phase.APPROVAL, Phase.ANSWER)
+            and not (attempt.children and self.state.of(attempt.step).questions)
             for attempt in self.attempts.values()
         )
 
@@ -305,22 +309,15 @@ class RunMachine(Run):
     # --- after each event ---
 
     def _open_attempts(self) -> None:
-        """Start an attempt for each step that is ready to run and has no attempt in progress.
-
-        No other code starts attempts.
-        """
+        """Start an attempt for each step that is ready to run and has no attempt in progress."""
         state, attempts = self.state, self.attempts
         if not self._is_started or self._is_drained or len(attempts) == len(state.ready):
             return
-        for step in sorted(state.ready):
-            # An attempt may end immediately.
-            while (
-                step in state.ready
-                and step not in attempts
-                and state.finished is None
-                and not self.deferred
-            ):
-                dispatch.open_attempt(self, step)
+        # An attempt may end immediately, or roll back to another step.
+        while (
+            state.finished is None and not self.deferred and (due := state.ready - attempts.keys())
+        ):
+            dispatch.open_attempt(self, min(due))
 
     def _tick(self) -> None:
         self.running_effects = {

@@ -33,7 +33,14 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._util.outages import Outage
-from agentraft_ray.taxonomy import FREE, Allowance, Cost, FailureCause, VerificationResult
+from agentraft_ray.taxonomy import (
+    FREE,
+    Allowance,
+    Cost,
+    ErrorType,
+    FailureCause,
+    VerificationResult,
+)
 from agentraft_ray.trace import TraceKind
 
 __all__ = [
@@ -51,6 +58,7 @@ __all__ = [
     "ChildStatus",
     "ChildTotal",
     "CommandReceived",
+    "CommitRead",
     "ComputeKeys",
     "ConfirmEffect",
     "CountFields",
@@ -59,6 +67,7 @@ __all__ = [
     "EffectStatus",
     "FieldCount",
     "FindEffect",
+    "Finding",
     "JournalReply",
     "JournalRequest",
     "KeysReturned",
@@ -71,6 +80,7 @@ __all__ = [
     "PermitGranted",
     "QuestionStatus",
     "Quote",
+    "ReadCommit",
     "ReadEffects",
     "ReadTrace",
     "Ready",
@@ -417,6 +427,13 @@ class OutputKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
     data: bytes = b""
 
 
+class CommitRead(_Event, frozen=True):
+    """The reply to `ReadCommit`."""
+
+    call: Call
+    output: Payload
+
+
 class KeysReturned(_Event, frozen=True):
     """The reply to `ComputeKeys`, by the digest of each output."""
 
@@ -496,6 +513,7 @@ AnyEvent = (
     | VerdictReturned
     | CountReturned
     | KeysReturned
+    | CommitRead
     | PermitGranted
     | PermitDenied
     | CommandReceived
@@ -584,6 +602,35 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     may_lack_effects: bool = False
 
 
+class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The reason why a step or one of its child runs is blamed.
+
+    Attributes:
+        check: `BLAME`, followed by the accusing step and its verifier.
+        child: The name of the blamed child run, or "".
+        position: The log position of the blame, which tells equal findings apart.
+    """
+
+    check: str
+    error_type: str
+    hint: str
+    reasoning: str = ""
+    child: str = ""
+    position: int = 0
+
+    @property
+    def text(self) -> str:
+        """The reasoning and the hint, for a human."""
+        return f"{self.reasoning} {'' if self.hint in self.reasoning else self.hint}".strip()
+
+    @property
+    def verdict(self) -> VerificationResult:
+        """The finding as a rejection of the blamed output."""
+        return VerificationResult.fail(
+            ErrorType(self.error_type), hint=self.hint, reasoning=self.text, verifier=self.check
+        )
+
+
 class LastRejection(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A step's latest rejection. See `agentraft_ray.pipeline.Rejection`.
 
@@ -617,6 +664,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
         may_act: False if several samples share the journal, and therefore cannot have effects.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
+        blamed_child: The blame of one child run, which must run again with the hint.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -633,6 +681,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refusals: tuple[RefusedAction, ...] = ()
     batch_budget: tuple[BudgetSpec, Cost] | None = None
     is_batch: bool = False
+    blamed_child: Finding | None = None
 
 
 class RunStep(_Event, frozen=True):
@@ -667,9 +716,6 @@ class Verify(_Event, frozen=True):
     """The command to verify an output.
 
     Attributes:
-        output: The output, or None to recheck the committed output of an earlier step that may have
-            caused a later failure.
-        position: The log position of that commit, or -1.
         previous: The verifier that a second opinion must differ from, or "" for a first verdict.
         allowance: The most that the verdict may cost, or None if the run has no such budget.
         trace: The log positions of the step's recorded calls, which the verifier receives.
@@ -679,8 +725,7 @@ class Verify(_Event, frozen=True):
     call: Call
     step: int
     attempt: int
-    output: Payload | None
-    position: int
+    output: Payload
     previous: str
     timeout_s: float
     allowance: Allowance | None = None
@@ -695,6 +740,14 @@ class CountFields(_Event, frozen=True):
     step: int
     stage: Stage
     samples: list[SampleRecorded]
+
+
+class ReadCommit(_Event, frozen=True):
+    """The command to read the output in the commit record at a log position."""
+
+    call: Call
+    step: int
+    position: int
 
 
 class ComputeKeys(_Event, frozen=True):
@@ -849,6 +902,7 @@ AnyCommand = (
     | Verify
     | CountFields
     | ComputeKeys
+    | ReadCommit
     | CallAcknowledged
     | CancelAttempt
     | AcquirePermit

@@ -157,9 +157,7 @@ class Policies(msgspec.Struct, frozen=True, omit_defaults=True):
     base_delay_s: float = 0.0
     max_delay_s: float = 8.0
     rollback_on_failure: bool = True
-    max_rollback_depth: int = 0
     max_rollbacks: int = 8
-    rollback_on_exhaustion: bool = False
     on_breaker_open: OnBreakerOpen = "park"
     breaker: bool = False
     budget: BudgetSpec | None = None
@@ -315,18 +313,9 @@ class Plan:
             return
         yield from _reach(index, tuple(step.parents for step in self.spec.block))
 
-    def depth_to(self, index: int, ancestor: int) -> int | None:
-        """Return the length of the shortest path back to `ancestor`, or None if there is none."""
-        if self.is_chain:
-            return index - ancestor if 0 <= ancestor < index else None
-        level, depth, seen = {index}, 0, {index}
-        while level:
-            level = {parent for step in level for parent in self.spec.block[step].parents} - seen
-            seen |= level
-            depth += 1
-            if ancestor in level:
-                return depth
-        return None
+    def depends_on(self, index: int, other: int) -> bool:
+        """Return True if the step `other` is an ancestor of the step `index`."""
+        return 0 <= other < index if self.is_chain else other in self.ancestors(index)
 
     def _index_of_repeat(self, name: str) -> int | None:
         base, bracket, number = name.rpartition("[")

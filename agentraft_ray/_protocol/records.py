@@ -24,6 +24,7 @@ from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TraceKind
 
 __all__ = [
+    "BLAME",
     "EFFECT_END_STAGES",
     "HUMAN",
     "NO_COST",
@@ -184,6 +185,11 @@ class Certificate(_Value, frozen=True):
         return self.tally is not None and not self.tally.has_won and self.tally.picked_by is None
 
     @property
+    def is_blame(self) -> bool:
+        """Whether the verdict comes from a later step or its check."""
+        return self.verifier.startswith(BLAME)
+
+    @property
     def passed(self) -> bool:
         return self.kind == "pass"
 
@@ -195,6 +201,8 @@ class Certificate(_Value, frozen=True):
 
 HUMAN = "human:"
 """The prefix of `Certificate.verifier` if a human rejected the output."""
+BLAME = "blame:"
+"""The prefix of `Certificate.verifier` if a later step or its check rejected the output."""
 
 
 class ActionKey(_Value, frozen=True):
@@ -235,6 +243,7 @@ class HumanDecision(_Value, frozen=True):
         overruled: A digest of the finding that the human has overruled, or b"".
         action: The refused call.
         attempt: The number of the step's attempt in `run`.
+        overruled_blame: The `Finding.check` whose blame the human has overruled, or "".
     """
 
     id: str
@@ -256,6 +265,7 @@ class HumanDecision(_Value, frozen=True):
     about: DecisionSubject = "output"
     action: ActionKey | None = None
     attempt: int = 0
+    overruled_blame: str = ""
 
     @property
     def is_refusal(self) -> bool:
@@ -494,10 +504,12 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
     """The record of an output that was discarded after a rejection or an abstention.
 
     Attributes:
-        blame: The position of an earlier step that the verifier suspects, or -1.
+        blame: The position of the step that the verdict blames, or -1. The hint is for that step.
         is_fact: Whether the rejection is objective, rather than a verifier's opinion.
         is_free: Whether the rejection uses no retry, for example after a breaker probe.
         causes: The paths of the calls whose response was incomplete. The retry replays other calls.
+        child: The name of the blamed child run of that step, or "".
+        goes_back: Whether the run acts on the blame, instead of retrying this step.
     """
 
     certificate: Certificate
@@ -510,6 +522,8 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
     is_fact: bool = False
     is_free: bool = False
     causes: tuple[bytes, ...] = ()
+    child: str = ""
+    goes_back: bool = False
 
 
 class AttemptFailed(_Record, frozen=True, tag="failed.1"):
@@ -815,8 +829,14 @@ class CallsForgotten(_Record, frozen=True, tag="forgotten.2"):
 class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     """The record of a rollback of an earlier step and all steps that depend on it.
 
-    The step `suspect` was rechecked because the step `accuser` failed, and was rejected. `removed`
-    lists each step that is rolled back, with the log position of its former commit.
+    Attributes:
+        suspect: The blamed step.
+        accuser: The step that has blamed it, or -1 for the parent run.
+        removed: Each step that loses its commit, with the log position of that commit.
+        then: "retry" runs the step again, and passes a repeated output to a human. "revise" allows
+            a repeat. "review" passes the output to a human now. "restart" occurs only in logs of
+            release 0.4, and resets the step's retries.
+        child: The name of the step's only child run that receives the hint, or "".
     """
 
     suspect: int
@@ -827,13 +847,12 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     cost: Cost
     at: float
     is_fact: bool = False
+    then: Literal["retry", "revise", "review", "restart"] = "restart"
+    child: str = ""
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
-    """The record of an earlier step's output that was verified again and not rejected.
-
-    The step `suspect` was rechecked as a possible cause of a failure of the step `accuser`.
-    """
+    """A record of release 0.4, which verified a blamed output again and then kept it."""
 
     suspect: int
     position: int

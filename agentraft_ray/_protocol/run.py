@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from agentraft_ray._protocol.announce import announcements
-from agentraft_ray._protocol.attempt import PERMIT_PHASES, Attempt, RunningEffect
+from agentraft_ray._protocol.attempt import PERMIT_PHASES, Attempt, Phase, RunningEffect
 from agentraft_ray._protocol.messages import (
     Announce,
     AnyCommand,
@@ -261,7 +261,22 @@ class Run:
             if effect.call == call:
                 effect.due = self.now + EFFECT_GRACE_S
 
-    # --- the end of an attempt ---
+    # --- the start and the end of an attempt ---
+
+    def open(self, step: int) -> Attempt:
+        """Begin the next attempt of a ready step."""
+        history = self.state.history(step)
+        attempt = self.attempts[step] = Attempt(
+            step, self.plan.step(step), history.lineage, history.attempt, history.hint
+        )
+        attempt.cost = attempt.booked = self.state.of(step).booked
+        return attempt
+
+    def release_held_steps(self) -> None:
+        """End the attempts that wait for a decision on blame, so that they are opened again."""
+        for attempt in list(self.attempts.values()):
+            if attempt.phase is Phase.BLAME:
+                self.abandon(attempt)
 
     def close(self, attempt: Attempt, outcome: str) -> None:
         """End an attempt and report `outcome` to the breaker."""
@@ -279,7 +294,7 @@ class Run:
         """Release the attempt's breaker permit, if it has one."""
         if attempt.permit is not None:
             # Stored samples fail in the same way again, whatever the step's health is now.
-            if outcome != "success" and (poll := self.state.polls.get(attempt.step)):
+            if outcome != "success" and (poll := self.state.of(attempt.step).poll):
                 outcome = "released" if poll.reused else outcome
             self._commands.append(ReleasePermit(attempt.permit, outcome))
             attempt.permit = None

@@ -24,9 +24,11 @@ from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.legacy_text import asked_action
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.messages import CommandReceived, Finding
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
+from agentraft_ray._protocol.progress import StepProgress
 from agentraft_ray._protocol.records import (
+    BLAME,
     EFFECT_END_STAGES,
     NO_COST,
     ORPHANED,
@@ -52,6 +54,7 @@ from agentraft_ray._protocol.records import (
     Payload,
     Question,
     Record,
+    Remarks,
     RolledBack,
     RunAdmitted,
     RunCost,
@@ -67,6 +70,7 @@ from agentraft_ray._protocol.records import (
     TaskRecord,
     Wait,
     decode_record,
+    verdict_in,
 )
 from agentraft_ray._protocol.trace import (
     EMPTY_TRACE,
@@ -86,7 +90,7 @@ from agentraft_ray._util.identity import (
     digest_of_parts,
 )
 from agentraft_ray.errors import LogCorrupted
-from agentraft_ray.taxonomy import FREE, Cost, FailureCause
+from agentraft_ray.taxonomy import CORRECTION_HINTS, FREE, Cost, ErrorType, FailureCause
 
 __all__ = ["FAILURE_HINTS", "REOPENED", "Effect", "RunState", "digest_of_task", "fold"]
 
@@ -123,6 +127,7 @@ _MEMOS = frozenset({"plan", "_hashed", "_binding_cache"})  # derived values, ign
 _ABANDONED_CAUSES = frozenset({FailureCause.TIMED_OUT.value, FailureCause.WORKER_LOST.value})
 
 _FRESH = StepHistory()
+_UNSTARTED = StepProgress()
 _NO_OUTPUT = Payload(digest(b""), 0, b"")
 _NOTHING_INHERITED = (FREE, FREE)
 # Most of a run's sets stay empty. Sharing one empty set saves 232 bytes for each of them.
@@ -153,7 +158,8 @@ class Effect(NamedTuple):
     """The status of an effect or child run, as of its latest record at `position`.
 
     `step` is the step that has last held it, or None if a fork has removed that step. See
-    `CallRecorded` for the last three attributes.
+    `CallRecorded` for `key`, `outer` and `path`. `has_acted` is False for a child run that is known
+    to have started no effect. `result` is the digest of the result, or b"".
     """
 
     position: int
@@ -164,6 +170,9 @@ class Effect(NamedTuple):
     key: bytes
     outer: bytes
     path: bytes
+    name: str
+    has_acted: bool
+    result: bytes
 
 
 class RunState:
@@ -175,20 +184,15 @@ class RunState:
         "_hashed",
         "_positions",
         "_status",
-        "accusations",
         "admitted_at",
-        "approved",
         "approved_to_run",
         "attempts_ended",
         "attempts_started",
         "blocked",
-        "blocks",
-        "booked",
         "charged",
         "child_totals",
         "children",
         "claims",
-        "cleared",
         "commands",
         "committed",
         "committed_traces",
@@ -209,22 +213,16 @@ class RunState:
         "in_flight",
         "index",
         "inherited",
-        "invalid_edits",
-        "journals",
         "kept_samples",
         "keys_of",
         "not_performed",
         "of_children",
-        "opened",
-        "originals",
         "parked",
         "parked_at",
         "parked_position",
         "paused_s",
         "plan",
-        "polls",
-        "proposed",
-        "questions",
+        "progress",
         "ready",
         "rejected_count",
         "reopened_position",
@@ -240,9 +238,7 @@ class RunState:
         "task_digest",
         "token",
         "trace",
-        "trace_edits",
         "traced_epochs",
-        "unfilled",
         "version",
         "versions",
         "waits_since",
@@ -265,15 +261,8 @@ class RunState:
         self.keys_of = ""
         self.committed = 0
         self.ready: set[int] = set()
-        self.histories: dict[int, StepHistory] = {}
-        # Maps a blaming step to (blamed step, position of its commit).
-        self.accusations: dict[int, tuple[int, int]] = {}
-        # The blamed commits that were verified again and not rejected, as (blaming step, its
-        # lineage, position of the blamed commit).
-        self.cleared: Set[tuple[int, int, int]] = _NOTHING
-        self.polls: dict[int, Poll] = {}  # only for uncommitted steps that vote
-        self.proposed: dict[int, OutputProposed] = {}
-        self.approved: dict[int, tuple[int, bytes]] = {}  # step -> (lineage, output digest)
+        self.histories: dict[int, StepHistory] = {}  # for the whole run
+        self.progress: dict[int, StepProgress] = {}  # until a commit or rollback
         # The (step, lineage) pairs that were approved to run.
         self.approved_to_run: Set[tuple[int, int]] = _NOTHING
         self.commands: Set[str] = _NOTHING
@@ -282,19 +271,10 @@ class RunState:
         self.children: dict[str, bool] = {}
         # The reservations of this epoch, by (step, attempt, sample).
         self.reservations: dict[tuple[int, int, int], Cost] = {}
-        self.journals: dict[int, Journal] = {}  # only for uncommitted steps
-        # The recorded cost of each step's open attempt, up to its latest call.
-        self.booked: dict[int, Cost] = {}
         self._init_effects()
-        # For each open step, the position of each record that did more than extend its trace, with
-        # the first position that it affected.
-        self.trace_edits: dict[int, list[tuple[int, int]]] = {}
         self.committed_traces: dict[int, Trace] = {}  # only for steps that made calls
         # The positions of all blocked and refused calls, including those of shadow mode.
         self.blocked: tuple[int, ...] = ()
-        self.blocks: dict[int, int] = {}  # The calls that count toward each step's limit.
-        # For each step, the open questions of its attempt, by id.
-        self.questions: dict[int, dict[bytes, Question]] = {}
         self.attempts_started = 0
         self.attempts_ended = 0  # excluding attempts that a fork has copied
         self._init_costs()
@@ -328,14 +308,7 @@ class RunState:
         self.inherited = _NOTHING_INHERITED
 
     def _init_waits(self) -> None:
-        # For each open step, the positions of its questions by id. The key b"" has the position
-        # of its latest proposal or rollback.
-        self.opened: dict[int, dict[bytes, int]] = {}
         self.parked_position = self.reopened_position = 0
-        self.originals: dict[int, Payload] = {}  # The outputs that reviewers have edited.
-        # The failed steps that wait for a human's value, with the log position of each wait.
-        self.unfilled: dict[int, int] = {}
-        self.invalid_edits: dict[int, CommandTaken] = {}
         self.decisions = Decisions()
         # The samples of earlier votes that no open vote has used yet, by step and seat.
         self.kept_samples: dict[int, dict[tuple[str, int], SampleKept]] = {}
@@ -396,6 +369,19 @@ class RunState:
         """Return the step's history. Do not modify it, because empty histories are shared."""
         return self.histories.get(step, _FRESH)
 
+    def of(self, step: int) -> StepProgress:
+        """Return the step's progress. Do not modify it, because empty progress is shared."""
+        return self.progress.get(step, _UNSTARTED)
+
+    @property
+    def proposed(self) -> dict[int, OutputProposed]:
+        """The outputs that wait for a verifier or a human, by step."""
+        return {step: it.proposal for step, it in self.progress.items() if it.proposal}
+
+    def poll(self, step: int) -> Poll:
+        """Return the samples of a step's open vote, which may be none."""
+        return self.of(step).poll or Poll()
+
     def verdict_binding(self, step: int) -> _VerdictBinding:
         """Return the values that a verdict on the step's output must be bound to.
 
@@ -435,8 +421,8 @@ class RunState:
         """
         if self._status[step] or step in self.committed_traces:  # A correction keeps the trace.
             return self.committed_traces.get(step, EMPTY_TRACE)
-        journal, effects = self.journals.get(step), self.step_effects.get(step)
-        if (poll := self.polls.get(step)) is not None and poll.picked is not None:
+        journal, effects = self.of(step).journal, self.step_effects.get(step)
+        if (poll := self.of(step).poll) is not None and poll.picked is not None:
             return select(poll.picked.calls, (effects or {}).values(), None)
         if poll is not None and poll.reused and sample is not None:
             calls = poll.reused.get((self.history(step).attempt, sample))
@@ -452,12 +438,12 @@ class RunState:
 
     def trace_changed_from(self, step: int, since: int) -> int:
         """Return the first position at which a trace may differ from its state at `since`."""
-        edits = takewhile(lambda edit: edit[0] >= since, reversed(self.trace_edits.get(step, ())))
+        edits = takewhile(lambda edit: edit[0] >= since, reversed(self.of(step).trace_edits))
         return min([since, *(position for _, position in edits)])
 
     def rejected_before(
         self, step: int, output: bytes, sample: int = 0
-    ) -> tuple[AttemptRejected | RolledBack, ...]:
+    ) -> tuple[AttemptRejected, ...]:
         """Return the records that rejected this output for the same inputs and evidence."""
         history = self.histories.get(step)
         if history is None or not history.rejected:
@@ -486,7 +472,11 @@ class RunState:
         """Return the decision that a command makes on a value."""
         is_edit, earlier = command.kind == "edit", self.decisions.choice(step, output.digest)
         chosen = self.decisions.chosen.get(step)
-        is_entered = step in self.unfilled or (chosen is not None and chosen.about == "failure")
+        proposal = self.of(step).proposal
+        shown = (
+            proposal.certificate if proposal and proposal.output.digest == output.digest else None
+        )
+        is_entered = self.of(step).unfilled or (chosen is not None and chosen.about == "failure")
         return HumanDecision(
             id=command.wait or command.id,
             kind="reject" if command.kind == "deny" else "accept",
@@ -503,6 +493,7 @@ class RunState:
             needs_approval=is_edit and command.needs_approval,
             about="failure" if is_entered else "output",
             attempt=self.history(step).attempt,
+            overruled_blame=shown.verifier if shown and shown.is_blame else "",
         )
 
     def rejections_in(self, command: CommandTaken) -> list[HumanDecision]:
@@ -510,11 +501,11 @@ class RunState:
         step = command.step
         made = replace(self.decision_of(command, step, _NO_OUTPUT, command.at), kind="reject")
         if command.kind == "answer":
-            question = self.questions[step][command.output]
+            question = self.of(step).questions[command.output]
             action = (question.action or _legacy_action(question)) if command.note == "no" else None
             refusal = replace(made, about="action", action=action, note=command.draft)
             return [refusal] if action else []
-        if step in self.unfilled:  # The item has offered the value of the last decision.
+        if self.of(step).unfilled:  # The item has offered the value of the last decision.
             return [replace(made, output=last.output) for last in self._entered_before(step)]
         if not command.output:
             return [replace(made, about="running")]
@@ -545,7 +536,9 @@ class RunState:
         """The step at which the run has failed without an output, or None."""
         step = self.finished and self.finished.error and self.finished.error.fields.get("step")
         index = self.plan.index_of(step) if isinstance(step, str) else None
-        return index if index in self.ready - {*self.proposed, *self.accusations} else None
+        if index is None or index not in self.ready:
+            return None
+        return None if self.of(index).proposal or self.of(index).blame else index
 
     def has_acted(self, step: int) -> bool:
         """Return True if the step or a removed step has started an effect outside child runs."""
@@ -555,7 +548,7 @@ class RunState:
         """Return a step's waiting output, or all candidates of a vote that has no winner."""
         proposal = self.proposed[step]
         if proposal.certificate is not None and proposal.certificate.is_disagreement:
-            return [candidate.output for candidate in self.polls[step].candidates()]
+            return [candidate.output for candidate in self.poll(step).candidates()]
         return [proposal.output]
 
     def is_overruled(self, certificate: Certificate) -> bool:
@@ -575,7 +568,7 @@ class RunState:
         return payload
 
     def exhausted(self, step: int, further_rejections: int = 0) -> bool:
-        """Return True if the step has no attempts left. A rollback resets the retry count."""
+        """Return True if the step has no attempts left."""
         history, spec = self.history(step), self.plan.step(step)
         rejections = history.rejections + further_rejections
         if history.final:
@@ -594,18 +587,18 @@ class RunState:
 
     def tally(self, step: int, output: bytes) -> StageTally | None:
         """Return the open attempt's votes on an output, or None if the step has no samples."""
-        poll = self.polls.get(step)
+        poll = self.of(step).poll
         if poll is None or not self.plan.step(step).votes:  # A fork may have removed the vote.
             return None
         tally = poll.tally(self.history(step).attempt, self.stage(step), output)
         chosen = self.decisions.chosen and self.decisions.choice(step, output)
-        if chosen and step in self.originals:
+        if chosen and self.of(step).original:
             return replace(tally, picked_by=chosen.edited_by)
         return replace(tally, picked_by=chosen.by) if chosen and chosen.is_settled else tally
 
     def disputed(self, step: int) -> FieldsCounted | None:
         """Return the count whose disputes a waiting step has left to a reviewer, or None."""
-        proposal, poll = self.proposed.get(step), self.polls.get(step)
+        proposal, poll = self.of(step).proposal, self.of(step).poll
         tally = proposal.certificate.tally if proposal and proposal.certificate else None
         count = poll.deciding_count if poll and tally and tally.fields else None
         return count if count is not None and count.disputes else None
@@ -613,7 +606,7 @@ class RunState:
     def needs_approval(self, certificate: Certificate) -> bool:
         """Return True if a passing output needs an approval. An edit usually includes one."""
         chosen = self.decisions.choice(certificate.step, certificate.output)
-        if chosen and (chosen.needs_approval or certificate.step in self.originals):
+        if chosen and (chosen.needs_approval or self.of(certificate.step).original):
             return chosen.needs_approval
         if not self.plan.step(certificate.step).requires_approval(certificate.approval):
             return certificate.is_held
@@ -652,13 +645,53 @@ class RunState:
             return cost
         return Cost(cost.tokens, max(reserved.usd or 0.0, cost.known_usd), cost.seconds)
 
-    def dependents(self, suspect: int) -> tuple[tuple[int, int], ...]:
-        """Return (step, position) for each commit that a rollback of `suspect` removes."""
-        removed_steps = [
-            suspect,
-            *(step for step in self.plan.descendants(suspect) if self._status[step]),
-        ]
-        return tuple((step, self._positions[step]) for step in sorted(removed_steps))
+    def cone(self, blamed: int) -> list[int]:
+        """Return a committed step and the committed or ready steps that depend on it."""
+        steps = [blamed]
+        for step in self.plan.descendants(blamed):
+            if self._status[step] or step in self.ready:
+                steps.append(step)
+            elif self.plan.is_chain:
+                break
+        return steps
+
+    def dependents(self, blamed: int) -> tuple[tuple[int, int], ...]:
+        """Return (step, position) for each commit that a rollback of a step removes."""
+        steps = sorted(filter(self.is_committed, self.cone(blamed)))
+        return tuple((step, self._positions[step]) for step in steps)
+
+    def children_of(self, step: int) -> dict[str, Effect]:
+        """Return the latest child run of each name that a step has started."""
+        children = sorted(self.started_children.values(), key=lambda child: child.position)
+        return {child.name: child for child in children if child.step == step}
+
+    def check_name(self, accuser: int, verifier: str) -> str:
+        """Return the `Finding.check` of a step's verifier."""
+        return f"{BLAME}{self.plan.name(accuser)} ({verifier})"
+
+    def blame_of(self, step: int, output: bytes) -> Finding | None:
+        """Return the finding if the step has repeated a blamed output that no human has chosen."""
+        blamed = self.history(step).blamed
+        if not blamed or self.decisions.choice(step, output):
+            return None
+        return blamed.get((self.context_digest(step), output))
+
+    def has_kept(self, step: int, child: str, check: str) -> bool:
+        """Return True if a check has blamed the current output of a step or its child before.
+
+        Only a human can have kept such an output, so the check cannot blame it again.
+        """
+        if self._accusation(step, child, check) in self.history(step).accusations:
+            return True
+        return self.is_committed(step) and any(
+            (it.kind, it.overruled_blame, it.output.digest, (it.name, it.inputs))
+            == ("accept", check, self.output_digest(step), self.subject(step))
+            for it in self.decisions.of(step)
+        )
+
+    def _accusation(self, step: int, child: str, check: str) -> tuple[str, bytes]:
+        output = self.children_of(step)[child].result if child else self.output_digest(step)
+        return check, digest_of_parts(self.context_digest(step), child.encode(), output)
 
     # --- applying records ---
 
@@ -722,14 +755,14 @@ class RunState:
 
     def keep_samples(self, step: int) -> None:
         """Keep the samples of a step's vote for its next vote."""
-        if (poll := self.polls.get(step)) is not None:
+        if (poll := self.of(step).poll) is not None:
             for kept in poll.reusable(self.plan.step(step), self.context_digest(step)):
                 self._sample_kept(kept)
 
     def _end_poll(self, step: int) -> None:
         if not self._is_copied():  # A fork has a record for each sample that it keeps.
             self.keep_samples(step)
-        self.polls.pop(step, None)
+        self._open(step).poll = None
 
     def _sample_kept(self, record: SampleKept) -> None:
         self._check_payload(record.output, record.output.digest)
@@ -752,7 +785,6 @@ class RunState:
             self.attempts_ended -= 1
             self.ready.difference_update(self.plan.children(step))
             self.ready.add(step)
-            self.originals.pop(step, None)
         self.decisions.chosen[step] = replace(record.decision, step=step)
 
     def _settle_decision(self, record: StepCommitted) -> None:
@@ -802,7 +834,8 @@ class RunState:
         self._check_attempt(record.step, record.lineage, record.attempt)
         if record.output is not None:
             self._check_payload(record.output, record.output.digest)
-        poll, journal = self.polls.setdefault(record.step, Poll()), self.journals.get(record.step)
+        poll = self._open(record.step).poll = self.poll(record.step)
+        journal = self.of(record.step).journal
         identity = (record.attempt, record.sample, record.voter)
         if any((other.attempt, other.sample, other.voter) == identity for other in poll.samples):
             self._reject_record(f"sample {record.sample} has already voted")
@@ -813,18 +846,18 @@ class RunState:
             self.kept_samples[record.step].pop(seat, None)
         poll.add(record, stage, [call for call in calls if call.sample == record.sample])
         self._charge_part(record.step, record.attempt, record.cost, record.sample)
-        self._progress(record.at)
+        self._advance(record.at)
 
     def _counted(self, record: FieldsCounted) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)
-        if record.step not in self.polls:
+        if self.of(record.step).poll is None:
             self._reject_record("the counted vote has no samples")
         if record.output is not None:
             self._check_payload(record.output, record.output.digest)
-        self.polls[record.step].counts[record.attempt] = record
+        self.poll(record.step).counts[record.attempt] = record
 
     def _note_finding(self, certificate: Certificate, finding: str) -> None:
-        poll = self.polls.get(certificate.step)
+        poll = self.of(certificate.step).poll
         candidate = poll and poll.outputs.get(certificate.output)
         if candidate and not certificate.passed and not certificate.is_disagreement:
             candidate.finding = f"{certificate.verifier}: {finding or certificate.kind}"
@@ -841,11 +874,11 @@ class RunState:
                 record.certificate, (remarks.reasoning or remarks.hint) if remarks else ""
             )
         self._settle(record.step, record.attempt, record.cost)
-        self.proposed[record.step] = record
+        self._open(record.step).proposal = record
         if chosen := self.decisions.choice(record.step, record.output.digest):
             self._add_decision(replace(chosen, output=record.output))
-        self.opened.setdefault(record.step, {})[b""] = self.index
-        self._progress(record.at)
+        self._open(record.step).opened[b""] = self.index
+        self._advance(record.at)
 
     def _committed(self, record: StepCommitted) -> None:
         certificate, output, plan, status = (
@@ -863,11 +896,11 @@ class RunState:
         self.attempts_ended += 1
         if (trace := self.trace_of(step, certificate.sample)).positions:
             self.committed_traces[step] = trace
-        self.opened.pop(step, None)
         if step in self.decisions.chosen:
             self._settle_decision(record)
-        self._forget_attempts(step)
-        self.trace_edits.pop(step, None)
+        self.progress.pop(step, None)
+        if (history := self.histories.get(step)) is not None:
+            history.traceback, history.evidence = "", ()
         status[step] = _COMMITTED
         self._positions[step] = self.index
         _DIGEST.pack_into(self._digests, 32 * step, certificate.output)
@@ -877,17 +910,7 @@ class RunState:
         for child in plan.children(step):
             if not status[child] and all(map(status.__getitem__, plan.parents(child))):
                 self.ready.add(child)
-        self._progress(record.at)
-
-    def _forget_attempts(self, step: int) -> None:
-        """Discard a committed step's journal, blocked calls, questions and failure details."""
-        self.journals.pop(step, None)
-        self.polls.pop(step, None)
-        self.blocks.pop(step, None)
-        self.questions.pop(step, None)
-        history = self.histories.get(step)
-        if history is not None:
-            history.traceback, history.evidence = "", ()
+        self._advance(record.at)
 
     def _rejected(self, record: AttemptRejected) -> None:
         certificate = record.certificate
@@ -901,76 +924,72 @@ class RunState:
         self._settle(step, certificate.attempt, record.cost)
         self.attempts_ended += 1
         history = self.histories.setdefault(step, StepHistory())
-        history.add_rejection(record, self.trace_of(step, certificate.sample))
-        self._note_finding(certificate, record.reasoning or record.hint)
-        self.originals.pop(step, None)
-        if step in self.polls:
-            self.polls[step].picked = None
-            self.polls[step].counts.clear()
-        journal = self.journals.get(step)
+        if record.goes_back:
+            self._blamed(record)
+        else:
+            self._discard_output(record, history)
+        progress = self._open(step)
+        self._end_recall(step)
+        progress.original, progress.questions = None, {}
+        if progress.poll:
+            progress.poll.picked = None
+            progress.poll.counts.clear()
+        history.attempt += 1
+        history.attempts_ended += 1
+        history.outage, history.cause, history.traceback = None, "", ""
+        history.message, history.evidence = record.reasoning or record.hint, record.evidence
+        history.failed_at = record.at
+        self._offer_earlier_value(step)
+        self._advance(record.at)
+
+    def _discard_output(self, record: AttemptRejected, history: StepHistory) -> None:
+        """Prepare the retry of a step whose own output is rejected."""
+        step, finding = record.certificate.step, record.reasoning or record.hint
+        if record.blame >= 0:  # A model would meet another step's hint by inventing a value.
+            generic = CORRECTION_HINTS.get(ErrorType(record.certificate.error_type), "")
+            record = replace(record, hint=generic, reasoning=finding)
+        history.add_rejection(record, self.trace_of(step, record.certificate.sample))
+        self._note_finding(record.certificate, finding)
+        self._open(step).blamed_child = None
+        journal = self.of(step).journal
         if record.causes and journal is not None and journal.has_progressed:
             journal.forget(record.causes, self.index)
         else:
             self._rewind_journal(step)
-        history.feedback, history.cause = (
-            (certificate.attempt, record.hint) if record.hint else None,
-            "",
-        )
         history.rejections += not record.is_free
         if record.is_free:
             history.free_since = history.free_since or record.at
-        history.outage = None
-        history.attempt += 1
-        history.attempts_ended += 1
-        history.hint, history.message, history.error_type = (
-            record.hint,
-            record.reasoning or record.hint,
-            certificate.error_type,
-        )
-        history.failed_at, history.rejected_by = record.at, certificate.verifier
-        history.evidence, history.traceback = record.evidence, ""
-        self._accuse(step, record.blame)
-        if self.plan.policies.rollback_on_failure and (
-            step in self.accusations or not self.exhausted(step)
-        ):
-            self.rejected_count += 1
-        self._offer_earlier_value(step)
-        self._progress(record.at)
+        self.rejected_count += self.plan.policies.rollback_on_failure and not self.exhausted(step)
 
-    def _accuse(self, accuser: int, blame: int = -1) -> None:
-        suspect = self.suspect_of(accuser, blame)
-        if suspect is not None:
-            self.accusations[accuser] = (suspect, self._positions[suspect])
+    def _blamed(self, record: AttemptRejected) -> None:
+        """Note a blame. The accuser keeps its retries, its hint and its calls."""
+        step = record.certificate.step
+        finding = self._finding_in(record, self.check_name(step, record.certificate.verifier))
+        if record.blame != step:
+            if not self.plan.depends_on(step, record.blame):
+                self._reject_record("the blamed step is not an ancestor")
+            self._open(step).blame = record.blame, finding
+            return
+        self._open(step).blamed_child = finding
+        self._note_accusation(step, finding)
+        self._rewind_journal(step)
+        self.rejected_count += 1
 
-    def suspect_of(self, accuser: int, blame: int, *, is_repeat: bool = False) -> int | None:
-        """Return the earlier step that may have caused the step `accuser` to fail, or None.
+    def _finding_in(self, record: AttemptRejected | RolledBack, check: str) -> Finding:
+        verdict = verdict_in(record)
+        reasoning = (verdict.remarks or Remarks()).reasoning
+        return Finding(check, verdict.error_type, record.hint, reasoning, record.child, self.index)
 
-        The returned step is to be verified again. `blame` is the step that the verdict blames, or
-        -1. `is_repeat` means that the step repeated a rejected output, which is treated like
-        running out of retries.
-        """
-        policies = self.plan.policies
-        if not policies.rollback_on_failure or not policies.max_rollback_depth:
-            return None
-        if self.rollbacks + len(self.accusations) >= policies.max_rollbacks:
-            return None
-        suspects = [blame] if 0 <= blame < self.plan.size else []
-        if (
-            not suspects
-            and policies.rollback_on_exhaustion
-            and (is_repeat or self.exhausted(accuser))
-        ):
-            suspects = sorted(
-                self.plan.parents(accuser), key=self._positions.__getitem__, reverse=True
-            )
-        lineage = self.history(accuser).lineage
-        for suspect in suspects:
-            depth = self.plan.depth_to(accuser, suspect)
-            if depth is None or depth > policies.max_rollback_depth or not self._status[suspect]:
-                continue
-            if (accuser, lineage, self._positions[suspect]) not in self.cleared:
-                return suspect
-        return None
+    def _note_accusation(self, step: int, finding: Finding) -> None:
+        history = self.histories.setdefault(step, StepHistory())
+        history.accusations |= {self._accusation(step, finding.child, finding.check)}
+
+    def _end_recall(self, step: int) -> None:
+        """Release the calls and effects of a blamed output that a human has not accepted."""
+        if self.of(step).is_recalled:
+            self._open(step).is_recalled = False
+            self.committed_traces.pop(step, None)
+            self._release({step})
 
     def _failed(self, record: AttemptFailed) -> None:
         self._check_attempt(record.step, record.lineage, record.attempt)
@@ -978,7 +997,7 @@ class RunState:
             self._keep_reserved(record.step, record.attempt)
         self._settle(record.step, record.attempt, record.cost)
         self.attempts_ended += 1
-        self.questions.pop(record.step, None)
+        self._open(record.step).questions = {}
         history = self.histories.setdefault(record.step, StepHistory())
         if record.cause == FailureCause.NO_MAJORITY.value:
             history.rejections += 1
@@ -991,13 +1010,12 @@ class RunState:
         history.cause = record.cause
         # An outage is not the step's fault. With a journal, a new hint would change the arguments
         # of calls that are to be replayed.
-        if record.outage is None and not self.journals.get(record.step):
+        if record.outage is None and not self.of(record.step).journal:
             history.hint = FAILURE_HINTS.get(record.cause)
         history.message, history.error_type, history.failed_at = record.message, "", record.at
         history.evidence, history.traceback = (), record.traceback
-        self._accuse(record.step)
         self._offer_earlier_value(record.step)
-        self._progress(record.at)
+        self._advance(record.at)
 
     def _called(self, record: CallRecorded) -> None:
         step, stage, is_effect = record.step, record.stage, record.kind in ("effect", "run")
@@ -1017,16 +1035,16 @@ class RunState:
         if is_effect and stage != "reused":
             self._effect_called(record, entry, is_copied=is_copied)
         elif record.question is not None:
-            self.questions.setdefault(step, {})[record.id] = record.question
-            self.opened.setdefault(step, {})[record.id] = self.index
+            self._open(step).questions[record.id] = record.question
+            self._open(step).opened[record.id] = self.index
         elif record.kind == "question":  # a cancelled question needs no answer
-            self.questions.get(step, {}).pop(record.id, None)
+            self.of(step).questions.pop(record.id, None)
         if step in self.ready and (record.path or stage in ("waived", "shown")):
             self._journal(step).add(record, self.index, entry)
         sample = 0 if record.details is None else record.details.sample
         self._charge_part(step, record.attempt, record.cost, sample)
         if not record.is_inherited:
-            self._progress(record.at)
+            self._advance(record.at)
 
     def _note_holder(self, record: CallRecorded) -> None:
         """Update `holders` and `shown` for a record about an effect or child run."""
@@ -1070,17 +1088,17 @@ class RunState:
         self.shown = {
             key: step
             for key, step in self.shown.items()
-            if step not in steps or step in self.journals
+            if step not in steps or self.of(step).journal is not None
         }
 
     def _release_restarted_steps(self) -> None:
         """Release the effects of the steps that a retry or fork executes again."""
         self._release(
-            {step for step in self.ready - self.proposed.keys() if not self.questions.get(step)}
+            {step for step in self.ready - self.proposed.keys() if not self.of(step).questions}
         )
 
     def _note_replaced_entries(self, record: CallRecorded) -> None:
-        journal = self.journals.get(record.step)
+        journal = self.of(record.step).journal
         is_replaced = (
             record.is_delivered and journal is not None and record.path in journal.outcomes
         )
@@ -1092,7 +1110,7 @@ class RunState:
 
     def _note_trace_edit(self, step: int, position: int) -> None:
         if step in self.ready:
-            self.trace_edits.setdefault(step, []).append((self.index, position))
+            self._open(step).trace_edits.append((self.index, position))
 
     def _add_to_trace(self, effect_id: bytes, effect: Effect, step: int) -> None:
         """Add the effect of another step to the trace of `step`, so that its rules see it."""
@@ -1112,7 +1130,7 @@ class RunState:
         if check.is_new_block:
             self.blocked += (self.index,)
             if check.is_blocked:
-                self.blocks[record.step] = self.blocks.get(record.step, 0) + 1
+                self._open(record.step).blocks += 1
 
     def _effect_called(
         self, record: CallRecorded, entry: TraceEntry | None, *, is_copied: bool
@@ -1136,6 +1154,11 @@ class RunState:
             record.key,
             record.outer,
             record.path,
+            name=record.details.name if is_child and record.details else record.name,
+            has_acted=not is_child
+            or record.stage not in ("ended", "void")
+            or bool(record.details and record.details.actions),
+            result=record.output.digest if record.output else b"",
         )
         if is_child:
             self.started_children[record.id] = effect
@@ -1160,88 +1183,80 @@ class RunState:
             self._rewind_journal(record.step)
 
     def _journal(self, step: int) -> Journal:
-        journal = self.journals.get(step)
+        journal = self.of(step).journal
         if journal is None:
-            journal = self.journals[step] = Journal()
+            journal = self._open(step).journal = Journal()
         return journal
 
     def _rewind_journal(self, step: int) -> None:
-        self.questions.pop(step, None)
-        if step in self.journals:
-            self.journals[step].rewind(self.index)
+        self._open(step).questions = {}
+        if (journal := self.of(step).journal) is not None:
+            journal.rewind(self.index)
 
     def _rolled_back(self, record: RolledBack) -> None:
-        suspect = record.suspect
-        if not 0 <= suspect < self.plan.size or not self._status[suspect]:
-            self._reject_record("the rolled-back step is not committed")
-        if self.accusations.get(record.accuser) != (suspect, self._positions[suspect]):
-            self._reject_record("the rolled-back step was not blamed")
-        if record.removed != self.dependents(suspect):
-            self._reject_record("a rollback must remove exactly the blamed step and its dependents")
-        certificate = record.certificate
-        if certificate.kind != "reject" or certificate.step != suspect:
-            self._reject_record("the rollback has no verdict that rejects the blamed step")
-        self._check_binding(certificate, self.output_digest(suspect))
-        if self.rollbacks >= self.plan.policies.max_rollbacks:
-            self._reject_record("the run has no rollbacks left")
+        self._check_rollback(record)
         self._charge(record.cost)
         self.rollbacks += 1
-        cone = [suspect]
-        for step in self.plan.descendants(suspect):
-            if self._status[step] or step in self.ready:
-                cone.append(step)
-            elif self.plan.is_chain:
-                break
-        history = self.histories.setdefault(suspect, StepHistory())
-        history.add_rejection(record, self.trace_of(suspect))
-        history.rejected_by, history.error_type = certificate.verifier, certificate.error_type
-        self.kept_samples.pop(suspect, None)  # The hint changes its prompt.
+        blamed, cone, is_review = record.suspect, self.cone(record.suspect), record.then == "review"
+        finding = self._finding_in(record, record.certificate.verifier)
+        history = self.histories.setdefault(blamed, StepHistory())
+        if record.then == "restart":
+            history.rejections = history.errors = 0
+        elif record.then != "revise":
+            self._note_accusation(blamed, finding)
+        if not record.child:
+            history.add_rejection(record, self.trace_of(blamed))
+            history.rejections += record.then in ("retry", "revise")
+            if record.then != "revise":
+                history.blamed[self.context_digest(blamed), self.output_digest(blamed)] = finding
+        self.kept_samples.pop(blamed, None)  # The hint changes its prompt.
         for step in cone:
-            self._end_poll(step)
-            self.decisions.restart(step)
-            history = self.histories.setdefault(step, StepHistory())
-            history.start_lineage(record.hint if step == suspect else None)
-            history.attempts_ended += self._status[step]
-            self.committed -= self._status[step]
-            self._status[step] = 0
-            self.ready.discard(step)
+            self._remove_work(step)
+            if step != blamed:
+                self.histories[step].forget_failures()
+        for step in (released := cone[1:] if is_review else cone):
             self.committed_traces.pop(step, None)
-            for forgotten in (
-                self.accusations,
-                self.proposed,
-                self.approved,
-                self.originals,
-                self.unfilled,
-                self.invalid_edits,
-                self.journals,
-                self.questions,
-                self.booked,
-                self.blocks,
-            ):
-                forgotten.pop(step, None)
+        self._release(set(released))
         self._binding_cache.clear()
-        gone = set(cone)
-        self._release(gone)
-        for reserved in [
-            reservation for reservation in self.reservations if reservation[0] in gone
-        ]:
-            del self.reservations[reserved]
-        self.ready.add(suspect)
-        self.opened[suspect] = {b"": self.index}
-        self._progress(record.at)
+        self.reservations = {key: it for key, it in self.reservations.items() if key[0] not in cone}
+        self.ready.add(blamed)
+        self.progress[blamed] = StepProgress(
+            opened={b"": self.index},
+            blamed_child=finding if record.child else None,
+            is_recalled=is_review,
+        )
+        self._advance(record.at)
+
+    def _check_rollback(self, record: RolledBack) -> None:
+        blamed, blame = record.suspect, self.of(record.accuser).blame
+        if not 0 <= blamed < self.plan.size or not self._status[blamed]:
+            self._reject_record("the rolled-back step is not committed")
+        needs_blame = record.accuser >= 0 and record.then != "restart"
+        if needs_blame and (blame is None or blame[0] != blamed):
+            self._reject_record("the rolled-back step was not blamed")
+        if record.removed != self.dependents(blamed):
+            self._reject_record("a rollback must remove exactly the blamed step and its dependents")
+        if record.certificate.kind != "reject" or record.certificate.step != blamed:
+            self._reject_record("the rollback has no verdict that rejects the blamed step")
+        self._check_binding(record.certificate, self.output_digest(blamed))
+        if self.rollbacks >= self.plan.policies.max_rollbacks and record.then != "review":
+            self._reject_record("the run has no rollbacks left")
+
+    def _remove_work(self, step: int) -> None:
+        """Remove the commit or the progress of a step that is rolled back."""
+        self._end_poll(step)
+        self.decisions.restart(step)
+        history = self.histories.setdefault(step, StepHistory())
+        history.start_lineage()
+        history.attempts_ended += self._status[step]
+        self.committed -= self._status[step]
+        self._status[step] = 0
+        self.ready.discard(step)
+        self.progress.pop(step, None)
 
     def _cleared(self, record: SuspectCleared) -> None:
-        if self.accusations.get(record.accuser) != (record.suspect, record.position):
-            self._reject_record("the cleared step was not blamed")
-        if record.certificate.step != record.suspect or record.certificate.kind == "reject":
-            self._reject_record("the cleared step has no verdict that confirms its output")
-        self._check_binding(record.certificate, self.output_digest(record.suspect))
-        del self.accusations[record.accuser]
-        self.cleared = _grown(
-            self.cleared, (record.accuser, self.history(record.accuser).lineage, record.position)
-        )
         self._charge(record.cost)
-        self._progress(record.at)
+        self._advance(record.at)
 
     def _command(self, record: CommandTaken) -> None:
         if record.applied and record.id in self.commands:
@@ -1254,21 +1269,26 @@ class RunState:
             self._answered(record)
         elif record.step >= 0:
             self._decided(record)
-        self._progress(record.at)
+        self._advance(record.at)
 
     def _answered(self, record: CommandTaken) -> None:
-        if record.output not in self.questions.get(record.step, ()):
+        if record.output not in self.of(record.step).questions:
             self._reject_record("the answer does not match an open question")
         for refusal in self.rejections_in(record):
             self._add_decision(refusal)
-        del self.questions[record.step][record.output]
-        self._journal(record.step).answers[record.output] = record.note
+        progress = self._open(record.step)
+        del progress.questions[record.output]
+        if progress.blame and record.note == "no":  # The human keeps the blamed output.
+            self._note_accusation(*progress.blame)
+            progress.blame = None
+        else:
+            self._journal(record.step).answers[record.output] = record.note
 
     def _decided(self, record: CommandTaken) -> None:
         step = record.step
-        self.invalid_edits.pop(step, None)
+        self._open(step).invalid_edit = None
         if record.problem:
-            self.invalid_edits[step] = record
+            self._open(step).invalid_edit = record
         elif record.kind == "deny":
             for rejection in self.rejections_in(record):
                 self._add_decision(rejection)
@@ -1277,29 +1297,28 @@ class RunState:
             self._accepted(record)
         else:
             self.approved_to_run = _grown(self.approved_to_run, (step, record.lineage))
-        if self.unfilled.pop(step, None) is not None:
+        if self.of(step).unfilled:
             self.histories.setdefault(step, StepHistory()).entries += 1
-            if record.problem:
-                self.unfilled[step] = self.index
+            self._open(step).unfilled = self.index if record.problem else 0
 
     def _accepted(self, record: CommandTaken) -> None:
         step, value = record.step, Payload(record.output, 0, None)  # The next record has the data.
         self.decisions.chosen[step] = self.decision_of(record, step, value, record.at)
         if record.kind == "approve":
-            self.approved[step] = (record.lineage, record.output)
+            self._open(step).approved = record.output
         elif record.kind == "pick":
-            self.originals.pop(step, None)
-            poll = self.polls[step]
+            self._open(step).original = None
+            poll = self.poll(step)
             poll.picked, poll.picked_by = poll.outputs[record.output], record.by
         elif step in self.proposed:
             shown = self.proposed[step].output
-            self.originals.setdefault(step, shown)
-            if vote := self.polls.get(step):  # The edit keeps its candidate's calls.
+            self._open(step).original = self.of(step).original or shown
+            if vote := self.of(step).poll:  # The edit keeps its candidate's calls.
                 vote.picked = vote.picked or vote.outputs.get(shown.digest)
         else:  # The value takes the place of a failed step's output.
             self.histories.setdefault(step, StepHistory()).reset_retries()
             self._end_poll(step)
-            self.questions.pop(step, None)
+            self._open(step).questions = {}
 
     def _offer_earlier_value(self, step: int) -> None:
         """Let a step that has failed again wait, if a human has entered its output before."""
@@ -1307,9 +1326,9 @@ class RunState:
             self._entered_before(step)
             and self.exhausted(step)
             and self.plan.policies.on_undecided == "ask"
-            and not (step in self.accusations or self.has_acted(step) or self._is_copied())
+            and not (self.has_acted(step) or self._is_copied())
         ):
-            self.unfilled[step] = self.index
+            self._open(step).unfilled = self.index
 
     def _parked(self, record: RunParked) -> None:
         if self.parked is None:  # The reasons may change during a single wait.
@@ -1337,7 +1356,7 @@ class RunState:
 
     def _reopened(self, record: RunReopened) -> None:
         if record.is_completion and (failed := self.failed_step) is not None:
-            self.unfilled[failed] = self.index
+            self._open(failed).unfilled = self.index
         finished, self.finished = self.finished, None
         if finished is None or (finished.outcome == "succeeded" and not record.is_correction):
             self._reject_record("only a failed or cancelled run can be retried")
@@ -1356,11 +1375,10 @@ class RunState:
                 self.effects[name] = effect._replace(is_over=False)
         if record.may_skip_effects and not self._is_copied():
             self.skippable_before = self.index
-        if record.is_fresh:
-            self.journals.clear()
-            for step in sorted(self.polls.keys() - self.proposed.keys()):
+        for step, progress in self.progress.items() if record.is_fresh else ():
+            progress.journal, progress.questions = None, {}
+            if progress.proposal is None:
                 self._end_poll(step)
-            self.questions.clear()
         for step in record.steps:
             self._restart(step)
         self._release_restarted_steps()
@@ -1373,15 +1391,11 @@ class RunState:
         history = self.histories.setdefault(step, StepHistory())
         self._end_poll(step)
         self.decisions.restart(step)
-        self.blocks.pop(step, None)
+        self._end_recall(step)
         self._rewind_journal(step)
-        self.approved.pop(step, None)
-        self.originals.pop(step, None)
-        self.invalid_edits.pop(step, None)
-        self.unfilled.pop(step, None)
-        # The attempt that proposed the output is over.
-        if self.proposed.pop(step, None) is not None:
+        if self.of(step).proposal:  # The attempt that proposed the output is over.
             history.attempt += 1
+        self.progress[step] = self._open(step).restarted()
         history.reset_retries()
 
     def _reported(self, record: CostReported) -> None:
@@ -1411,7 +1425,11 @@ class RunState:
 
     # --- helpers for several record types ---
 
-    def _progress(self, at: float) -> None:
+    def _open(self, step: int) -> StepProgress:
+        """Return the step's progress, to modify it."""
+        return self.progress.get(step) or self.progress.setdefault(step, StepProgress())
+
+    def _advance(self, at: float) -> None:
         self.claims = 0
         self.resumed_at = 0.0
         self._hashed = None
@@ -1434,10 +1452,11 @@ class RunState:
 
         Budget that was reserved under an earlier owner of the run stays charged.
         """
-        if self.booked:
-            cost = cost.less(self.booked.pop(step, FREE))
-        if step in self.proposed:
-            booked = self.proposed.pop(step).cost
+        progress = self.of(step)
+        if progress.booked is not FREE:
+            cost, progress.booked = cost.less(progress.booked), FREE
+        if progress.proposal is not None:
+            booked, progress.proposal = progress.proposal.cost, None
             cost = cost.less(booked)
             # The proposal already released the reservation. Charge again if the price has since
             # become unknown or more tokens were used, because a verifier may be called repeatedly.
@@ -1463,7 +1482,7 @@ class RunState:
         """Charge a running attempt's cost so far against the budget reserved for it."""
         if cost == FREE:
             return
-        self.booked[step] = self.booked.get(step, FREE) + cost
+        self._open(step).booked += cost
         keys = self.reservations and [it for it in self.reservations if it[:2] == (step, attempt)]
         if not keys:
             self._charge(cost)
@@ -1553,7 +1572,7 @@ class RunState:
     def _check_approval(self, certificate: Certificate, spec: StepSpec) -> None:
         """Check that a human approved the commit if the verdict or the step requires it."""
         step = certificate.step
-        approved = self.approved.get(step) == (certificate.lineage, certificate.output)
+        approved = self.of(step).approved == certificate.output
         if certificate.kind != "pass" and not (
             (approved and self._is_proposed(certificate)) or self.is_overruled(certificate)
         ):
@@ -1563,6 +1582,7 @@ class RunState:
         chosen = self.decisions.choice(step, certificate.output)
         if (self.needs_approval(certificate) and not approved) or (
             spec.approve_before
+            and not self.of(step).is_recalled
             and (step, certificate.lineage) not in self.approved_to_run
             and (chosen is None or chosen.edited_by is None)  # A human's value needs no start.
         ):
@@ -1586,7 +1606,7 @@ class RunState:
 
     def _is_proposed(self, certificate: Certificate) -> bool:
         """Return True if the verdict belongs to an output that is waiting for approval."""
-        proposal = self.proposed.get(certificate.step)
+        proposal = self.of(certificate.step).proposal
         return proposal is not None and proposal.certificate == certificate
 
     def _check_payload(self, payload: Payload, expected: bytes) -> None:

@@ -113,7 +113,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def _is_undecided_again(state: RunState, step: int) -> bool:
-    poll, verdict = state.polls.get(step), state.proposed[step].certificate
+    poll, verdict = state.of(step).poll, state.proposed[step].certificate
     if poll is None or verdict is None or verdict.kind != "abstain":
         return False
     return all(sample.reused_calls is not None for sample in poll.samples)

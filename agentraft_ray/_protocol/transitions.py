@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from agentraft_ray._protocol import budget, calls, commands, dispatch, verification
+from agentraft_ray._protocol import blame, budget, calls, commands, dispatch, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.messages import (
+    CommitRead,
     CountReturned,
     KeysReturned,
     PermitDenied,
@@ -39,7 +40,7 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.REUSING, KeysReturned): dispatch.reused,
     (Phase.COMPARING, KeysReturned): verification.compared,
     (Phase.VERIFYING, VerdictReturned): verification.verdict_returned,
-    (Phase.RECHECK, VerdictReturned): verification.rechecked,
+    (Phase.READING, CommitRead): blame.commit_read,
 }
 """The rule for each phase and event type.
 
@@ -69,14 +70,11 @@ def time_out(run: Run, attempt: Attempt) -> None:
         case Phase.ANSWER:
             commands.end_wait(run, attempt)
         case Phase.FAULTED | Phase.BLOCKED:
-            if attempt.step in run.state.accusations:
-                verification.recheck(run, attempt)
-            else:
-                verification.verify_again(run, attempt)
+            verification.verify_again(run, attempt)
         case Phase.RUNNING:
             message = f"the step did not return within {attempt.spec.timeout_s} s"
             dispatch.fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
-        case Phase.VERIFYING | Phase.RECHECK:
+        case Phase.VERIFYING:
             run.abandon_calls(attempt)
             verification.verifier_failed(
                 run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s"

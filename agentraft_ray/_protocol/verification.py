@@ -1,13 +1,12 @@
-"""Rules for verifying and committing an output: verdicts, faults, approvals and rollbacks."""
+"""Rules for verifying and committing an output: verdicts, faults and approvals."""
 
 from __future__ import annotations
-
-from dataclasses import replace
 
 import msgspec
 
 from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.blame_targets import target_of
 from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.messages import (
     ComputeKeys,
@@ -16,6 +15,7 @@ from agentraft_ray._protocol.messages import (
     Verify,
 )
 from agentraft_ray._protocol.records import (
+    BLAME,
     HUMAN,
     AttemptRejected,
     Certificate,
@@ -24,9 +24,7 @@ from agentraft_ray._protocol.records import (
     OutputProposed,
     Payload,
     Remarks,
-    RolledBack,
     StepCommitted,
-    SuspectCleared,
     Wait,
     verdict_in,
 )
@@ -44,12 +42,12 @@ from agentraft_ray.taxonomy import (
 )
 
 __all__ = [
+    "certify",
     "commit",
     "compared",
     "correct",
+    "pass_to_human",
     "propose_again",
-    "recheck",
-    "rechecked",
     "reject",
     "request_pick",
     "resume",
@@ -75,6 +73,9 @@ def verify(run: Run, attempt: Attempt) -> None:
     assert attempt.payload is not None
     if attempt.step in run.state.decisions.by_step and _compare(run, attempt, attempt.payload):
         return
+    if finding := run.state.blame_of(attempt.step, attempt.payload.digest):
+        pass_to_human(run, attempt, finding.verdict)
+        return
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
     if before and (
         len(before) > 1 or attempt.spec.voters or before[0].certificate.verifier.startswith(HUMAN)
@@ -92,7 +93,6 @@ def verify(run: Run, attempt: Attempt) -> None:
             attempt.step,
             attempt.number,
             attempt.payload,
-            -1,
             attempt.opinion,
             timeout_s,
             budget.allowance(run, attempt),
@@ -158,6 +158,7 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
         _settle_repeat(run, attempt)
         return
     attempt.cost = attempt.cost + event.cost
+    target = target_of(run.state, attempt.step, result)
     match result.kind:
         case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(
             run, attempt
@@ -169,6 +170,14 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
                 _propose(run, attempt, certificate)
             else:
                 commit(run, attempt, certificate)
+        case _ if target.problem:
+            verifier_failed(run, attempt, target.problem)
+        case _ if target.is_overruled or (
+            target.is_due and run.state.is_overruled(_certify_attempt(run, attempt, result))
+        ):
+            pass_to_human(run, attempt, result)
+        case _ if target.is_due:
+            reject(run, attempt, result)
         case VerdictKind.REJECT if attempt.opinion:
             _settle_repeat(run, attempt, result)
         case VerdictKind.REJECT | VerdictKind.ABSTAIN:
@@ -193,18 +202,17 @@ def _retry_or_propose(
     is_last = state.is_last_attempt(step) and not _is_free(run, attempt)
     if not is_picked and not (is_last and (is_doubtful or attempt.spec.voters)):
         reject(run, attempt, rejection or verdict)
-    elif (
-        not is_picked
-        and not is_doubtful
-        and state.suspect_of(step, _blamed(run, verdict)) is not None
-    ):
-        reject(run, attempt, rejection or verdict, is_free=True)
     else:
-        certificate = _certify_attempt(run, attempt, verdict)
-        if state.is_overruled(certificate) and not state.needs_approval(certificate):
-            commit(run, attempt, certificate)
-        else:
-            _propose(run, attempt, certificate)
+        pass_to_human(run, attempt, verdict)
+
+
+def pass_to_human(run: Run, attempt: Attempt, verdict: VerificationResult) -> None:
+    """Let an output that did not pass wait, unless a human has overruled this finding before."""
+    certificate = _certify_attempt(run, attempt, verdict)
+    if run.state.is_overruled(certificate) and not run.state.needs_approval(certificate):
+        commit(run, attempt, certificate)
+    else:
+        _propose(run, attempt, certificate)
 
 
 def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
@@ -258,7 +266,7 @@ def _is_unaffordable(run: Run, attempt: Attempt, result: VerificationResult) -> 
     return False
 
 
-def _certify(
+def certify(
     run: Run,
     step: int,
     output: bytes,
@@ -307,7 +315,7 @@ def _certify_attempt(
     run: Run, attempt: Attempt, result: VerificationResult, remarks: bool = True
 ) -> Certificate:
     assert attempt.payload is not None
-    verdict = _certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
+    verdict = certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
     return msgspec.structs.replace(verdict, is_held=True) if attempt.is_held else verdict
 
 
@@ -322,7 +330,7 @@ def correct(run: Run, decision: HumanDecision) -> None:
     step, output = decision.step, decision.output
     run.persist(DecisionApplied(step, decision, run.now))
     verdict = VerificationResult.ok(verifier=HUMAN + decision.by, reasoning=decision.note)
-    run.persist(StepCommitted(_certify(run, step, output.digest, verdict), output, FREE, run.now))
+    run.persist(StepCommitted(certify(run, step, output.digest, verdict), output, FREE, run.now))
 
 
 def reject(
@@ -338,21 +346,23 @@ def reject(
     is_first_reply = attempt.step == run.plan.size - 1 and run.state.impact.baseline is None
     if run.policies.keep_rejected or (is_first_reply and run.state.task.is_graded):
         run.keep(attempt.payload)
-    blamed = _blamed(run, result)
-    is_free = is_free or _is_free(run, attempt)
-    run.close(attempt, _outcome(run, attempt, result, is_free))
+    target = target_of(run.state, attempt.step, result)
+    is_free = is_free or target.is_due or _is_free(run, attempt)
+    run.close(attempt, "released" if target.is_due else _outcome(run, attempt, result, is_free))
     run.persist(
         AttemptRejected(
-            certificate,
-            result.hint or "",
-            result.reasoning,
-            tuple(result.evidence),
-            blamed,
-            attempt.cost,
-            run.now,
-            result.is_fact,
-            is_free,
-            causes,
+            certificate=certificate,
+            hint=result.hint or "",
+            reasoning=result.reasoning,
+            evidence=tuple(result.evidence),
+            blame=target.step,
+            cost=attempt.cost,
+            at=run.now,
+            is_fact=result.is_fact,
+            is_free=is_free,
+            causes=causes,
+            child=target.child,
+            goes_back=target.is_due,
         )
     )
 
@@ -379,18 +389,12 @@ def _is_free(run: Run, attempt: Attempt) -> bool:
     return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s
 
 
-def _blamed(run: Run, result: VerificationResult) -> int:
-    """Return the position of the step that a verdict blames, or -1."""
-    blamed = run.plan.index_of(result.blame) if result.blame is not None else None
-    return -1 if blamed is None else blamed
-
-
 def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
     """Handle a step that returned an output which was already rejected.
 
-    If the rejection was objective, the output is rejected again. Otherwise, a blamed earlier step
-    is verified again, and a human decides after the last attempt. `opinion` is a second verifier's
-    rejection, or None if there is no second verifier.
+    If the rejection was objective, the output is rejected again. Otherwise, a human decides after
+    the last attempt. `opinion` is a second verifier's rejection, or None if there is no second
+    verifier.
     """
     assert attempt.payload is not None
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
@@ -399,17 +403,11 @@ def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | Non
     )
     is_fact = verdict.is_fact or any(earlier.is_fact for earlier in before)
     rejection = opinion or _from_memory(verdict, is_fact)
-    if is_fact or attempt.spec.voters or attempt.step in run.state.decisions.chosen:
-        _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=False)
-        return
-    suspect = run.state.suspect_of(attempt.step, _blamed(run, verdict), is_repeat=True)
-    if suspect is not None:
-        reject(run, attempt, replace(rejection, blame=run.plan.name(suspect)))
-    else:
-        _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=True)
+    is_certain = is_fact or attempt.spec.voters or attempt.step in run.state.decisions.chosen
+    _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=not is_certain)
 
 
-def _repeated(record: AttemptRejected | RolledBack) -> VerificationResult:
+def _repeated(record: AttemptRejected) -> VerificationResult:
     """Rebuild a recorded rejection as a cached verdict for the same output."""
     before, remarks = record.certificate, verdict_in(record).remarks or Remarks()
     return VerificationResult.fail(
@@ -492,7 +490,7 @@ def _wait_for_verifier(run: Run, attempt: Attempt, why: str, failure: VerifierFa
 
 def _keep_output(run: Run, attempt: Attempt) -> None:
     """Record an output that is waiting for its verdict, with its cost so far."""
-    if attempt.payload is None or attempt.step in run.state.accusations:
+    if attempt.payload is None:
         return
     cost, booked = attempt.cost, attempt.booked
     # If only the duration has grown, record it with the verdict, so that repeated retries do not
@@ -567,13 +565,20 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
     is_chosen = certificate.tally is not None or certificate.step in run.state.decisions.chosen
     if certificate.is_disagreement:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
-        if edit := run.state.invalid_edits.get(certificate.step):
+        if edit := run.state.of(certificate.step).invalid_edit:
             remarks_text += f"; invalid edit: {edit.problem}"
-    elif certificate.kind == "reject" and certificate.step in run.state.originals:
+    elif certificate.is_blame:
+        summary = f"blamed by {certificate.verifier.removeprefix(BLAME)}"
+        remarks_text = finding
+    elif certificate.kind == "reject" and run.state.of(certificate.step).original:
         summary, remarks_text = f"{certificate.verifier} rejected the edit", finding
     elif certificate.kind == "reject" and is_chosen and not certificate.cached:
         summary = f"{certificate.verifier} rejected the chosen output"
         remarks_text = finding
+    elif certificate.kind == "reject" and not run.state.rejected_before(
+        certificate.step, certificate.output, certificate.sample
+    ):
+        summary, remarks_text = f"{certificate.verifier} rejected the output", finding
     elif certificate.kind == "reject":
         summary, remarks_text = (
             f"the step returned the same output after {certificate.verifier} rejected it",
@@ -585,64 +590,3 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
             "; ".join(filter(None, [remarks.reasoning, remarks.hint])),
         )
     return ": ".join(filter(None, [summary, remarks_text]))[:_MAX_DETAIL_CHARS]
-
-
-def recheck(run: Run, attempt: Attempt) -> None:
-    """Verify a blamed step's committed output again before anything is rolled back."""
-    suspect, position = run.state.accusations[attempt.step]
-    # The verifier may have deferred the same request for another step that blames this output.
-    for other in run.attempts.values():
-        if (
-            other.phase in (Phase.FAULTED, Phase.BLOCKED)
-            and (other.due or 0.0) > run.now
-            and run.state.accusations.get(other.step) == (suspect, position)
-        ):
-            attempt.phase, attempt.due = other.phase, other.due
-            attempt.parked, attempt.waits_for = other.parked, other.waits_for
-            return
-    timeout_s = run.policies.verifier_timeout_s
-    attempt.phase, attempt.due = Phase.RECHECK, run.now + timeout_s
-    number, trace = run.state.history(suspect).attempt, run.state.trace_of(suspect).positions
-    run.command(
-        Verify(
-            run.open_call(attempt),
-            suspect,
-            number,
-            None,
-            position,
-            "",
-            timeout_s,
-            budget.allowance(run, attempt),
-            trace,
-        )
-    )
-
-
-def rechecked(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
-    run.close_call(attempt, event.call.number)
-    result = event.result
-    if result is None or result.kind is VerdictKind.FAULT:
-        run.late = run.late + event.cost
-        if result is None:
-            verifier_failed(run, attempt, "no verdict on the blamed step")
-        elif not _is_unaffordable(run, attempt, result):
-            verifier_failed(run, attempt, result.reasoning, result.failure)
-        return
-    suspect, position = run.state.accusations[attempt.step]
-    certificate = _certify(run, suspect, run.state.output_digest(suspect), result)
-    run.close(attempt, "released")
-    if result.kind is not VerdictKind.REJECT:
-        run.persist(
-            SuspectCleared(suspect, position, attempt.step, certificate, event.cost, run.now)
-        )
-        return
-    removed = run.state.dependents(suspect)
-    removed_steps = {step for step, _ in removed}
-    for other in list(run.attempts.values()):
-        if any(ancestor in removed_steps for ancestor in run.plan.parents(other.step)):
-            run.abandon(other)
-    run.persist(
-        RolledBack(
-            suspect, attempt.step, removed, certificate, result.hint or "", event.cost, run.now
-        )
-    )

@@ -105,33 +105,33 @@ def _wait_id(state: RunState, step: int, *content: object) -> str:
 
 
 def _failure(state: RunState, step: int) -> OpenWait:
-    history, at = state.history(step), state.unfilled.get(step, 0)
+    history, at = state.history(step), state.of(step).unfilled
     wait_id = _wait_id(state, step, "failure", history.attempt, history.entries)
     error = Question(history.message)
     return OpenWait(wait_id, "rejected", "failure", step, at, ("deny", "edit"), question=error)
 
 
 def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
-    if step in state.unfilled:
+    if state.of(step).unfilled:
         yield _failure(state, step)
         return
     name = partial(_wait_id, state, step)
     kinds: tuple[CommandKind, ...]
-    for key, asked in state.questions.get(step, {}).items():
-        at = state.opened[step][key]
+    for key, asked in state.of(step).questions.items():
+        at = state.of(step).opened[key]
         kinds = ("approve", "deny", "answer") if asked.cause == "approval" else ("answer",)
         wait_id = name(at, key, asked.text, asked.options)
         yield OpenWait(wait_id, asked.cause, "question", step, at, kinds, key, asked)
-    proposal = state.proposed.get(step)
+    proposal = state.of(step).proposal
     if proposal is not None and (verdict := proposal.certificate) is not None:
-        at = state.opened[step][b""]
+        at = state.of(step).opened[b""]
         kinds = ("deny", "edit") if verdict.is_disagreement else ("approve", "deny", "edit")
-        kinds += ("pick",) if step in state.polls else ()
+        kinds += ("pick",) if state.of(step).poll else ()
         wait_id = name(at, verdict.inputs, verdict.output, verdict.kind)
         yield OpenWait(wait_id, verdict.cause, "output", step, at, kinds, verdict.output)
     elif proposal is None and state.needs_start_approval(step):
         parents, inputs, *_ = state.verdict_binding(step)
-        at = max((state.reopened_position, state.opened.get(step, {}).get(b"", 0), *parents))
+        at = max((state.reopened_position, state.of(step).opened.get(b"", 0), *parents))
         yield OpenWait(name(at, inputs), "approval", "running", step, at, ("approve", "deny"))
     for wait in state.parked or ():
         if wait.kind == "entity" and wait.step == state.plan.name(step) and not wait.children:
@@ -181,8 +181,8 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
         )
     if kind == "approve" and command.is_bulk and (reason := _bulk_skip_reason(state, wait)):
         return f"{reason} Review it singly."
-    if kind == "pick" and state.polls[wait.step].find(value) is None:
-        known = ", ".join(candidate.id for candidate in state.polls[wait.step].candidates())
+    if kind == "pick" and state.poll(wait.step).find(value) is None:
+        known = ", ".join(candidate.id for candidate in state.poll(wait.step).candidates())
         return f"the candidate must be one of {known}, got {value!r:.100}."
     if kind == "answer" and options and value not in options:
         return (
@@ -195,7 +195,7 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
 def _bulk_skip_reason(state: RunState, wait: OpenWait) -> str:
     """Return the reason why a bulk approval skips a wait, or ""."""
     step = state.plan.name(wait.step)
-    if wait.step in state.invalid_edits:
+    if state.of(wait.step).invalid_edit:
         return f"a reviewer has tried to correct the output of step {step!r}."
     if any(it.is_refusal or not it.is_bulk for it in earlier_decisions(state, wait)):
         what = "start" if wait.about == "running" else "output"

@@ -57,7 +57,6 @@ from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.composite import StepVerifier
 
 __all__ = [
-    "ROLLBACK_DEPTH",
     "CompiledPipeline",
     "HostedPipeline",
     "HostedStep",
@@ -67,7 +66,6 @@ __all__ = [
     "plan_of_pipeline",
 ]
 
-ROLLBACK_DEPTH = 3
 # A larger output is stored as a blob, and its record holds the digest.
 _MAX_INLINE_BYTES = 64 * 1024
 # If a verifier is unavailable for less than this, the step waits without writing a record.
@@ -87,8 +85,6 @@ class RunSettings:
     on_breaker_open: OnBreakerOpen = "park"
     budget: Budget | None = None
     require_model: bool = False
-    max_rollback_depth: int = ROLLBACK_DEPTH
-    rollback_on_exhaustion: bool = False
     limits: Limits = field(default_factory=Limits)
     keep_rejected: bool = False
     on_undecided: OnUndecided | None = None  # None uses the pipeline's setting.
@@ -352,11 +348,6 @@ def _combined(step: Step, general: Verifier) -> Verifier:
 def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettings) -> Plan:
     """Validate the settings and return the protocol's `Plan` for a pipeline."""
     retry, budget, limits = settings.retry, settings.budget, settings.limits
-    if settings.max_rollback_depth < 0:
-        raise InvalidConfig(
-            f"max_rollback_depth must not be negative, got {settings.max_rollback_depth}. Use 0 "
-            "to disable rollbacks of earlier steps."
-        )
     if settings.on_breaker_open not in {"park", "fail"}:
         raise InvalidConfig(
             f"on_breaker_open must be 'park' or 'fail', got {settings.on_breaker_open!r}."
@@ -408,9 +399,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
         retry.base_delay,
         retry.max_delay,
         settings.rollback_on_failure,
-        settings.max_rollback_depth,
         limits.max_rollbacks,
-        settings.rollback_on_exhaustion,
         settings.on_breaker_open,
         True,
         None if budget is None else budget_spec(budget),

@@ -44,7 +44,10 @@ def rejection_in(
         if isinstance(cause, OutputRejected):
             # A replayed exception lacks the fields that were too large to record.
             return _encoded(getattr(cause, "output", None)), _verdict(
-                ErrorType(cause.error_type), getattr(cause, "hint", str(cause)), str(cause)
+                ErrorType(cause.error_type),
+                getattr(cause, "hint", str(cause)),
+                str(cause),
+                getattr(cause, "blame", None),
             )
     if blocked := next((cause for cause in causes if isinstance(cause, ActionBlocked)), None):
         return _NO_OUTPUT, _verdict(ErrorType.SCOPE_CREEP, str(blocked), described(error))
@@ -72,13 +75,16 @@ def _parse_error(causes: Sequence[BaseException], *, follows_reply: bool) -> Bas
     return causes[0] if follows_reply and is_conversion else None
 
 
-def _verdict(error_type: ErrorType, hint: str, reasoning: str) -> VerificationResult:
+def _verdict(
+    error_type: ErrorType, hint: str, reasoning: str, blame: str | None = None
+) -> VerificationResult:
     verdict = VerificationResult.fail(
         error_type,
         hint=hint[:MAX_HINT_CHARS],
         reasoning=reasoning[:MAX_HINT_CHARS],
         verifier=STEP_VERIFIER,
         is_fact=True,
+        blame=blame,
     )
     return checked_verdict(verdict, STEP_VERIFIER)
 

@@ -408,7 +408,7 @@ class RunningStep:
             )
         if (last := self._replay.rejection) is None:
             return None
-        data, _ = self._outputs.stored_output(Payload(last.output, 0, None), last.position)
+        data = self._outputs.stored_output(Payload(last.output, 0, None), last.position)
         output = PastType(self._function.output_type).decode(data)
         return Rejection(output, ErrorType(last.error_type), last.hint, last.verifier, last.count)
 

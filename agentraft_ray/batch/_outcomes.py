@@ -102,7 +102,7 @@ async def outcome_from(client: Client, state: RunState) -> RunOutcome:
     return RunOutcome(
         result,
         waits,
-        any(question.until for asked in state.questions.values() for question in asked.values()),
+        any(question.until for it in state.progress.values() for question in it.questions.values()),
     )
 
 

@@ -59,7 +59,7 @@ class Offer:
                 await payload_data(logs, state.run_id, payload, wait.position) if payload else b""
             )
 
-        is_disagreement, poll = wait.cause == "disagreement", state.polls.get(wait.step)
+        is_disagreement, poll = wait.cause == "disagreement", state.of(wait.step).poll
         count = state.disputed(wait.step) if is_disagreement else None
         candidates = poll.candidates() if poll and "pick" in wait.decisions else []
         if wait.about == "result":
@@ -70,7 +70,7 @@ class Offer:
         decided = [decision.output for decision in earlier_decisions(state, wait)]
         shape = Shape.decode(state.plan.step(wait.step).shape)
         merged = await data(count.output if count else None)
-        if not output and (invalid := state.invalid_edits.get(wait.step)):
+        if not output and (invalid := state.of(wait.step).invalid_edit):
             with contextlib.suppress(ValueError):
                 merged = _draft_of_invalid(json.loads(invalid.draft), shape)
         return cls(

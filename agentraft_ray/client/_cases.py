@@ -121,10 +121,12 @@ class _Reader:
     def note_trace(self, state: RunState, record: Record) -> None:
         """Remember the calls that led to the output in `record`. `state` precedes the record."""
         if isinstance(record, CommandTaken) and record.applied and record.kind == "edit":
-            if record.step in state.proposed and record.step not in state.originals:
+            if record.step in state.proposed and state.of(record.step).original is None:
                 shown = state.proposed[record.step].output
                 self._corrected[record.step] = self._key(record.step, shown.digest)
-        elif isinstance(record, StepCommitted) and record.certificate.step not in state.originals:
+        elif (
+            isinstance(record, StepCommitted) and state.of(record.certificate.step).original is None
+        ):
             self._corrected.pop(record.certificate.step, None)
         if isinstance(record, OutputProposed | StepCommitted | AttemptRejected):
             about = record if isinstance(record, OutputProposed) else record.certificate
@@ -168,7 +170,7 @@ class _Reader:
 
     async def _keep_candidates(self, state: RunState, shown: OutputProposed) -> None:
         """Keep each candidate with its own calls. The calls of the shown output stay current."""
-        step, poll = shown.step, state.polls[shown.step]
+        step, poll = shown.step, state.poll(shown.step)
         effects = state.step_effects.get(step, {}).values()
         disputed = self._disputed[step] = {}
         for one in sorted(

@@ -221,7 +221,7 @@ async def output_now(
 
     Raises AgentRaftError if there is neither, and LogCorrupted if the output is missing.
     """
-    proposal = state.proposed.get(step)
+    proposal = state.of(step).proposal
     if proposal is not None:
         return await _output_view(
             logs,
@@ -230,7 +230,7 @@ async def output_now(
             proposal.output,
             "proposed",
             proposal.certificate,
-            state.opened[step][b""],
+            state.of(step).opened[b""],
             part,
         )
     if state.is_committed(step):

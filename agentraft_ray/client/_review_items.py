@@ -191,8 +191,8 @@ async def review_item(
     proposal = state.proposed[wait.step] if wait.about == "output" else None
     offer = await Offer.read(logs, state, wait) if wait.takes_value else None
     output = offer.output if offer else b""
-    original = await read(state.originals[wait.step]) if wait.step in state.originals else b""
-    poll = state.polls[wait.step] if "pick" in wait.decisions else None
+    original = await read(edited) if (edited := state.of(wait.step).original) else b""
+    poll = state.poll(wait.step) if "pick" in wait.decisions else None
     votes = (
         [
             (

@@ -188,7 +188,7 @@ class _StepLog(Attempts):
         if self.step not in state.ready:
             return "pending"
         is_waiting = (
-            state.questions.get(self.step)
+            state.of(self.step).questions
             or self.step in state.proposed
             or status_result_of(state).status == "waiting"
         )
@@ -263,7 +263,7 @@ async def transcript(
         total=len(order),
         next=start + len(page) if start + len(page) < len(order) else None,
         cost=sum((record.details.cost for record in records if record.details), FREE).view(),
-        questions=tuple(question.text for question in state.questions.get(step, {}).values())
+        questions=tuple(question.text for question in state.of(step).questions.values())
         if status == "waiting"
         else (),
         verdict=outcome.verdict,

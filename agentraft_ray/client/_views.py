@@ -549,7 +549,7 @@ def waits_of(state: RunState) -> tuple[WaitView, ...]:
 def wait_view(state: RunState, wait: OpenWait) -> WaitView:
     """Convert a wait to its view."""
     proposal = state.proposed[wait.step] if wait.about == "output" else None
-    asked, edit = wait.question, state.invalid_edits.get(wait.step)
+    asked, edit = wait.question, state.of(wait.step).invalid_edit
     return WaitView(
         id=wait.id,
         cause=wait.cause,
@@ -613,7 +613,7 @@ def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: i
     status = _status(state, run_result, waiting, step)
     is_committed = status == "committed"
     verdict: VerdictView | None = None
-    proposal = state.proposed.get(step)
+    proposal = state.of(step).proposal
     if commit is not None:
         verdict = verdict_view(commit.certificate)
     elif proposal is not None and proposal.certificate is not None:

@@ -22,7 +22,6 @@ from agentraft_ray._providers.process_permits import checked_rate_limits
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import (
-    ROLLBACK_DEPTH,
     CompiledPipeline,
     RunSettings,
     compile_pipeline,
@@ -120,8 +119,6 @@ def wrap(
     prices: Mapping[str, Price] | None = None,
     rate_limits: Mapping[str, RateLimit] | None = None,
     require_model: bool = False,
-    max_rollback_depth: int = ROLLBACK_DEPTH,
-    rollback_on_exhaustion: bool = False,
     keep_rejected: bool = False,
     on_undecided: OnUndecided | None = None,
     encryption_key: bytes | str | None = None,
@@ -174,10 +171,6 @@ def wrap(
             name matches ``ctx.call(rate_limit=name)``.
         require_model: Whether to raise an error instead of a warning if only rules would verify a
             HIGH step.
-        max_rollback_depth: How many steps a verdict may roll the run back. 0 disables rollbacks to
-            earlier steps.
-        rollback_on_exhaustion: Whether a step that has run out of retries has the previous step
-            verified again, and rolled back if that step is rejected.
         keep_rejected: Whether to store rejected outputs for as long as their run, for
             ``agentraft verifier train``. Otherwise the log holds only their digests.
         on_undecided: Whether to ask a human ("ask", the default) or to fail the run ("fail") when
@@ -233,8 +226,6 @@ def wrap(
         outage_timeout_s=outage_timeout_s,
         budget=budget,
         require_model=require_model,
-        max_rollback_depth=max_rollback_depth,
-        rollback_on_exhaustion=rollback_on_exhaustion,
         limits=policy_of(limits),
         keep_rejected=keep_rejected,
         on_undecided=on_undecided,

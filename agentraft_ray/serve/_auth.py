@@ -237,7 +237,7 @@ async def authorized(
         if command.kind == "edit" and not approvers.is_default:
             decision = replace(decision, needs_approval=True)
         if wait.about == "output":
-            picked = state.polls[wait.step].find(command.value) if command.kind == "pick" else None
+            picked = state.poll(wait.step).find(command.value) if command.kind == "pick" else None
             payload = (picked or state.proposed[wait.step]).output
             output = decode_output(
                 await payload_data(client.logs, state.run_id, payload, wait.position)

@@ -19,7 +19,6 @@ from agentraft_ray._protocol.records import (
     RunFinished,
     RunParked,
     StepCommitted,
-    SuspectCleared,
 )
 from agentraft_ray.taxonomy import Cost, VerdictKind
 from agentraft_ray.telemetry import semantics as names
@@ -219,10 +218,6 @@ class RunTrace:
                     self._called(record)
                 case RolledBack():
                     self._rolled_back(record)
-                case SuspectCleared():
-                    self._current_span().add_event(
-                        names.CLEARED, self._about(record.suspect, record.accuser)
-                    )
                 case RunParked() if record is records[-1]:
                     self._current_span().set_attribute(
                         names.WAITING_FOR, [wait.kind for wait in record.waits]
@@ -317,13 +312,11 @@ class RunTrace:
         span = self._verdicts.get(command.call.number)
         if span is None:
             step = command.step
-            parent = None if command.output is None else self._attempts.get(step)
+            parent = self._attempts.get(step)
             attributes: dict[str, Any] = {
                 names.STEP_INDEX: step,
                 names.ATTEMPT_NUMBER: command.attempt,
             }
-            if command.output is None:
-                attributes[names.SUSPECT] = True
             span = self._verdicts[command.call.number] = self._start(
                 names.VERDICT, step, parent, attributes
             )

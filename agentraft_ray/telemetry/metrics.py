@@ -19,7 +19,6 @@ from agentraft_ray._protocol.records import (
     RunFinished,
     RunParked,
     StepCommitted,
-    SuspectCleared,
 )
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.errors import InvalidConfig
@@ -126,9 +125,6 @@ ATTEMPTS_FAILED = _counter(
     "cause",
 )
 ROLLBACKS = _counter("rollbacks", "rollbacks of a committed step and its dependents", "pipeline")
-SUSPECTS_CLEARED = _counter(
-    "suspects_cleared", "blamed steps that passed verification again", "pipeline"
-)
 ACTIONS_BLOCKED = _counter(
     "actions_blocked",
     "calls that a guard or a human stopped, by outcome: block, error, refused, shadow",
@@ -260,7 +256,6 @@ METRICS: Final[tuple[Metric, ...]] = (
     ATTEMPTS_REJECTED,
     ATTEMPTS_FAILED,
     ROLLBACKS,
-    SUSPECTS_CLEARED,
     ACTIONS_BLOCKED,
     TOKENS,
     USD_AT_LEAST,
@@ -532,8 +527,6 @@ class PipelineCounter:
                 )
             case RolledBack():
                 meter.add(ROLLBACKS, 1, pipeline)
-            case SuspectCleared():
-                meter.add(SUSPECTS_CLEARED, 1, pipeline)
             case RunParked():
                 for kind in sorted({wait.kind for wait in record.waits}):
                     meter.add(RUNS_PARKED, 1, pipeline, kind)

@@ -313,8 +313,6 @@ class VerifyInput:
         attempt: The number of the attempt, starting at 0.
         deadline_s: The time limit for the verdict, in seconds.
         spending: The verdict's budget and its cost so far. The verdict must not depend on either.
-        is_suspect: Whether the output is already committed, and is verified again because a later
-            failure was blamed on it.
         calls: The step's trace: its model calls, tool calls, effects, questions and child runs, in
             order. With ``ctx.call(verify=)``, the calls that finished before the verified call.
         arguments: With ``ctx.call(verify=)``, the verified call's arguments by parameter name.
@@ -329,7 +327,6 @@ class VerifyInput:
     attempt: int = 0
     deadline_s: float | None = None
     spending: Spending = field(default_factory=Spending, repr=False, compare=False)
-    is_suspect: bool = False
     calls: Sequence[TracedCall] = ()
     arguments: Mapping[str, Any] = field(default_factory=dict)
     output_bytes: int | None = field(default=None, repr=False, compare=False)

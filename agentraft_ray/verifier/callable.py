@@ -29,7 +29,8 @@ class CallableVerifier(Verifier):
 
     The function returns a bool, an `ErrorType` (NONE passes) or a `VerificationResult`. Any other
     value, including None, is a verifier fault, so a forgotten ``return`` never passes. Raise
-    `OutputRejected` to reject with a specific hint. The runtime treats other exceptions as faults.
+    `OutputRejected` to give a specific hint, or to blame an earlier step. Other exceptions are
+    faults.
 
     For False or an `ErrorType`, the first paragraph of the function's docstring is the finding and
     the retry's hint, so state the requirement there.
@@ -98,6 +99,7 @@ class CallableVerifier(Verifier):
                 error.error_type,
                 hint=(error.hint or self._requirement)[:MAX_HINT_CHARS] or None,
                 reasoning=(str(error) or error.hint or self._requirement)[:MAX_HINT_CHARS],
+                blame=error.blame,
             )
         verdict = verdict_of(answer, self._name, self._error_type)
         if verdict.passed or not isinstance(answer, (bool, ErrorType)):

@@ -263,7 +263,6 @@ class QuorumVerifier(CombinedVerifier):
             ),
             verifier=self._deciders(rejecting),
             evidence=tuple(evidence[:MAX_EVIDENCE]),
-            blame=next((vote.blame for vote in same if vote.blame), None),
             cost=cost,
             **_versions(rejecting),
         )
@@ -387,9 +386,6 @@ class StepVerifier(CombinedVerifier):
     ) -> VerificationResult | None:
         """Get a second opinion from each verifier named in `previous`, and rerun any other.
 
-        If a committed output is being checked again (`request.is_suspect`), a verifier that offers
-        no second opinion is rerun too.
-
         Args:
             request: The output and its context.
             previous: The verifier name in the first verdict.
@@ -402,7 +398,7 @@ class StepVerifier(CombinedVerifier):
                 return await self._verdict(number, selected)
             verifier = self._both[number]
             try:
-                other = await verifier.second_opinion(selected, decided[number])
+                return await verifier.second_opinion(selected, decided[number])
             except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
                 return fault(
                     problem,
@@ -410,11 +406,6 @@ class StepVerifier(CombinedVerifier):
                     verifier.name,
                     selected.spending,
                 )
-            return (
-                await self._verdict(number, selected)
-                if other is None and selected.is_suspect
-                else other
-            )
 
         verdicts = await self._ask(request, opinion)
         return (
@@ -461,6 +452,8 @@ def _joined(verdicts: Sequence[VerificationResult]) -> VerificationResult:
     """Merge verdicts in order of precedence: rejection, fault, abstention, pass."""
     kind = next(kind for kind in _DECIDE if any(verdict.kind is kind for verdict in verdicts))
     deciding = [verdict for verdict in verdicts if verdict.kind is kind]
+    # A hint has one recipient. An output that is wrong in itself is no evidence against its inputs.
+    deciding = [verdict for verdict in deciding if verdict.blame is None] or deciding[:1]
     first, cost = deciding[0], sum((verdict.cost for verdict in verdicts), FREE)
     if len(deciding) == 1:
         return first if len(verdicts) == 1 else replace(first, cost=cost)
@@ -477,7 +470,6 @@ def _joined(verdicts: Sequence[VerificationResult]) -> VerificationResult:
         ),
         verifier="+".join(verdict.verifier for verdict in deciding),
         evidence=tuple(item for verdict in deciding for item in verdict.evidence)[:MAX_EVIDENCE],
-        blame=next((verdict.blame for verdict in deciding if verdict.blame), None),
         cost=cost,
         prompt=_text("+", [verdict.prompt for verdict in deciding]),
         calibration=_text("+", [verdict.calibration for verdict in deciding]),

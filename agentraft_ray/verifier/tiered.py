@@ -130,8 +130,7 @@ class TieredVerifier(CombinedVerifier):
     ) -> VerificationResult | None:
         """Verify again with L1 and the strongest tier other than `previous`.
 
-        A lower tier may not pass an output that a higher tier rejected. If a committed output is
-        being checked again (`request.is_suspect`), any other tier may verify it.
+        A lower tier may not pass an output that a higher tier rejected.
 
         Args:
             request: The output and its context.
@@ -146,8 +145,8 @@ class TieredVerifier(CombinedVerifier):
             for tier in tiers
             if previous != tier.name and not previous.startswith(f"{tier.name}:")
         ]
-        if others and (request.is_suspect or others[0] is tiers[0]):
-            return await self._climb(request, others[:1], True, was_rejected=not request.is_suspect)
+        if others and others[0] is tiers[0]:
+            return await self._climb(request, others[:1], True, was_rejected=True)
         for tier in tiers:
             opinion = await tier.second_opinion(request, previous) if tier not in others else None
             if opinion is not None:

@@ -1,4 +1,4 @@
-"""Tests of step graphs, access to earlier outputs, votes, and rollbacks after blame."""
+"""Tests of step graphs, access to earlier outputs, and votes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,6 @@ import pytest
 
 from agentraft_ray import (
     ErrorType,
-    EventType,
-    InMemoryCheckpointStore,
     Limits,
     MockVerifier,
     Pipeline,
@@ -259,208 +257,6 @@ async def test_samples_that_never_agree_wait_for_review() -> None:
     assert "5 candidates" in (result.error or "")
 
 
-# --- deep rollback ---
-
-
-class BlamingVerifier(Verifier):
-    """A verifier that rejects `accuser` once and blames `suspect`.
-
-    If `rejects_suspect` is set, it then rejects a "bad" output of `suspect` when verifying it
-    again.
-    """
-
-    def __init__(self, suspect: str, accuser: str, *, rejects_suspect: bool = True) -> None:
-        self.suspect, self.accuser, self.rejects_suspect = suspect, accuser, rejects_suspect
-        self.verified: list[str] = []
-
-    async def verify(self, request: VerifyInput) -> VerificationResult:
-        name = request.step.name
-        self.verified.append(name)
-        if (
-            name == self.accuser
-            and dict(request.history).get(self.suspect) == "bad"
-            and request.attempt == 0
-        ):
-            return VerificationResult.fail(ErrorType.CONTRADICTION, blame=self.suspect)
-        if (
-            name == self.suspect
-            and self.verified.count(name) > 1
-            and request.output == "bad"
-            and self.rejects_suspect
-        ):
-            return VerificationResult.fail(ErrorType.HALLUCINATION, hint="Only what was given.")
-        return VerificationResult.ok()
-
-
-def good_the_second_time(ctx: StepContext) -> str:
-    return "good" if ctx.is_retry else "bad"
-
-
-async def test_rollback_removes_only_blamed_step_and_dependents() -> None:
-    calls: list[str] = []
-    hints: list[str | None] = []
-    keys: dict[str, set[tuple[str, str]]] = {}
-
-    def note(ctx: StepContext) -> str:
-        calls.append(ctx.step_name)
-        keys.setdefault(ctx.step_name, set()).add((ctx.idempotency_key, ctx.attempt_key))
-        return f"{ctx.step_name} {ctx.lineage} {ctx.attempt}"
-
-    def suspect(ctx: StepContext) -> str:
-        calls.append("suspect")
-        hints.append(ctx.hint)
-        keys.setdefault("suspect", set()).add((ctx.idempotency_key, ctx.attempt_key))
-        return good_the_second_time(ctx)
-
-    steps = [
-        Step("root", note),
-        Step("aside", note, after="root"),
-        Step("suspect", suspect, after="root"),
-        Step("middle", note, after="suspect"),
-        Step("accuser", note, after=("middle", "aside")),
-    ]
-    verifier = BlamingVerifier("suspect", "accuser")
-    events: list[Any] = []
-    store = InMemoryCheckpointStore()
-    async with asyncio.timeout(5):
-        result = await wrap(
-            Pipeline(steps), verifier=verifier, on_event=events.append, store=store
-        ).run(Task("t"))
-    assert result.success, result.error
-    assert {name: calls.count(name) for name in calls} == {
-        "root": 1,
-        "aside": 1,
-        "suspect": 2,
-        "middle": 2,
-        "accuser": 2,
-    }
-    assert hints == [None, "Only what was given."]
-    assert len(keys["suspect"]) == 2, "a step gets a new idempotency key after it is rolled back"
-    assert {step_result.name: step_result.attempts for step_result in result.steps} == {
-        "root": 1,
-        "aside": 1,
-        "suspect": 2,
-        "middle": 2,
-        "accuser": 2,
-    }
-    back = next(
-        event
-        for event in events
-        if event.type is EventType.STEP_ROLLBACK and event.step_name == "suspect"
-    )
-    assert "middle" in back.detail
-    assert "aside" not in back.detail
-    assert result.rollbacks == 2
-
-
-async def test_rejected_step_retries_when_suspected_earlier_step_passes_recheck() -> None:
-    calls: list[str] = []
-    verifier = BlamingVerifier("suspect", "accuser", rejects_suspect=False)
-    events: list[Any] = []
-
-    def note(ctx: StepContext) -> str:
-        calls.append(ctx.step_name)
-        return "bad" if ctx.step_name == "suspect" else f"text {ctx.attempt}"
-
-    steps = [Step("suspect", note), Step("accuser", note)]
-    result = await run(steps, verifier=verifier, on_event=events.append)
-    assert result.success, result.error
-    assert calls == ["suspect", "accuser", "accuser"]
-    assert [event.step_name for event in events if event.type is EventType.SUSPECT_CLEARED] == [
-        "suspect"
-    ]
-
-
-async def test_no_rollback_beyond_max_rollback_depth() -> None:
-    for depth, steps in ((0, 2), (1, 3)):
-        calls: list[str] = []
-
-        def note(ctx: StepContext, calls: list[str] = calls) -> str:
-            calls.append(ctx.step_name)
-            return "bad" if ctx.step_name == "0" else f"{ctx.step_name} {ctx.attempt}"
-
-        verifier = BlamingVerifier("0", str(steps - 1))
-        result = await run(
-            [Step(str(n), note) for n in range(steps)], verifier=verifier, max_rollback_depth=depth
-        )
-        assert result.success
-        assert calls.count("0") == 1
-
-
-async def test_verdict_blaming_a_step_that_is_not_an_ancestor_causes_plain_retry() -> None:
-    for blame in ("later", "aside", "nobody", "judge"):
-        verifier = MockVerifier(
-            {
-                "judge": [
-                    VerificationResult.fail(ErrorType.CONTRADICTION, blame=blame),
-                    ErrorType.NONE,
-                ]
-            }
-        )
-        steps = [
-            Step("aside", lambda ctx: 1, after=()),
-            Step("judge", lambda ctx: ctx.attempt, after=()),
-            Step("later", lambda ctx: 1, after="judge"),
-        ]
-        result = await run(steps, verifier=verifier)
-        assert result.success, (blame, result.error)
-        assert [step_result.attempts for step_result in result.steps] == [1, 2, 1]
-
-
-async def test_exhausted_retries_can_roll_back_previous_step() -> None:
-    def second(ctx: StepContext) -> str:
-        return f"on {ctx.outputs['first']} {ctx.lineage}.{ctx.attempt}"
-
-    class Judge(Verifier):
-        verified = 0
-
-        async def verify(self, request: VerifyInput) -> VerificationResult:
-            if request.step.name == "first":
-                self.verified += 1
-                return (
-                    VerificationResult.fail(ErrorType.INCOMPLETE)
-                    if self.verified == 2
-                    else VerificationResult.ok()
-                )
-            bad = "bad" in request.output
-            return (
-                VerificationResult.fail(ErrorType.CONTRADICTION) if bad else VerificationResult.ok()
-            )
-
-    steps = [Step("first", good_the_second_time), Step("second", second)]
-    stuck = await run(steps, verifier=Judge(), max_retries=1)
-    assert not stuck.success
-    result = await run(steps, verifier=Judge(), max_retries=1, rollback_on_exhaustion=True)
-    assert result.success, result.error
-    assert "good" in result.output
-
-
-async def test_repeated_exceptions_can_roll_back_previous_step() -> None:
-    def parse(ctx: StepContext) -> str:
-        if ctx.outputs["first"] == "bad":
-            raise ValueError("this is no table")
-        return "parsed"
-
-    steps = [Step("first", good_the_second_time), Step("parse", parse)]
-    stuck = await run(steps, verifier=BlamingVerifier("first", "parse"), max_retries=1)
-    assert not stuck.success
-    result = await run(
-        steps,
-        verifier=BlamingVerifier("first", "parse"),
-        max_retries=1,
-        rollback_on_exhaustion=True,
-    )
-    assert result.success, result.error
-    assert [step_result.output for step_result in result.steps] == ["good", "parsed"]
-    cleared = await run(
-        steps,
-        verifier=BlamingVerifier("first", "parse", rejects_suspect=False),
-        max_retries=1,
-        rollback_on_exhaustion=True,
-    )
-    assert "this is no table" in (cleared.error or "")
-
-
 async def test_idempotency_key_is_stable_across_retries() -> None:
     keys: list[tuple[str, str]] = []
 
@@ -472,33 +268,6 @@ async def test_idempotency_key_is_stable_across_retries() -> None:
     (first, first_attempt), (second, second_attempt) = keys
     assert first == second
     assert first_attempt != second_attempt
-
-
-async def test_number_of_rollbacks_is_limited() -> None:
-    """A verifier that always blames and rejects an earlier step must not cause an endless loop."""
-
-    class AlwaysBlames(Verifier):
-        def __init__(self) -> None:
-            self.verified: dict[str, int] = {}
-
-        async def verify(self, request: VerifyInput) -> VerificationResult:
-            name = request.step.name
-            self.verified[name] = self.verified.get(name, 0) + 1
-            if name == "second":
-                return VerificationResult.fail(ErrorType.CONTRADICTION, blame="first")
-            return (
-                VerificationResult.fail(ErrorType.HALLUCINATION)
-                if self.verified[name] % 2 == 0
-                else VerificationResult.ok()
-            )
-
-    count = iter(range(10_000))
-    result = await run(
-        [Step("first", lambda ctx: next(count)), Step("second", lambda ctx: next(count))],
-        verifier=AlwaysBlames(),
-    )
-    assert not result.success
-    assert "MaxRetriesExceeded" in (result.error or "")
 
 
 @pytest.mark.parametrize(

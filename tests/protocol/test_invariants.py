@@ -345,6 +345,6 @@ def test_answer_does_not_resume_run_waiting_for_operator(wait: Wait) -> None:
     run.machine.persist(RunParked.on([wait], run.now))
     run.answers_question("pay?", "yes", "a1")
     state = fold(RUN, run.log)
-    assert (state.parked, state.journals[0].answers) == ((wait,), {b"pay?": "yes"})
+    assert (state.parked, state.of(0).journal.answers) == ((wait,), {b"pay?": "yes"})
     run.claim()
     assert run.commits("paid").machine.state.finished is not None

@@ -604,7 +604,7 @@ def uses_the_last_answer(apply: Any) -> Any:
     def overwrite(state: RunState, record: CommandTaken) -> None:
         apply(state, record)
         step, question = questions.setdefault(record.wait, (record.step, record.output))
-        journal = state.journals.get(step)
+        journal = state.of(step).journal
         if record.kind == "answer" and journal is not None and question in journal.answers:
             journal.answers[question] = record.note
 

@@ -233,7 +233,7 @@ class Operators:
                     continue
                 self.world.tally.shown[wait.id] = (run, step, subject)
                 if is_checked:
-                    picked = rng.choice(state.polls[step].candidates()).id if kind == "pick" else ""
+                    picked = rng.choice(state.poll(step).candidates()).id if kind == "pick" else ""
                     decision = Decision(
                         run,
                         wait.id,

@@ -326,7 +326,7 @@ class RunRestorer(Generic[P]):
         ):
             return None
         has_default = any(
-            question.until for asked in state.questions.values() for question in asked.values()
+            question.until for it in state.progress.values() for question in it.questions.values()
         )
         left_s = (
             math.inf

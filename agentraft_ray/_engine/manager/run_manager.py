@@ -31,7 +31,16 @@ from agentraft_ray._engine.observers import Mirror
 from agentraft_ray._engine.recovery import Recovery
 from agentraft_ray._engine.scheduler import Executor, Scheduler
 from agentraft_ray._protocol.budget import within_batch
-from agentraft_ray._protocol.messages import Announce, ComputeKeys, CountFields, RunStep, Verify
+from agentraft_ray._protocol.messages import (
+    Announce,
+    AnyEvent,
+    CommitRead,
+    ComputeKeys,
+    CountFields,
+    ReadCommit,
+    RunStep,
+    Verify,
+)
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint._log.command_queue import QueueReader
 from agentraft_ray.checkpoint._log.lease import Owner
@@ -298,17 +307,21 @@ class RunManager(Generic[P]):
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
 
-    def on_count(self, run: ManagedRun[P], command: CountFields | ComputeKeys) -> None:
-        """Compare stored outputs in the background."""
+    def on_count(self, run: ManagedRun[P], command: CountFields | ComputeKeys | ReadCommit) -> None:
+        """Read or compare stored outputs in the background."""
         self._tasks.spawn(self._count(run, command))
 
-    async def _count(self, run: ManagedRun[P], command: CountFields | ComputeKeys) -> None:
+    async def _count(
+        self, run: ManagedRun[P], command: CountFields | ComputeKeys | ReadCommit
+    ) -> None:
         try:
-            event = await (
-                self._counter.count(run, command)
-                if isinstance(command, CountFields)
-                else self._counter.keys(run, command)
-            )
+            if isinstance(command, ReadCommit):
+                record = await run.outputs.fetch_record(command.position)
+                event: AnyEvent = CommitRead(command.call, record.output)
+            elif isinstance(command, CountFields):
+                event = await self._counter.count(run, command)
+            else:
+                event = await self._counter.keys(run, command)
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
         else:

@@ -47,6 +47,7 @@ from agentraft_ray.errors import (
     CallRejected,
     EffectRepeated,
     OutputMismatch,
+    OutputRejected,
     PayloadTooLarge,
 )
 from agentraft_ray.pipeline import Step, StepContext
@@ -458,6 +459,11 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
         call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result
         if verdict.kind is not VerdictKind.FAULT:
             break
+    if verdict.kind is VerdictKind.REJECT and verdict.blame not in (None, spec.name):
+        hint, error_type = verdict.hint or "", verdict.error_type
+        raise OutputRejected(
+            verdict.reasoning, hint=hint, blame=verdict.blame, error_type=error_type
+        )
     if not verdict.passed:
         raise _rejection(spec.name, verdict)
 

@@ -144,8 +144,8 @@ class CommittedOutputs(Protocol):
 class StoredOutputs(CommittedOutputs, Protocol):
     """The outputs that a running step can read, which include its rejected output."""
 
-    def stored_output(self, payload: Payload, position: int) -> tuple[bytes, str]:
-        """Return an encoded output and its verifier; see `RunOutputs.stored_output`."""
+    def stored_output(self, payload: Payload, position: int) -> bytes:
+        """Return an encoded output; see `RunOutputs.stored_output`."""
 
 
 class RunOutputs:
@@ -192,16 +192,11 @@ class RunOutputs:
         """Return a private copy of a step's committed output."""
         return self.decode(step, self.data(step))
 
-    def stored_output(self, payload: Payload, position: int) -> tuple[bytes, str]:
-        """Return the bytes of an output, and the name of the verifier that passed it.
-
-        If `position` is negative, the output was not committed: the bytes come from `payload`, and
-        the name is "". Otherwise both come from the commit record at that log position.
-        """
-        if position < 0:
-            return self.payload_data(payload, position), ""
-        record = self.record_at(position)
-        return self.payload_data(record.output, position), record.certificate.verifier
+    def stored_output(self, payload: Payload, position: int) -> bytes:
+        """Return the output of the commit at a log position, or that of `payload` for -1."""
+        return self.payload_data(
+            payload if position < 0 else self.record_at(position).output, position
+        )
 
     def type_of(self, step: int) -> Any:
         """Return the declared output type of a step."""
@@ -377,7 +372,7 @@ class AncestorOutputs(dict[str, Any]):
             return super().__contains__(name)
         plan = self._outputs.plan
         index = plan.index_of(name) if isinstance(name, str) else None
-        return index is not None and plan.depth_to(self._step, index) is not None
+        return index is not None and plan.depends_on(self._step, index)
 
     def __iter__(self) -> Iterator[str]:
         if self._is_read:

@@ -271,7 +271,7 @@ def _single(vote: Vote | None) -> Vote | None:
 def _sandbox(compiled: CompiledPipeline, steps: list[Step]) -> Sandbox:
     pipeline = Pipeline(steps, compiled.pipeline.name)
     check_placement(pipeline)
-    settings = replace(compiled.settings, on_undecided="fail", max_rollback_depth=0)
+    settings = replace(compiled.settings, on_undecided="fail", rollback_on_failure=False)
     plan = plan_of_pipeline(pipeline, compiled.verifier, settings)
     changed = replace(compiled, pipeline=pipeline, plan=plan, definition=b"")
     return Sandbox(_Rejecting(*(getattr(changed, field.name) for field in fields(changed))))

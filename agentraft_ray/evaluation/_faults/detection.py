@@ -131,7 +131,6 @@ class Detector:
                     request,
                     "",
                     self._checked,
-                    is_suspect=False,
                     limits=self._limits,
                 )
         except TimeoutError:

@@ -107,8 +107,6 @@ class PipelineOptions(TypedDict, total=False):
     outage_timeout_s: float
     prices: Mapping[str, Price] | None
     rate_limits: Mapping[str, RateLimit] | None
-    max_rollback_depth: int
-    rollback_on_exhaustion: bool
     on_undecided: OnUndecided | None
     limits: Limits | None
 

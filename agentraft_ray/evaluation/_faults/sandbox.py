@@ -128,7 +128,7 @@ class Sandbox:
             if injection is not None and injection.site.kind == "step_output":
                 commit = clean.commit(injection.site.step)
                 interceptor.skipped_cost = commit.cost.less(commit.certificate.cost or FREE).less(
-                    state.booked.get(injection.site.step, FREE)
+                    state.of(injection.site.step).booked
                 )
                 for record in clean.records[cut:]:
                     if isinstance(record, ChildCharged) and record.step == injection.site.step:

@@ -58,6 +58,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import (
+    CORRECTION_HINTS,
     FREE,
     MAX_EVIDENCE,
     MAX_HINT_CHARS,
@@ -144,6 +145,8 @@ class LLMVerifier(ThresholdVerifier):
         window_chars: The size of a window of the output, in characters.
         window_overlap_chars: The overlap between windows. Must be less than half of `window_chars`.
         max_windows: The verifier abstains on an output that needs more windows than this.
+        blame: Whether the model may roll back an earlier step. Recorded judges locate fewer than
+            half of the first errors, so by default the judged step is retried with a generic hint.
 
     Raises:
         InvalidConfig: An argument is invalid.
@@ -169,6 +172,7 @@ class LLMVerifier(ThresholdVerifier):
         window_chars: int = 24_000,
         window_overlap_chars: int = 1_000,
         max_windows: int = 64,
+        blame: bool = False,
     ) -> None:
         if provider is None:
             found = FoundModel(OWN_CALL) if complete_fn is not None else choose(os.environ)
@@ -208,6 +212,7 @@ class LLMVerifier(ThresholdVerifier):
                 "with newlines."
             )
         self._rubric = f", rubric={digest(rubric.encode()).hex()}" if rubric else ""
+        self._may_blame = blame
         self._system = system_prompt(rubric)
         self.provider = provider
         self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
@@ -275,7 +280,8 @@ class LLMVerifier(ThresholdVerifier):
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
-            f"window={self._window}, context={self._context_chars}{self._rubric})"
+            f"window={self._window}, context={self._context_chars}{self._rubric}"
+            f"{', blame' if self._may_blame else ''})"
         )
 
     @property
@@ -380,8 +386,9 @@ class LLMVerifier(ThresholdVerifier):
                 if number < len(parts):
                     # A calibrated threshold must not pass windows that were never read.
                     facts["score"] = 1.0
-                return self._not_passed(
-                    judgement, facts | {"evidence": notes + where + _quoted_in(judgement, part)}
+                facts["evidence"] = notes + where + _quoted_in(judgement, part)
+                return self._with_allowed_blame(
+                    self._not_passed(judgement, facts), request.step.name
                 )
             lowest = min(lowest, judgement.confidence)
             reasons.append(judgement.reasoning)
@@ -505,6 +512,12 @@ class LLMVerifier(ThresholdVerifier):
 
     def _rejects(self, judgement: Judgement) -> bool:
         return judgement.error_type is not ErrorType.NONE or judgement.confidence < self._threshold
+
+    def _with_allowed_blame(self, verdict: VerificationResult, step: str) -> VerificationResult:
+        if self._may_blame or verdict.blame in (None, step):
+            return verdict
+        hint, reasoning = CORRECTION_HINTS[verdict.error_type], verdict.reasoning or verdict.hint
+        return replace(verdict, blame=None, hint=hint, reasoning=reasoning or "")
 
     def _not_passed(
         self,
