@@ -232,7 +232,8 @@ class Recording:
                 return (entry.step, entry.attempt, entry.sample) in at_cut.reservations
             return isinstance(entry, SampleKept) or (
                 isinstance(entry, SampleRecorded | FieldsCounted)
-                and entry.step in at_cut.polls.keys() - at_cut.proposed.keys()
+                and at_cut.of(entry.step).poll is not None
+                and at_cut.of(entry.step).proposal is None
                 and entry.attempt == at_cut.history(entry.step).attempt
             )
 
