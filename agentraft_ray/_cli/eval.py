@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shlex
 import tempfile
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -38,7 +37,6 @@ from agentraft_ray._cli.output import (
     file_errors,
     only_results_on_stdout,
 )
-from agentraft_ray._util.display import price_text
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.ray_jobs import warn_if_temporary
@@ -50,10 +48,9 @@ from agentraft_ray.errors import InvalidConfig
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
     from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
-    from agentraft_ray.batch import BatchStatus
     from agentraft_ray.coordinator._coordinator import Coordinator
     from agentraft_ray.evaluation import EvaluationReport, Fault
-    from agentraft_ray.evaluation._faults.jobs import Experiment
+    from agentraft_ray.evaluation._faults.rows import Experiment
 
 __all__ = ["eval_command"]
 
@@ -71,7 +68,6 @@ _NOT_REPRODUCED = {
     "as_json",
     "quiet",
 }
-_PROGRESS_S = 2.0
 
 
 @click.command("eval")
@@ -89,6 +85,7 @@ _PROGRESS_S = 2.0
     metavar="ID",
     help="A stored run to start from. May be repeated.",
 )
+@click.option("--batch", default="", metavar="NAME", help="A finished batch to start from.")
 @click.option(
     "--recent",
     type=click.IntRange(1),
@@ -99,7 +96,7 @@ _PROGRESS_S = 2.0
     "--fault",
     multiple=True,
     metavar="NAME",
-    help="A built-in fault or MODULE:FAULT. May be repeated (default: all built in).",
+    help="A built-in fault or MODULE:FAULT. May be repeated (default: FAULTS).",
 )
 @click.option(
     "--step",
@@ -143,6 +140,13 @@ _PROGRESS_S = 2.0
     show_default=True,
     help="The number of seeds for each fault and injection site.",
 )
+@click.option(
+    "--max-trials", type=click.IntRange(1), help="Run a seeded sample of each task's trials."
+)
+@click.option("--no-unverified", is_flag=True, help="Omit the runs without verification.")
+@click.option(
+    "--dry-run", is_flag=True, help="Estimate the trials and model calls from a few clean runs."
+)
 @click.option("--trial", default="", metavar="ID", help="Run only this trial, and show it in full.")
 @click.option(
     "--read-only",
@@ -185,27 +189,20 @@ _PROGRESS_S = 2.0
         "evaluation (default: a new name)."
     ),
 )
-@click.option(
-    "--ignore-code-changes",
-    is_flag=True,
-    help="Resume even if the application's source has changed.",
-)
 @verifier_option
 @click.option("--max-retries", type=click.IntRange(0), help="Retries per step (default 2).")
 @cluster_option
 @click.option(
     "--concurrency",
     type=click.IntRange(1),
-    default=16,
-    show_default=True,
-    help="The maximum number of concurrent jobs.",
+    help="The maximum number of concurrent runs (default: adaptive).",
 )
 @click.option(
     "--report",
     "reports",
     multiple=True,
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write a .json or .html report. HTML requires the `report` extra.",
+    help="Write a .json or .html report, or a .parquet table of the trials.",
 )
 @click.option(
     "--compare", type=_FILE, help="The JSON report of an earlier evaluation to compare with."
@@ -238,8 +235,8 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
     from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415 - slow import
     from agentraft_ray.evaluation._faults.engine import Campaign, new_name, run_campaign  # noqa: PLC0415
 
-    if not (options["tasks"] or options["run_ids"] or options["recent"]):
-        raise click.UsageError("No tasks were given. Pass --tasks INPUT, --run ID or --recent N.")
+    if not (options["tasks"] or options["run_ids"] or options["recent"] or options["batch"]):
+        raise click.UsageError("No tasks were given. Pass --tasks, --batch, --run or --recent.")
     _check_reports(options["reports"])
     check_outputs(options["reports"], [Path(options["tasks"])] if options["tasks"] else [])
     add_project_to_path()
@@ -261,19 +258,22 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
         )
         runs = sorted({*options["run_ids"], *recent})
         campaign = Campaign(
-            options["tasks"] or (),
-            {key: options[key] for key in ("id_column", "answer_column", "goal")},
-            runs,
-            name,
-            _Confirmation(printer, name, is_given=options["yes"]),
-            budget_of(dict(map(pair, options["budget"]))),
-            options["trial"],
-            options["concurrency"],
-            None if options["quiet"] else _Progress(printer),
-            options["ignore_code_changes"],
-            on_cluster,
+            tasks=options["tasks"] or (),
+            columns={key: options[key] for key in ("id_column", "answer_column", "goal")},
+            runs=runs,
+            batch=options["batch"],
+            name=name,
+            confirm=options["yes"] or partial(_confirm, printer),
+            budget=budget_of(dict(map(pair, options["budget"]))),
+            max_concurrency=options["concurrency"],
+            on_progress=(lambda _: None) if options["quiet"] else None,
+            on_cluster=on_cluster,
         )
-        experiment = _experiment(compile_pipeline, options, work.pipeline, _command(name))
+        experiment = _experiment(compile_pipeline, options, work.pipeline, _command())
+        printer.note(
+            "Declared effects will not run. Step code will, so I/O that bypasses the step's "
+            f"context runs again. To resume after an interruption, add --name {name}"
+        )
         with _configured_wrap(deployment, on_cluster=on_cluster) as deploy:
             evaluation = asyncio.run(run_campaign(experiment, campaign, deploy, None))
     try:
@@ -286,12 +286,15 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
 
 def _check_reports(paths: Sequence[Path]) -> None:
     for path in paths:
-        if path.suffix.lower() not in (".json", ".html") or not path.parent.is_dir():
+        if path.suffix.lower() not in (".json", ".html", ".parquet") or not path.parent.is_dir():
             raise click.UsageError(
-                f"--report must be a .json or .html file in an existing directory, got {path}."
+                "--report must be a .json, .html or .parquet file in an existing directory, got "
+                f"{path}."
             )
         if path.suffix.lower() == ".html":
             require_extra("An HTML report", "report")
+        elif path.suffix.lower() == ".parquet":
+            require_extra("A table of trials", "batch")
         warn_if_temporary(path)
         try:
             with path.open("ab") if path.exists() else tempfile.TemporaryFile(dir=path.parent):
@@ -310,7 +313,7 @@ def _experiment(
 ) -> Experiment:
     from agentraft_ray.evaluation._faults.engine import faults_named  # noqa: PLC0415
     from agentraft_ray.evaluation._faults.injection import Safety  # noqa: PLC0415
-    from agentraft_ray.evaluation._faults.jobs import Experiment  # noqa: PLC0415
+    from agentraft_ray.evaluation._faults.rows import Experiment  # noqa: PLC0415
 
     stubs: Any = {} if options["stubs"] is None else import_object(options["stubs"])
     if not isinstance(stubs, Mapping):
@@ -324,6 +327,10 @@ def _experiment(
         mode="detect" if options["detect"] else "full",
         seed=options["seed"],
         repeats=options["repeats"],
+        max_trials=options["max_trials"],
+        unverified=not options["no_unverified"],
+        dry_run=options["dry_run"],
+        trial=options["trial"],
         controls=options["controls"],
         unprotected=options["unprotected"],
         scorer=None if options["scorer"] is None else import_object(options["scorer"]),
@@ -346,7 +353,7 @@ def _constant(answer: str, _: str) -> str:
     return answer
 
 
-def _command(name: str) -> str:
+def _command() -> str:
     """Return the `agentraft eval` command line that reproduces one fault injection trial.
 
     It includes only the options that affect a trial. The evaluation later appends the stored runs
@@ -372,7 +379,7 @@ def _command(name: str) -> str:
                 for word in (option.opts[0], str(item))
             ]
     parts += [word for key, value in given_store_options().items() for word in (f"--{key}", value)]
-    return shlex.join([*parts, "--name", name])
+    return shlex.join(parts)
 
 
 def _recent(deployment: ClusterSettings, pipeline: str, count: int) -> list[str]:
@@ -402,48 +409,16 @@ def _configured_wrap(
         yield partial(wrap, cluster=cluster)
 
 
-class _Confirmation:
-    """A prompt that lists the tools that would run again and asks for confirmation."""
-
-    def __init__(self, printer: Printer, name: str, *, is_given: bool) -> None:
-        self._printer = printer
-        self._name = name
-        self._is_given = is_given
-        self._is_first = True
-
-    def __call__(self, tools: Sequence[str]) -> bool:
-        if self._is_first:
-            self._printer.note(
-                "Declared effects will not run. Step code will, so I/O that bypasses the step's "
-                "context runs again."
-            )
-        if tools:
-            self._printer.note(
-                "These tools are declared neither as effects nor as read-only, and would run "
-                f"again: {', '.join(tools)}"
-            )
-        try:
-            is_confirmed = self._is_given or click.confirm("Continue?", err=True)
-        except click.Abort:  # There is no input to read.
-            is_confirmed = False
-        if is_confirmed and self._is_first:
-            self._printer.note(f"To resume after an interruption, add --name {self._name}")
-        self._is_first = False
-        return is_confirmed
-
-
-class _Progress:
-    def __init__(self, printer: Printer) -> None:
-        self._printer = printer
-        self._shown_at = time.monotonic()
-
-    def __call__(self, status: BatchStatus) -> None:
-        if time.monotonic() - self._shown_at >= _PROGRESS_S:
-            self._shown_at = time.monotonic()
-            self._printer.note(
-                f"{status.done:,} jobs done, {status.cost.tokens:,} tokens, "
-                f"{price_text(status.cost)}"
-            )
+def _confirm(printer: Printer, tools: Sequence[str]) -> bool:
+    if tools:
+        printer.note(
+            "These tools are declared neither as effects nor as read-only, and would run "
+            f"again: {', '.join(tools)}"
+        )
+    try:
+        return click.confirm("Continue?", err=True)
+    except click.Abort:  # There is no input to read.
+        return False
 
 
 def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, Any]) -> int:
@@ -464,4 +439,6 @@ def _report(printer: Printer, report: EvaluationReport, options: Mapping[str, An
     ):
         printer.note(reason)
         return FAILED
-    return STOPPED if report.evaluation.incomplete else OK
+    if report.evaluation.incomplete:
+        return STOPPED
+    return FAILED if any(run.status == "error" for run in report.evaluation.clean_runs) else OK

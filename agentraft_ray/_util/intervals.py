@@ -118,7 +118,11 @@ def clustered_rate(observations: Iterable[tuple[str, bool]]) -> Estimate:
 
     The interval assumes only that whole clusters are independent.
     """
-    clusters = _totals(observations)
+    return rate_of_clusters(_totals(observations))
+
+
+def rate_of_clusters(clusters: Sequence[tuple[int, int]]) -> Estimate:
+    """Return `clustered_rate`, given the number of true values and the size of each cluster."""
     if not clusters:
         return Estimate(None, 0.0, 1.0)
     hits, size = map(sum, zip(*clusters, strict=True))

@@ -118,7 +118,7 @@ if TYPE_CHECKING:
     import ray.data
 
 
-__all__ = ["AsyncBatch", "Batch", "list_batches"]
+__all__ = ["AsyncBatch", "Batch", "list_batches", "store_access"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -1392,6 +1392,14 @@ class AsyncBatch:
             await table.delete()
 
         await self._call(delete)
+
+
+def store_access(
+    batch: Batch | AsyncBatch,
+) -> tuple[Client, Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]]:
+    """Return a batch's client, and a function that runs a coroutine where its store is open."""
+    opened = batch.aio if isinstance(batch, Batch) else batch
+    return opened._client, lambda work: opened._call(lambda _: work)
 
 
 async def _reuse(table: BatchTable, allow: frozenset[Risk]) -> dict[Risk, str]:

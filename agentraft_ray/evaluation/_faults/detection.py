@@ -11,6 +11,7 @@ from agentraft_ray._engine.judging import verify_output
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._providers.limited_calls import LimitScope, current_limits
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray._worker.output_keys import key_of
 from agentraft_ray.checkpoint._log.outputs import History, PastType, task_copy
 from agentraft_ray.evaluation._faults.injection import Injection
 from agentraft_ray.evaluation._faults.recording import Recording
@@ -46,6 +47,8 @@ class Detector:
 
     async def output(self, injection: Injection) -> tuple[TrialRun, Cost]:
         """Return whether the verifiers detect a changed output, and the cost of their verdict."""
+        if injection.site.kind == "step_output" and await self._is_outvoted(injection):
+            return TrialRun(outcome="detected", caught=Catch("vote", injection.step)), FREE
         began = time.perf_counter()
         verdict = await self._verdict(injection.site.step, injection.data)
         spent = replace(verdict.cost.view(), seconds=time.perf_counter() - began)
@@ -59,6 +62,20 @@ class Detector:
                 spent=spent,
             ), verdict.cost
         return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
+
+    async def _is_outvoted(self, injection: Injection) -> bool:
+        """Return True if a changed output needs the agreement of voters who had another answer."""
+        step, clean = injection.site.step, self._clean
+        tally = clean.commit(step).certificate.tally
+        if self.plan.step(step).stage(tally.stage if tally else 0).margin < 2:
+            return False
+        function, task = (
+            self._compiled.functions[step % self.plan.width],
+            task_copy(clean.state.task),
+        )
+        return await key_of(injection.data, function, task) != await key_of(
+            clean.output(step), function, task
+        )
 
     def guard(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return whether a guard detected the faulty arguments that were injected into a run."""

@@ -1,4 +1,4 @@
-"""`evaluate`: plans the jobs of an evaluation, runs them as a batch, and collects their records."""
+"""`evaluate`: runs an evaluation as a batch with one row for each task."""
 
 from __future__ import annotations
 
@@ -9,17 +9,27 @@ import re
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any, TypedDict, Unpack
 
 import msgspec
+from msgspec.structs import replace
 
 from agentraft_ray._engine.definitions import step_modules
-from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import check_run_id, digest_of_parts
 from agentraft_ray._util.import_paths import import_object, path_of
@@ -27,8 +37,8 @@ from agentraft_ray._util.in_evaluation import JOBS_PIPELINE, evaluation_process,
 from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import code_digests
-from agentraft_ray.batch._batch import AsyncBatch
-from agentraft_ray.batch._input import BatchInput, RowReader
+from agentraft_ray.batch._batch import AsyncBatch, Batch, store_access
+from agentraft_ray.batch._input import BatchInput, RowReader, needs_goal
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint._batches.table import (
@@ -40,38 +50,39 @@ from agentraft_ray.checkpoint._batches.table import (
 from agentraft_ray.checkpoint._holds import expire_copies
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint._run_store import ERASED
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
-from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.coordinator._wrap import ClusterPort, wrap
 from agentraft_ray.errors import (
-    AgentRaftError,
     BatchNotFound,
-    FingerprintMismatch,
     InvalidConfig,
-    RunExpired,
 )
 from agentraft_ray.evaluation._faults.fault import Fault
 from agentraft_ray.evaluation._faults.injection import Safety
-from agentraft_ray.evaluation._faults.jobs import (
-    MAX_JOB_BYTES,
-    CleanJob,
-    Experiment,
-    JobResult,
-    JobStep,
-    TrialJob,
-)
-from agentraft_ray.evaluation._faults.library import FAULTS
-from agentraft_ray.evaluation._faults.recording import read_recording
+from agentraft_ray.evaluation._faults.library import FAULTS, OPTIONAL_FAULTS
 from agentraft_ray.evaluation._faults.report import EvaluationReport
+from agentraft_ray.evaluation._faults.results import Results
+from agentraft_ray.evaluation._faults.rows import (
+    MAX_ROW_BYTES,
+    Case,
+    Experiment,
+    TaskResult,
+    TaskStep,
+    packed,
+    unconfirmed_text,
+    unpacked,
+)
 from agentraft_ray.evaluation._faults.sandbox import Answer, NoVerifier, check_placement
 from agentraft_ray.evaluation._faults.scoring import Scorer, scorer_parameters
-from agentraft_ray.evaluation._faults.tools import known_tools
-from agentraft_ray.evaluation._faults.trials import CleanRun, Evaluation, Mode, Trial, parts_at
+from agentraft_ray.evaluation._faults.spooled import Spooled
+from agentraft_ray.evaluation._faults.stored_runs import StoredRuns
+from agentraft_ray.evaluation._faults.trials import (
+    Evaluation,
+    Mode,
+)
 from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
 from agentraft_ray.pipeline._operations import VerifierLike
@@ -79,20 +90,18 @@ from agentraft_ray.pipeline._pipeline import as_pipeline
 
 __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
 
-Job = CleanJob | TrialJob
 
 Confirm = Callable[[Sequence[str]], bool]
 """A function that receives the names of undeclared tools, and returns whether they may run."""
 
 _NAME = re.compile(r"[A-Za-z0-9_-]{1,48}")
-_MIN_JOBS_RETENTION_S = 3600  # The batch of jobs must not expire between its rounds.
-_TRIALS_PER_JOB = 8
-# The job size if the trials only run rule-based verifiers, which are fast and free.
-_FREE_TRIALS_PER_JOB = 2_000
+_MIN_JOBS_RETENTION_S = 3600  # The batch must not expire between its rounds.
 _log = logging.getLogger("agentraft_ray")
 
 _OTHER_TASKS = 3  # The number of other tasks from which a fault may borrow values.
-_MAX_LISTED = 25
+_FIRST_TASKS = 8  # The number of clean runs that are made first, and lend their values.
+_TRIALS_AT_ONCE = 4  # For each task, unless the user limits the concurrency.
+_PAGE_ROWS = 100
 _FINISHED = "evaluation.finished"  # A field of the batch's table.
 _NEVER = 1_000_000_000  # A failure threshold so high that the breaker never opens.
 
@@ -112,8 +121,8 @@ class PipelineOptions(TypedDict, total=False):
 
 
 async def evaluate(
-    pipeline: Pipeline | str,
-    tasks: BatchInput = (),
+    pipeline: Pipeline | Step | str,
+    tasks: BatchInput | Batch | AsyncBatch = (),
     *,
     id_column: str | None = None,
     answer_column: str | None = None,
@@ -128,6 +137,9 @@ async def evaluate(
     unprotected: bool = False,
     seed: int = 0,
     repeats: int = 1,
+    max_trials: int | None = None,
+    unverified: bool = True,
+    dry_run: bool = False,
     trial: str = "",
     read_only: Collection[str | Callable[..., Any]] = (),
     independent_reads: Collection[str | Callable[..., Any]] = (),
@@ -137,11 +149,10 @@ async def evaluate(
     budget: Budget | None = None,
     run_budget: Budget | None = None,
     name: str | None = None,
-    ignore_code_changes: bool = False,
     store: CheckpointStore | str | Path | None = None,
     encryption_key: bytes | str | None = None,
     cluster: ClusterPort | None = None,
-    max_concurrency: int = 16,
+    max_concurrency: int | None = None,
     on_progress: Callable[[BatchStatus], None] | None = None,
     **policy: Unpack[PipelineOptions],
 ) -> EvaluationReport:
@@ -151,31 +162,37 @@ async def evaluate(
     to the place where the fault is injected (its site) and continues from there, with and without
     verifiers and guards. Calls that are declared as effects never run. Step code does run, so I/O
     that bypasses the step's context happens again. Without `cluster`, other runs in this process
-    fail at their next effect until the evaluation ends.
+    fail at their next effect until the evaluation ends. A task that is invalid, or for which a
+    scorer, stub or fault raises, fails alone and counts against `EvaluationReport.check`.
 
     Args:
-        pipeline: The pipeline, or its import path.
-        tasks: The tasks to record, as any input of `Coordinator.batch`. Give `Task` objects ids to
-            resume or compare evaluations.
+        pipeline: The pipeline or step, or its import path.
+        tasks: Any input of `Coordinator.batch`, or a finished batch, whose runs become the clean
+            runs. Give `Task` objects ids to resume or compare evaluations.
         id_column: The column that identifies a row. Defaults to the whole row.
-        answer_column: A column of known answers, which the pipeline never sees.
+        answer_column: A column of known answers, which grade the runs. The pipeline never sees it.
         goal: The goal of every row. Defaults to the column "goal".
         runs: The ids of stored runs to use as clean runs. They are only read.
         source: The client of the store that has `runs`. Defaults to that of `store` or `cluster`,
             and else to that of the configured store.
-        faults: The faults, or the names of built-in ones. Defaults to all built-in faults.
+        faults: The faults, or the names of built-in ones. Defaults to `FAULTS`.
         steps: The names of the steps in which to inject faults. Defaults to all steps.
         mode: "full", or "detect" to check only whether the verifiers and guards detect each fault.
             That mode makes no model call for the agent after the clean run.
         scorer: A sync or async function that returns True for a correct run. Its parameters are
             bound by name, and can be `task`, `output`, `outputs` (by step), `effects` (a tuple of
-            `TracedCall`) and `expected` (the clean run's output). Without a scorer, the output must
-            equal the clean run's. The effects must equal the clean run's too, unless the scorer
-            takes `effects`.
+            `TracedCall`), `expected` (the clean run's output) and `answer` (the known answer, which
+            is then not compared otherwise). Without a scorer or an answer, the output must equal
+            the clean run's. So must the effects, unless the scorer takes `effects`.
         controls: How often each task is repeated without a fault, to detect nondeterminism.
-        unprotected: Whether to also run each task without verifiers and guards. Requires `scorer`.
+        unprotected: Whether to also run each task without verification and without a fault.
+            Requires `scorer` or known answers.
         seed: The seed of the faults' random choices.
         repeats: The number of seeds for each fault and site, counting up from `seed`.
+        max_trials: The size of a seeded sample of each task's trials. By default, all trials run.
+        unverified: Whether to also measure each fault with no verifier, no guard, and the first
+            voter alone.
+        dry_run: Whether to make only a few clean runs, and return `Evaluation.forecast`.
         trial: The id of a single trial to run. By default, all trials run.
         read_only: The tools that are safe to run again, as names or functions.
         independent_reads: The read-only tools whose results no effect changes. Effects are only
@@ -187,35 +204,29 @@ async def evaluate(
             keywords. A tool that is named here never runs either.
         answer: A function that answers the text of a question, or returns None. Questions that were
             answered in the clean run get the same answers without calling it.
-        budget: The limit on the tokens and dollars of the whole evaluation. A job that has already
-            started runs to completion. Each job injects at most eight faults.
+        budget: The limit on the tokens and dollars of the whole evaluation. A task that has
+            started runs all its trials.
         run_budget: The budget of each run, which `wrap` calls `budget`.
-        name: The name under which results are stored. An unfinished evaluation with the same name
-            and settings resumes, and a finished one is replaced. Defaults to a new name.
-        ignore_code_changes: Whether to resume although the application's source has changed.
+        name: The name under which results are stored. An unfinished evaluation with the same name,
+            settings and code resumes, and a finished one is replaced. Defaults to a new name.
         store: The store of those results; see `wrap`. Defaults to "memory", even if a store is
             configured.
         encryption_key: The key of that store; see `wrap`.
-        cluster: A cluster on which to run the jobs.
-        max_concurrency: The maximum number of concurrent jobs.
-        on_progress: Receives the status of the batch of jobs twice a second.
+        cluster: A cluster on which to run the tasks.
+        max_concurrency: The maximum number of concurrent runs. By default, the number of tasks
+            adapts as in a batch, and each task runs four trials at once.
+        on_progress: See `progress` of `Batch.run`.
         **policy: The verifier and the other settings of the pipeline, as for `wrap`.
 
     Returns:
         The report. Its `evaluation` has the record of each trial.
 
     Raises:
-        InvalidConfig: An argument is invalid, an undeclared tool was not confirmed, or the code has
-            changed since the stored results were produced.
+        InvalidConfig: An argument is invalid, or the first clean runs need an unconfirmed tool.
         RunNotFound: One of `runs` does not exist.
-        AgentRaftError: A fault, or the scorer on a clean run, raised an exception.
     """
-    path, found = (
-        (pipeline, as_pipeline(import_object(pipeline)))
-        if isinstance(pipeline, str)
-        else ("", pipeline)
-    )
-    if isinstance(found, Pipeline):
+    path = pipeline if isinstance(pipeline, str) else ""
+    if isinstance(found := as_pipeline(import_object(path) if path else pipeline), Pipeline):
         check_placement(found)
     if cluster is not None and isinstance(pipeline, Pipeline):  # agents cannot be pickled
         pipeline = path_of(pipeline, [*step_modules(pipeline), "__main__"]) or pipeline
@@ -227,6 +238,10 @@ async def evaluate(
         mode=mode,
         seed=seed,
         repeats=repeats,
+        max_trials=max_trials,
+        unverified=unverified,
+        dry_run=dry_run,
+        trial=trial,
         controls=controls,
         unprotected=unprotected,
         scorer=scorer,
@@ -240,28 +255,36 @@ async def evaluate(
     if store is None and cluster is None:
         store = "memory"
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
+    stored, batch = source and StoredRuns(source, _directly), ""
+    if isinstance(tasks, Batch | AsyncBatch):
+        if run_ids:
+            raise InvalidConfig("runs must be empty if tasks is a batch. Pass only one of them.")
+        stored, batch, tasks = StoredRuns(*store_access(tasks)), tasks.name, ()
     campaign = Campaign(
-        tasks,
-        {"id_column": id_column, "answer_column": answer_column, "goal": goal},
-        run_ids,
-        name or new_name(),
-        confirm,
-        budget,
-        trial,
-        max_concurrency,
-        on_progress,
-        ignore_code_changes,
+        tasks=tasks,
+        columns={"id_column": id_column, "answer_column": answer_column, "goal": goal},
+        runs=run_ids,
+        batch=batch,
+        name=name or new_name(),
+        confirm=confirm,
+        budget=budget,
+        max_concurrency=max_concurrency,
+        on_progress=on_progress,
         on_cluster=cluster is not None,
     )
     async with AsyncExitStack() as opened:
         if reads_configured:
             cipher = None if encryption_key is None else EncryptingCipher(encryption_key)
-            source = await opened.enter_async_context(Client(cipher=cipher))
-        return EvaluationReport(await run_campaign(experiment, campaign, deploy, source))
+            stored = StoredRuns(await opened.enter_async_context(Client(cipher=cipher)), _directly)
+        return EvaluationReport(await run_campaign(experiment, campaign, deploy, stored))
+
+
+def _directly(work: Awaitable[Any]) -> Awaitable[Any]:
+    return work
 
 
 def _compiled(
-    pipeline: Pipeline | str, budget: Budget | None, policy: PipelineOptions
+    pipeline: Pipeline | Step | str, budget: Budget | None, policy: PipelineOptions
 ) -> CompiledPipeline:
     return wrap(pipeline, store="memory", budget=budget, **policy).compiled
 
@@ -278,23 +301,20 @@ def _names(option: str, given: Iterable[str | Callable[..., Any]]) -> frozenset[
 
 
 def faults_named(faults: Iterable[Fault | str] | None) -> tuple[Fault, ...]:
-    """Return the given faults, or all built-in faults for None. Raises InvalidConfig."""
-    found = []
+    """Return the given faults, or the default faults for None. Raises InvalidConfig."""
+    found, known = [], {**FAULTS, **OPTIONAL_FAULTS}
     for entry in (
         FAULTS if faults is None else [faults] if isinstance(faults, str | Fault) else faults
     ):
-        if not isinstance(entry, Fault) and not (isinstance(entry, str) and entry in FAULTS):
+        if not isinstance(entry, Fault) and not (isinstance(entry, str) and entry in known):
             raise InvalidConfig(
-                f"a fault must be a Fault or one of {', '.join(FAULTS)}, got {entry!r:.100}."
+                f"a fault must be a Fault or one of {', '.join(known)}, got {entry!r:.100}."
             )
-        found.append(entry if isinstance(entry, Fault) else FAULTS[entry])
-    _check_unique("fault names", (fault.name for fault in found))
+        found.append(entry if isinstance(entry, Fault) else known[entry])
+    for name, count in Counter(fault.name for fault in found).items():
+        if count > 1:
+            raise InvalidConfig(f"fault names must be unique, got {name!r} more than once.")
     return tuple(found)
-
-
-def _check_unique(subject: str, names: Iterable[str]) -> None:
-    if repeated := [name for name, count in Counter(names).items() if count > 1]:
-        raise InvalidConfig(f"{subject} must be unique, got {repeated[0]!r} more than once.")
 
 
 def new_name() -> str:
@@ -302,33 +322,31 @@ def new_name() -> str:
     return f"{time.strftime('%Y%m%d')}-{uuid.uuid4().hex[:8]}"
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class Campaign:
     """The settings of an evaluation that the workers do not need. See `evaluate`."""
 
     tasks: BatchInput
     columns: Mapping[str, str | None]
     runs: Sequence[str]
+    batch: str
     name: str
-    confirm: bool | Confirm = False
-    budget: Budget | None = None
-    trial: str = ""
-    max_concurrency: int = 16
-    on_progress: Callable[[BatchStatus], None] | None = field(default=None, repr=False)
-    ignore_code_changes: bool = False
-    on_cluster: bool = False
+    confirm: bool | Confirm
+    budget: Budget | None
+    max_concurrency: int | None
+    on_progress: Callable[[BatchStatus], None] | None
+    on_cluster: bool
 
 
 async def run_campaign(
     experiment: Experiment,
     campaign: Campaign,
     deploy: Callable[..., Coordinator],
-    source: Client | None,
+    stored: StoredRuns | None,
 ) -> Evaluation:
-    """Run an evaluation. `deploy` is `wrap` with the store or cluster of the jobs."""
+    """Run an evaluation. `deploy` is `wrap` with the store or cluster of its batch."""
     compiled = experiment.compile()
     _check(experiment, campaign, compiled)
-    tasks = await _read_tasks(campaign, compiled.limits)
     _log.warning(
         "An evaluation cannot stop effects in other Ray tasks and actors, or in processes that "
         "already exist. If a step passes work to them, their effects really run in every trial."
@@ -337,32 +355,16 @@ async def run_campaign(
     code = code_digests(compiled.pipeline, compiled.verifier, *functions)
     code |= running_digests([experiment.path.partition(":")[0]], ())
     experiment = dataclasses.replace(
-        experiment, code=code, controls=0 if experiment.mode == "detect" else experiment.controls
+        experiment,
+        code=code,
+        controls=0 if experiment.mode == "detect" else experiment.controls,
+        trials_at_once=1 if campaign.max_concurrency else _TRIALS_AT_ONCE,
+        name=campaign.name,
     )
     async with AsyncExitStack() as coordinators:
-        if not campaign.on_cluster:  # This also covers the time between jobs.
+        if not campaign.on_cluster:  # This also covers the time between rows.
             coordinators.enter_context(evaluation_process())
-        jobs = _Jobs(experiment, campaign, compiled, deploy, coordinators)
-        return await _Driver(experiment, campaign, compiled, jobs).run(tasks, source)
-
-
-async def _read_tasks(campaign: Campaign, limits: Limits) -> list[TaskRecord]:
-    settings = BatchSettings(**checked_settings(budget=None, **campaign.columns))
-    reader, tasks = (
-        await user_threads.run(RowReader, campaign.tasks, settings, limits),
-        list[TaskRecord](),
-    )
-    async for rows in reader.chunks(b""):
-        for row in rows:
-            if row.task is None:
-                raise InvalidConfig(
-                    f"every task must be valid, but row {len(tasks) + 1} is not: {row.reason}"
-                )
-            tasks.append(row.task)
-    if not tasks and not campaign.runs:
-        raise InvalidConfig("an evaluation requires tasks or stored runs. Pass tasks= or runs=.")
-    _check_unique("the ids of tasks and runs", [*(task.id for task in tasks), *campaign.runs])
-    return tasks
+        return await _Driver(experiment, campaign, compiled, deploy, coordinators).run(stored)
 
 
 def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline) -> None:
@@ -371,9 +373,10 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
     numbers = {
         "controls": (experiment.controls, 0),
         "repeats": (experiment.repeats, 1),
-        "max_concurrency": (campaign.max_concurrency, 1),
+        "max_trials": (1 if experiment.max_trials is None else experiment.max_trials, 1),
+        "seed": (experiment.seed, 0),
     }
-    for option, (value, least) in {**numbers, "seed": (experiment.seed, 0)}.items():
+    for option, (value, least) in numbers.items():
         if not isinstance(value, int) or not least <= value < 2**62:
             raise InvalidConfig(f"{option} must be an integer of at least {least}, got {value!r}.")
     if not _NAME.fullmatch(campaign.name):
@@ -394,26 +397,18 @@ def _check(experiment: Experiment, campaign: Campaign, compiled: CompiledPipelin
             "the budget of an evaluation can limit only tokens or usd. Remove attempts and "
             "seconds, or set them for each run in run_budget."
         )
-    if experiment.unprotected and experiment.scorer is None:
+    if experiment.unprotected and not (
+        experiment.scorer or campaign.columns["answer_column"] or campaign.batch
+    ):
         raise InvalidConfig(
-            "unprotected=True requires a scorer that decides which runs are correct. Pass scorer= "
-            "(--scorer)."
+            "unprotected=True requires a scorer or known answers. Pass scorer= (--scorer) or "
+            "answer_column= (--answer-column)."
         )
     scorer_parameters(experiment.scorer)
 
 
-class _Jobs:
-    """A runner that executes an evaluation's jobs as the rows of one batch.
-
-    A tool that is declared neither as an effect nor as read-only runs only after the user confirms
-    it.
-
-    Attributes:
-        tools: The undeclared tools that have run.
-        incomplete: The reason why the batch paused, or "" if it did not.
-        is_resumed: Whether the batch already had results.
-        changed: The modules whose source has changed since an earlier job ran.
-    """
+class _Driver:
+    """The driver that makes a few clean runs, and then runs one row for each task."""
 
     def __init__(
         self,
@@ -423,213 +418,210 @@ class _Jobs:
         deploy: Callable[..., Coordinator],
         coordinators: AsyncExitStack,
     ) -> None:
-        self.tools: set[str] = set()
-        self.incomplete = ""
-        self.is_resumed = self.has_unseen_effect = False
-        self.changed: set[str] = set()
-        self._experiment = experiment
-        self._campaign = campaign
-        self._deploy = deploy
-        self._coordinators = coordinators
-        self._pipeline_name = JOBS_PIPELINE + compiled.pipeline.name
-        self._batch_name = f"eval-{campaign.name}-{_identity_of(experiment, compiled).hex()[:8]}"
-        self._declared = experiment.safety.allowed or frozenset()
-        self._allowed = None if campaign.confirm is True else self._declared
-        self.coordinator = self._new_coordinator()
+        self._experiment, self._campaign, self._compiled = experiment, campaign, compiled
+        self._deploy, self._coordinators = deploy, coordinators
+        self._name = f"eval-{campaign.name}-{_identity_of(experiment, compiled).hex()[:8]}"
+        self._allowed = None if campaign.confirm is True else experiment.safety.allowed
+        self._coordinator = self._new_coordinator()
+        self._incomplete = ""
+
+    async def run(self, stored: StoredRuns | None) -> Evaluation:
+        experiment, client = self._experiment, self._coordinator.client
+        stored = stored or StoredRuns(client, self._coordinator.connection.call)
+        stored.check_encryption(client)
+        cipher = (
+            client if isinstance(stored.client.logs.cipher, NoCipher) else stored.client
+        ).logs.cipher
+        cases, results = Spooled(Case, cipher), Results(experiment, self._compiled, cipher)
+        async for case in self._cases(stored):
+            cases.extend([case])
+        if not cases:
+            raise InvalidConfig(
+                "an evaluation requires tasks or stored runs. Pass tasks= or runs=."
+            )
+        self._confirm_start(stored, has_tasks=len(cases) > len(stored.run_ids))
+        notes = await self._open(stored)
+        await stored.check_erased(self._campaign.name)
+
+        first, few = dict[int, TaskResult](), range(min(len(cases), _FIRST_TASKS))
+        async for index, result in self._run(few, lambda at: replace(cases[at], is_lender=True)):
+            if result.undeclared:
+                raise InvalidConfig(result.clean.skipped)
+            first[index] = result
+        lending_runs = [case.task_id for case in cases[: len(few)] if case.recording]
+
+        def with_loans(index: int) -> Case:
+            case, own = cases[index], first.get(index)
+            lent = [first[at].values for at in sorted(first) if at != index and first[at].values]
+            others = Random(case.task_id).sample(lent, min(len(lent), _OTHER_TASKS))
+            runs = sorted({*lending_runs, *([case.task_id] if case.recording else [])})
+            case = case if own is None else Case(case.task_id, answer=case.answer, assessed=own)
+            return replace(case, others=others, runs=[] if self._campaign.batch else runs)
+
+        wanted: Sequence[int] = few if experiment.dry_run else range(len(cases))
+        if experiment.trial:
+            wanted = [at for at in wanted if experiment.trial.startswith(f"{cases[at].task_id}/")]
+        async for _, result in self._run(wanted, with_loans):
+            results.add(result)
+        await stored.check_erased(self._campaign.name)
+        evaluation = results.evaluation(len(cases), self._incomplete, notes)
+        if not self._incomplete:
+            await self._coordinator.connection.call(self._table().transact(_mark_finished))
+            if experiment.trial and not evaluation.trials:
+                raise InvalidConfig(
+                    f"this evaluation has no trial with the id {experiment.trial!r}. Use the same "
+                    "tasks, faults and seed as the evaluation that reported it."
+                )
+        return evaluation
+
+    async def _cases(self, stored: StoredRuns) -> AsyncIterator[Case]:
+        campaign, compiled = self._campaign, self._compiled
+        await stored.call(stored.client.store.open())
+        for run_id in map(check_run_id, campaign.runs):
+            yield await stored.case(run_id, compiled.plan)
+        if campaign.batch:
+            async for case in stored.rows(campaign.batch, compiled.plan):
+                yield case
+        settings = BatchSettings(**checked_settings(budget=None, **campaign.columns))
+        read = partial(RowReader, needs_goal=needs_goal(compiled.pipeline))
+        reader = await user_threads.run(read, campaign.tasks, settings, compiled.limits)
+        numbers, taken = itertools.count(1), set(stored.run_ids)
+        async for rows in reader.chunks(b""):
+            for row, number in zip(rows, numbers, strict=False):
+                if row.task is None or row.id in taken:
+                    yield Case.unusable(f"row {number}", row.reason or "A run has the same id.")
+                else:
+                    yield Case(row.task.id, row.task, answer=row.answer)
+
+    async def _run(
+        self, indexes: Sequence[int], case_at: Callable[[int], Case], number: int = 0
+    ) -> AsyncIterator[tuple[int, TaskResult]]:
+        """Yield the results of rows. A row that needs a tool runs again once that is confirmed."""
+        if self._incomplete or not indexes:
+            return
+        pending: dict[str | None, int] = {}
+
+        def rows() -> Iterator[Task]:
+            for index in indexes:
+                data = packed(case := case_at(index))
+                row_id = f"{job_prefix(case.task_id)}-{digest_of_parts(data).hex()[:24]}-{number}"
+                pending[row_id] = index
+                yield Task(f"Evaluate task {case.task_id}", {"case": data}, row_id)
+
+        batch, start, ended, again = self._batch(rows()), 0, 0, []
+        # Each round passes only its rows. They have no effects, and the name covers their code.
+        status = await batch.run(allow=RISKS, progress=self._campaign.on_progress)
+        while page := await batch.rows(start=start, limit=_PAGE_ROWS, refresh=False):
+            start = page[-1].position + 1
+            for row in page:
+                if row.id not in pending or row.status not in ("succeeded", "failed"):
+                    continue
+                ended, index = ended + 1, pending.pop(row.id)
+                if row.status == "failed":
+                    yield index, TaskResult.unusable(case_at(index).task_id, row.reason)
+                elif (result := unpacked(row.output, TaskResult)).undeclared and self._confirm(
+                    result.undeclared
+                ):
+                    again.append(index)
+                else:
+                    yield index, result
+        if ended < len(indexes):
+            self._incomplete = (
+                f"{status.reason or 'Some tasks were cancelled or are waiting.'} To continue, "
+                f"repeat the evaluation with the name {self._campaign.name!r}."
+            )
+        async for found in self._run(again, case_at, number + 1):
+            yield found
+
+    def _confirm_start(self, stored: StoredRuns, *, has_tasks: bool) -> None:
+        """Raise InvalidConfig unless the evaluation and the tools known so far are confirmed."""
+        experiment, confirm, tools = self._experiment, self._campaign.confirm, set[str]()
+        if experiment.mode == "full" or has_tasks or experiment.unprotected:
+            steps = self._compiled.pipeline.block
+            tools = stored.tools.union(*(getattr(it.fn, "undeclared_tools", ()) for it in steps))
+            tools = tools.difference(self._allowed or (), experiment.safety.stubs)
+        if not self._confirm(tools):
+            raise InvalidConfig(unconfirmed_text(tools))
+        if not tools and callable(confirm) and not confirm([]):
+            raise InvalidConfig(
+                "the evaluation must be confirmed, because it repeats any I/O that a step "
+                "performs outside ctx.call and ctx.once. Pass --yes."
+            )
+
+    def _confirm(self, tools: set[str]) -> bool:
+        """Return whether tools may run. After one refusal, the user is not asked again."""
+        if self._allowed is None or tools <= self._allowed:
+            return True
+        confirm = self._campaign.confirm
+        if not callable(confirm) or not confirm(sorted(tools - self._allowed)):
+            self._campaign = dataclasses.replace(self._campaign, confirm=False)
+            return False
+        self._allowed |= tools
+        self._coordinator = self._new_coordinator()
+        return True
 
     def _new_coordinator(self) -> Coordinator:
         safety = dataclasses.replace(self._experiment.safety, allowed=self._allowed)
+        run = TaskStep(dataclasses.replace(self._experiment, safety=safety))
         # A cluster restores a run with the latest pipeline of its fingerprint, so each evaluation
-        # needs its own.
-        step = Step(
-            "job",
-            JobStep(dataclasses.replace(self._experiment, safety=safety)),
-            version=self._batch_name,
+        # needs its own version.
+        coordinator = self._deploy(
+            Pipeline(
+                [Step("trials", run, version=self._name)],
+                JOBS_PIPELINE + self._compiled.pipeline.name,
+            ),
+            verifier=NoVerifier(),
+            max_retries=0,
+            failure_threshold=_NEVER,
+            cooldown_seconds=0.0,
+            limits=Limits(max_payload_bytes=MAX_ROW_BYTES),
         )
-        limits = Limits(max_payload_bytes=MAX_JOB_BYTES)
-        options = {
-            "verifier": NoVerifier(),
-            "max_retries": 0,
-            "failure_threshold": _NEVER,
-            "cooldown_seconds": 0.0,
-            "limits": limits,
-        }
-        coordinator = self._deploy(Pipeline([step], self._pipeline_name), **options)
         self._coordinators.push_async_callback(coordinator.close)
         return coordinator
 
     def _batch(self, rows: Iterable[Task] | None = None) -> AsyncBatch:
         budget, max_concurrency = self._campaign.budget or Budget(), self._campaign.max_concurrency
-        return self.coordinator.batch(
-            rows, name=self._batch_name, budget=budget, max_concurrency=max_concurrency
+        return self._coordinator.batch(
+            rows, name=self._name, budget=budget, max_concurrency=max_concurrency
         ).aio
 
-    def confirm(self, tools: Iterable[str], *, is_first: bool = False) -> None:
-        """Allow tools to run, or raise InvalidConfig unless the user confirms them."""
-        if self._allowed is None:
-            return
-        confirm, new = (
-            self._campaign.confirm,
-            sorted(set(tools) - self._allowed - self._experiment.safety.stubs.keys()),
-        )
-        if not new and not (is_first and callable(confirm)):
-            return
-        if not callable(confirm) or not confirm(new):
-            if not new:
-                raise InvalidConfig(
-                    "the evaluation must be confirmed, because it repeats any I/O that a step "
-                    "performs outside ctx.call and ctx.once. Pass --yes."
-                )
-            raise InvalidConfig(
-                f"these tools are declared neither as effects nor as read-only: {', '.join(new)}. "
-                "They would run again for every fault, as does I/O that bypasses the step's "
-                "context. List the safe ones in read_only= (--read-only), make the others "
-                "effects, or pass confirm=True (--yes)."
-            )
-        if new:
-            self._allowed = self._allowed.union(new)
-            self.coordinator = self._new_coordinator()
+    def _table(self) -> BatchTable:
+        return BatchTable(self._coordinator.client.logs, self._name)
 
-    async def resume(self) -> None:
-        """Continue an unfinished evaluation with this name, or delete a finished one.
+    async def _open(self, stored: StoredRuns) -> list[str]:
+        """Create or resume the batch, and return notes for the report.
 
-        Raises InvalidConfig if the application's code has changed since that evaluation.
+        A finished batch is replaced. A batch expires with the first stored run that it copies.
         """
+        client, call, notes = self._coordinator.client, self._coordinator.connection.call, []
         with suppress(BatchNotFound):
             status = await self._batch().status()
-            _, fields = await self.coordinator.connection.call(self._table().read([_FINISHED]))
-            if fields and not self._campaign.trial:
+            if (await call(self._table().read([_FINISHED])))[1]:
                 await self._batch().delete()
-                return
-            for row in await self._batch().rows(status="succeeded", limit=1, refresh=False):
-                self.is_resumed = True
-                self._result(row.output)
-            if status.failed:
-                await self._batch().retry()
-
-    async def create(self, source: Client | None) -> None:
-        """Create the batch of jobs, which expires with the first of the stored runs that it copies.
-
-        An evaluation performs no effects, so it may reuse an expired name.
-        """
-        call = self.coordinator.connection.call
-        reading = (source or self.coordinator.client).store.lifetimes(list(self._campaign.runs))
-        runs = await (call(reading) if source is None else reading)
+            else:
+                notes.append(
+                    f"Results of an earlier evaluation named {self._campaign.name!r} were reused. "
+                    "Use a new name if data, prompt files, models or the arguments of the pipeline "
+                    "have changed since."
+                )
+                if status.failed:
+                    await self._batch().retry()
+        runs = await stored.call(stored.client.store.lifetimes(stored.run_ids))
         # A batch keeps its inputs for the second period, which is usually much longer.
         kept_s = (run.retention.log_s for run in runs.values() if run.has_log)
         periods = (Retention(log_s, max(log_s, _MIN_JOBS_RETENTION_S)) for log_s in kept_s)
         await call(self._table().create(retention=min(periods, default=None)))
-        client = self.coordinator.client
         owner = Owner(client.store, client.lease_ttl_s, "evaluator-")
         await call(owner.enter())
         self._coordinators.push_async_callback(lambda: call(owner.leave()))
         left_s = (run.retention.log_s - (run.age_s or 0) for run in runs.values() if run.has_log)
         delay_s = max(min(left_s, default=client.store.retention.id_s), _MIN_JOBS_RETENTION_S)
-        await call(expire_copies(client.store, self._batch_name, owner.id, delay_s))
-
-    async def finish(self) -> None:
-        """Keep later evaluations from reusing the results, except to reproduce a trial."""
-
-        async def mark(transaction: Transaction) -> None:
-            transaction.writes[_FINISHED] = b"1"
-
-        await self.coordinator.connection.call(self._table().transact(mark))
-
-    def _table(self) -> BatchTable:
-        return BatchTable(self.coordinator.client.logs, self._batch_name)
-
-    def _result(self, data: bytes) -> JobResult:
-        """Decode the result of a job. Raises InvalidConfig if the code has changed since."""
-        result, campaign = msgspec.msgpack.decode(data, type=JobResult), self._campaign
-        present = self._experiment.code
-        self.changed |= {name for name, old in result.code.items() if present.get(name, old) != old}
-        result.code = {}
-        if self.changed and not (campaign.ignore_code_changes or campaign.trial):
-            raise InvalidConfig(
-                f"evaluation {campaign.name!r} cannot be resumed, because the code has changed "
-                f"since its results were stored: {_listed(self.changed)}. Use a new name, and "
-                "restart a cluster that has loaded the old code. If the changes cannot affect the "
-                "results, pass ignore_code_changes=True (--ignore-code-changes)."
-            )
-        return result
-
-    async def run_all(self, jobs: Sequence[Job]) -> list[JobResult | None]:
-        """Run the jobs and return their results, with None for jobs not run before a pause.
-
-        A job that stopped to have a tool confirmed continues as a new row of the batch.
-        """
-        results: list[JobResult | None] = [None] * len(jobs)
-        pending = dict(enumerate(jobs))
-        for number in itertools.count():
-            if not pending or self.incomplete:
-                break
-            found = await self._run_rows(pending, number)
-            for index, result in found.items():
-                result.trials[:0] = getattr(results[index], "trials", ())
-                results[index] = result
-                self.has_unseen_effect |= result.has_unseen_effect
-                self.tools |= result.tools - self._declared
-            self.confirm(name for result in found.values() for name in result.undeclared)
-            pending = {
-                index: _continued(pending[index], result)
-                for index, result in found.items()
-                if result.undeclared
-            }
-        return results
-
-    async def _run_rows(self, jobs: Mapping[int, Job], number: int) -> dict[int, JobResult]:
-        indexes: dict[str | None, int] = {}
-
-        def rows() -> Iterator[Task]:
-            for index, job in jobs.items():
-                data = msgspec.msgpack.encode(job)
-                key = (
-                    uuid.uuid4().hex
-                    if isinstance(job, TrialJob) and job.only
-                    else digest_of_parts(data).hex()[:24]
-                )
-                indexes[row_id := f"{job_prefix(job.task_id)}-{key}-{number}"] = index
-                yield Task(f"Evaluate task {job.task_id}", {"job": data}, row_id)
-
-        batch = self._batch(rows())
-        # Each round passes only its jobs. They have no effects, and `_result` checks their code.
-        status = await batch.run(allow=RISKS, progress=self._campaign.on_progress)
-        found = {}
-        for row in await batch.rows(refresh=False):
-            if row.id in indexes and row.status == "failed":
-                # Remove the prefix that names the job's own step.
-                reason = row.reason.rpartition("NonRetryableError: ")[2]
-                raise AgentRaftError(
-                    f"the evaluation of task {jobs[indexes[row.id]].task_id!r} failed: {reason}",
-                    run_id=row.run_id,
-                )
-            if row.id in indexes and row.status == "succeeded":
-                found[indexes[row.id]] = self._result(row.output)
-        if len(found) < len(jobs):
-            reason = (
-                status.reason or f"{len(jobs) - len(found)} jobs were cancelled or are waiting."
-            )
-            self.incomplete = (
-                f"{reason} To continue, repeat the evaluation with the name "
-                f"{self._campaign.name!r}."
-            )
-        return found
+        await call(expire_copies(client.store, self._name, owner.id, delay_s))
+        return notes
 
 
-def _continued(job: Job, result: JobResult) -> Job:
-    return msgspec.structs.replace(job, start=result.start) if isinstance(job, TrialJob) else job
-
-
-def _check_encryption(source: Client, target: Client) -> None:
-    if isinstance(source.logs.cipher, NoCipher) or isinstance(
-        target.store, InMemoryCheckpointStore
-    ):
-        return
-    if isinstance(target.logs.cipher, NoCipher):
-        raise InvalidConfig(
-            "The store of an evaluation must be encrypted if its source is, because it receives "
-            "copies of the runs. Use an encrypted store, or store='memory'."
-        )
+async def _mark_finished(transaction: Transaction) -> None:
+    transaction.writes[_FINISHED] = b"1"
 
 
 def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
@@ -644,6 +636,7 @@ def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
     functions = [
         experiment.path,
         compiled.version,
+        experiment.code,
         *map(_label, (experiment.scorer, experiment.answer, *steps)),
     ]
     numbers = [
@@ -652,6 +645,10 @@ def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
         experiment.repeats,
         experiment.controls,
         experiment.unprotected,
+        experiment.max_trials,
+        experiment.unverified,
+        experiment.dry_run,
+        experiment.trial,
     ]
     return digest_of_parts(
         msgspec.json.encode([compiled.plan.spec, names, functions, numbers], order="deterministic")
@@ -667,264 +664,3 @@ def _label(function: object) -> object:
             *(repr(entry) for entry in bound if isinstance(entry, str | int | float)),
         ]
     return getattr(function, "__qualname__", type(function).__qualname__)
-
-
-def _listed(names: Collection[str], separator: str = ", ") -> str:
-    more = [f"and {len(names) - _MAX_LISTED} more"] if len(names) > _MAX_LISTED else []
-    return separator.join([*sorted(names)[:_MAX_LISTED], *more])
-
-
-class _Driver:
-    """The driver that first runs each task without faults, and then the fault trials."""
-
-    def __init__(
-        self, experiment: Experiment, campaign: Campaign, compiled: CompiledPipeline, jobs: _Jobs
-    ) -> None:
-        self._experiment = experiment
-        self._campaign = campaign
-        self._compiled = compiled
-        self._jobs = jobs
-        self._unusable: list[CleanRun] = []
-        self._recorded_tools: set[str] = set()
-
-    async def run(self, tasks: Sequence[TaskRecord], source: Client | None) -> Evaluation:
-        experiment, campaign, compiled = self._experiment, self._campaign, self._compiled
-        planned = [*await self._stored_runs(source), *map(self._task, tasks)]
-        if campaign.trial:
-            planned = _around(planned, campaign.trial)
-        calls_tools = experiment.mode == "full" or tasks or experiment.unprotected
-        self._jobs.confirm(
-            known_tools(compiled.pipeline) | self._recorded_tools if calls_tools else (),
-            is_first=True,
-        )
-        await self._jobs.resume()
-        if planned:
-            await self._jobs.create(source)
-        await self._check_erased(source)
-        # Run the first job alone. It shows early which tools are needed, and whether the scorer
-        # works.
-        assessed = await self._jobs.run_all(planned[:1])
-        assessed += await self._jobs.run_all(planned[1:])
-        await self._check_erased(source)
-        results = await self._jobs.run_all(self._trial_jobs(planned, assessed))
-        trials = sorted(
-            (trial for result in results if result is not None for trial in result.trials),
-            key=lambda trial: trial.id,
-        )
-        clean_runs = [
-            *self._unusable,
-            *(
-                assessment.clean
-                for assessment in assessed
-                if assessment is not None and assessment.clean is not None
-            ),
-        ]
-        if campaign.trial and not trials and not self._jobs.incomplete:
-            raise InvalidConfig(
-                f"this evaluation has no trial with the id {campaign.trial!r}. Use the same "
-                "tasks, faults and seed as the evaluation that reported it."
-            )
-        if planned and not self._jobs.incomplete and not campaign.trial:
-            await self._jobs.finish()
-        required = {part for result in assessed if result is not None for part in result.parts}
-        if self._jobs.has_unseen_effect:
-            required.add("an effect outside the evaluated run (start other pipelines with ctx.run)")
-        tested = {
-            part
-            for trial in trials
-            for part in parts_at(trial.category, trial.step, trial.call, trial.argument)
-        }
-        return Evaluation(
-            pipeline=compiled.pipeline.name,
-            steps=tuple(map(compiled.plan.name, range(compiled.plan.size))),
-            mode=experiment.mode,
-            seed=experiment.seed,
-            has_scorer=experiment.scorer is not None,
-            clean_runs=tuple(clean_runs),
-            trials=tuple(trials),
-            incomplete=self._jobs.incomplete,
-            untested=tuple(sorted(required - tested)),
-            warnings=(
-                *self._warnings(clean_runs, trials),
-                *self._gaps(
-                    [assessment for assessment in assessed if assessment is not None], trials
-                ),
-            ),
-        )
-
-    def _task(self, task: TaskRecord) -> CleanJob:
-        # Use a separate run id, so that the idempotency keys differ from those of a real run of the
-        # task.
-        run_id = (
-            "eval-"
-            + digest_of_parts(self._campaign.name.encode(), task.id.encode(errors="replace")).hex()[
-                :16
-            ]
-        )
-        return CleanJob(task.id, run_id, task)
-
-    async def _stored_runs(self, source: Client | None) -> list[CleanJob]:
-        jobs, coordinator = [], self._jobs.coordinator
-        if source is not None:
-            _check_encryption(source, coordinator.client)
-            await source.store.open()
-        for run_id in map(check_run_id, self._campaign.runs):
-            reading = read_recording(
-                (source or coordinator.client).logs, run_id, is_simulated=False
-            )
-            recording = await (coordinator.connection.call(reading) if source is None else reading)
-            status = (
-                "waiting" if recording.state.finished is None else recording.state.finished.outcome
-            )
-            if status != "succeeded":
-                self._unusable.append(
-                    CleanRun(
-                        task_id=run_id, status=status, skipped="The stored run has not succeeded."
-                    )
-                )
-                continue
-            try:
-                jobs.append(
-                    CleanJob(
-                        run_id, run_id, recording=recording.under(self._compiled.plan).encode()
-                    )
-                )
-            except FingerprintMismatch as error:
-                self._unusable.append(
-                    CleanRun(task_id=run_id, skipped=f"The stored run cannot be used: {error}.")
-                )
-            else:
-                self._recorded_tools |= recording.tools
-        return jobs
-
-    async def _check_erased(self, source: Client | None) -> None:
-        """Reject runs that were erased after being read. An erasure finds only stored jobs."""
-        coordinator, run_ids = self._jobs.coordinator, list(self._campaign.runs)
-        if not run_ids:
-            return
-        reading = (source or coordinator.client).store.metas(run_ids)
-        metas = await (coordinator.connection.call(reading) if source is None else reading)
-        for run_id, meta in zip(run_ids, metas, strict=True):
-            if isinstance(meta, Exception):
-                raise meta
-            if meta is not None and meta.outcome == ERASED:
-                raise RunExpired(
-                    f"Run {run_id!r} was erased during the evaluation, which may have a copy. Run "
-                    f"`agentraft erase --evaluation {self._campaign.name}`.",
-                    run_id=run_id,
-                    outcome=ERASED,
-                )
-
-    def _trial_jobs(
-        self, planned: Sequence[CleanJob], assessed: Sequence[JobResult | None]
-    ) -> list[TrialJob]:
-        """Return the trial jobs interleaved by task, so that a small budget covers every task."""
-        only, size, tasks = self._campaign.trial, self._job_size(), []
-        for index, (job, clean) in enumerate(zip(planned, assessed, strict=True)):
-            if clean is None or not clean.candidates or (only and index):
-                continue
-            window = [
-                (index + step) % len(planned) for step in range(min(len(planned), _OTHER_TASKS + 1))
-            ]
-            others = [other.values for item in window[1:] if (other := assessed[item]) is not None]
-            runs = [planned[item].run_id for item in window if planned[item].task is None]
-            make = partial(TrialJob, job.task_id, clean.recording, clean.stability, others, runs)
-            starts = range(0, clean.candidates, clean.candidates if only else size)
-            tasks.append(
-                [make(start, min(start + starts.step, clean.candidates), only) for start in starts]
-            )
-        return [job for turn in itertools.zip_longest(*tasks) for job in turn if job is not None]
-
-    def _job_size(self) -> int:
-        pairs = zip(self._compiled.verifiers, self._compiled.pipeline.block, strict=True)
-        is_free = self._experiment.mode == "detect" and all(
-            verifier.is_cheap(step.criticality) for verifier, step in pairs
-        )
-        return _FREE_TRIALS_PER_JOB if is_free else _TRIALS_PER_JOB
-
-    def _warnings(self, clean_runs: Sequence[CleanRun], trials: Sequence[Trial]) -> Iterable[str]:
-        differing = sum(bool(run.controls_differing) for run in clean_runs)
-        if differing and self._experiment.scorer is not None:
-            yield (
-                f"{differing} of {len(clean_runs)} tasks fail or are wrong when they are repeated "
-                "without a fault, so some stopped and silent trials have another cause."
-            )
-        elif differing:
-            yield (
-                f"{differing} of {len(clean_runs)} tasks end differently when they are repeated "
-                "without a fault, so a difference from the clean run proves nothing. Pass a "
-                "scorer."
-            )
-        if self._experiment.mode == "full" and any(
-            step.needs_approval or step.approve_before for step in self._compiled.pipeline.block
-        ):
-            yield (
-                "Approvals that the clean run needed were granted without review, so faults that "
-                "a reviewer would notice count as silent."
-            )
-        if stubbed := [trial.verified.stale_read for trial in trials if trial.verified.stale_read]:
-            yield (
-                f"{len(stubbed)} trials are inconclusive because of a read after a stubbed "
-                f"effect. {stubbed[0]} If no effect changes a tool's results, list it in "
-                "independent_reads= (--independent-read)."
-            )
-        if self._jobs.tools:
-            yield (
-                "These tools are declared neither as effects nor as read-only, and have run: "
-                f"{', '.join(sorted(self._jobs.tools))}."
-            )
-        if self._jobs.is_resumed:
-            yield (
-                f"Results of an earlier evaluation named {self._campaign.name!r} were reused. Use "
-                "a new name if data, prompt files, models or the arguments of the pipeline have "
-                "changed since."
-            )
-        if self._jobs.changed:
-            yield (
-                "Some results were stored before the code changed in "
-                f"{_listed(self._jobs.changed)}."
-            )
-
-    def _gaps(self, assessed: Sequence[JobResult], trials: Sequence[Trial]) -> Iterable[str]:
-        """Describe the parts of the pipeline that the trials have not tested."""
-        if stale := {
-            rule for assessment in assessed for _, rule in assessment.stability.stale_rules
-        }:
-            yield (
-                "These guard rules object to the stored runs' own effects, perhaps because the "
-                f"effects have already happened: {_listed(stale)}. Trials in which they object "
-                "are inconclusive. Test them with tasks that have not run."
-            )
-        experiment = self._experiment
-        if experiment.faults and (
-            places := {place for assessment in assessed for place in assessment.uncovered}
-        ):
-            yield f"No faults were injected into {_listed(places, '; ')}."
-        wanted = {
-            fault.name
-            for fault in experiment.faults
-            if any(experiment.injects(fault, kind) for kind in fault.sites)
-        }
-        if not trials or self._jobs.incomplete or self._campaign.trial:
-            return
-        if arguments := {name for result in assessed for name in result.arguments} - {
-            f"{trial.call}({trial.argument})" for trial in trials
-        }:
-            yield f"No fault could change these arguments: {_listed(arguments)}."
-        if unused := wanted - {trial.fault for trial in trials}:
-            yield f"These faults found nothing to change, and were not tested: {_listed(unused)}."
-
-
-def _around(planned: Sequence[CleanJob], trial: str) -> list[CleanJob]:
-    """Return the jobs that are needed to run a single trial.
-
-    The job of the trial's task comes first. The others supply values that a fault may substitute.
-    """
-    matches = [index for index, job in enumerate(planned) if trial.startswith(f"{job.task_id}/")]
-    if not matches:
-        raise InvalidConfig(
-            f"trial {trial!r} belongs to no task of this evaluation. A trial id starts with its "
-            "task's id and a slash."
-        )
-    index = max(matches, key=lambda key: len(planned[key].task_id))
-    return [*planned[index:], *planned[:index]][: _OTHER_TASKS + 1]

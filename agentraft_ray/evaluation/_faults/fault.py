@@ -16,9 +16,17 @@ from agentraft_ray.taxonomy import ErrorType
 __all__ = ["NOT_APPLICABLE", "Disruption", "Fault", "FaultContext", "FaultSite"]
 
 FaultSite = Literal[
-    "step_output", "model_response", "tool_result", "effect_arguments", "infrastructure"
+    "step_output",
+    "model_response",
+    "tool_result",
+    "effect_arguments",
+    "infrastructure",
+    "all_voters",
 ]
-"""A place where a fault can be injected."""
+"""A place where a fault can be injected.
+
+In a vote, "step_output" is the first voter's output, and "all_voters" is that of every voter.
+"""
 
 Disruption = Literal["tool_error", "tool_timeout", "rate_limit", "outage", "killed_worker"]
 """A failure that the engine causes instead of changing a value."""

@@ -8,8 +8,8 @@ import functools
 import inspect
 import json
 import os
-from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
@@ -39,7 +39,7 @@ from agentraft_ray.evaluation._faults.recording import (
     is_same_effect,
 )
 from agentraft_ray.guard import RuleVerdict
-from agentraft_ray.pipeline import Pipeline, StepContext
+from agentraft_ray.pipeline import Pipeline, Step, StepContext, Vote
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["Injection", "Safety", "TrialInterceptor", "grafted", "without_verifiers"]
@@ -118,9 +118,10 @@ class TrialInterceptor:
         skipped_cost: The recorded cost of the step whose output is replaced.
         pid: The process in which the run is in progress, or None once it has ended.
         run_id: The id of the run, once it has started.
+        rejoined_at: The step at which the run was ended because it equals the clean run, or "".
     """
 
-    supplies_samples = False
+    supplies_samples = True
 
     def __init__(
         self,
@@ -146,10 +147,13 @@ class TrialInterceptor:
         self.skipped_cost = FREE
         self.pid: int | None = os.getpid()
         self.run_id = ""
+        self.rejoined_at = ""
+        self._started: set[str] = set()
+        self._effects = Counter[tuple[str, bytes]]()
         self._safety = safety
         self._stops_at_guard = stops_at_guard
         self._is_stopped = False
-        # The attempt whose output is replaced. All samples of a vote receive the replacement.
+        # The attempt whose output is replaced.
         self._attempt: tuple[int, int] | None = None
         self._refusals = 0
         self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
@@ -157,9 +161,15 @@ class TrialInterceptor:
     def output(self, ctx: StepContext) -> bytes | None:
         """Return a replacement for an attempt's encoded output, or None to run the step."""
         injection = self.injection
+        if ctx.run_id == self.run_id and ctx.step_name not in self._started:
+            self._started.add(ctx.step_name)
+            if self._has_rejoined(ctx):
+                self.rejoined_at, self._is_stopped = ctx.step_name, True
         if self._is_stopped or (self._stops_at_guard and not self._is_at_step(ctx)):
             raise NonRetryableError("the evaluation has ended this run")
         if injection is None or injection.site.call is not None or not self._is_at_step(ctx):
+            return None
+        if ctx.sample and injection.site.kind == "step_output":
             return None
         if not self.is_injected:
             self.is_injected = True
@@ -168,6 +178,26 @@ class TrialInterceptor:
             self._attempt, self.replayed = (ctx.lineage, ctx.attempt), self.skipped_cost
             ctx.add_cost(self.skipped_cost, is_extra=True)
         return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
+
+    def _has_rejoined(self, ctx: StepContext) -> bool:
+        """Return True if a step starts after the fault with the clean outputs and effects."""
+        clean, injection = self.clean, self.injection
+        if clean is None or injection is None or not self.is_injected:
+            return False
+        site, position = injection.site, clean.junctions.get(ctx.step_name, 0)
+        if position <= site.step or any(
+            encode_output(ctx.outputs[clean.state.plan.name(step)]) != clean.output(step)
+            for step in (site.step, *range(position))
+        ):
+            return False
+        end = clean.cut_before(ctx.step_name)
+        if injection.change and any(at >= end for at, _ in clean.effects):
+            return False  # A later guard may read the changed result in the trace.
+        return self._effects == Counter(
+            (record.details.name, record.arguments)
+            for at, record in clean.effects
+            if site.cut <= at < end and record.details
+        )
 
     def arguments(
         self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]
@@ -227,6 +257,8 @@ class TrialInterceptor:
             raise _error_of(injection.disruption, injection.site.name)
         if injection is not None and not is_effect:
             return await self._changed_result(call, injection)
+        if is_effect:
+            self._effects[trace.name if trace else "", call.spec.arguments] += 1
         if is_effect or (trace is not None and trace.name in self._safety.stubs):
             return self._receipt(call) or await self._stub(call)
         if trace is not None and trace.kind == "tool" and trace.name not in BUILT_IN_READS:
@@ -438,11 +470,24 @@ def grafted(record: Any, before: Any, after: Any) -> Any:
 
 
 def without_verifiers(pipeline: Pipeline) -> Pipeline:
-    """Return a pipeline whose steps have no verifiers of their own."""
-    bare = Pipeline(
-        [dataclasses.replace(step, verifier=None) for step in pipeline.block],
-        pipeline.name,
-        on_undecided=pipeline.on_undecided,
+    """Return a pipeline whose steps have no verifiers of their own, and only their first voter."""
+    return with_steps(
+        pipeline,
+        (
+            dataclasses.replace(
+                step, verifier=None, calibration=None, vote=step.vote and _alone(step.vote)
+            )
+            for step in pipeline.block
+        ),
     )
-    bare.repeats = pipeline.repeats
-    return bare
+
+
+def _alone(vote: Vote) -> Vote:
+    return Vote([vote.stages[0][:1]]) if vote.stages else Vote(margin=1, max_samples=1)
+
+
+def with_steps(pipeline: Pipeline, steps: Iterable[Step]) -> Pipeline:
+    """Return a copy of a pipeline with other steps."""
+    changed = Pipeline(list(steps), pipeline.name, on_undecided=pipeline.on_undecided)
+    changed.repeats = pipeline.repeats
+    return changed

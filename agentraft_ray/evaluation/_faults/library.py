@@ -34,7 +34,7 @@ from agentraft_ray.evaluation._faults.parts import (
 from agentraft_ray.evaluation._faults.prose import is_prose, shuffled
 from agentraft_ray.taxonomy import ErrorType
 
-__all__ = ["FAULTS"]
+__all__ = ["FAULTS", "OPTIONAL_FAULTS"]
 
 _Edit = Callable[[Part, FaultContext], Iterable[Any]]
 
@@ -445,4 +445,19 @@ _BUILT_IN = (
 )
 
 FAULTS: Mapping[str, Fault] = MappingProxyType({fault.name: fault for fault in _BUILT_IN})
-"""The built-in faults by name."""
+"""The default faults by name."""
+
+# No vote can stop this fault, so it would hide what the vote does stop.
+OPTIONAL_FAULTS = {
+    "shared_mistake": _fault(
+        "shared_mistake",
+        ErrorType.HALLUCINATION,
+        _number,
+        _date,
+        _id,
+        _name,
+        _choice,
+        _flip,
+        sites=("all_voters",),
+    )
+}

@@ -24,6 +24,7 @@ from agentraft_ray._protocol.records import (
     OwnerClaimed,
     Payload,
     Record,
+    RolledBack,
     RunAdmitted,
     SampleKept,
     SampleRecorded,
@@ -48,6 +49,7 @@ BUILT_IN_READS = frozenset({"now", "random"})
 """The names under which `StepContext.now` and `StepContext.random` are recorded."""
 
 _OWNER = "evaluation"
+_MAX_STATES = 64
 
 
 class _Logs(msgspec.Struct, frozen=True, array_like=True):
@@ -155,6 +157,7 @@ class Recording:
         self.records = logs.records[logs.run_id]
         self.is_simulated = logs.is_simulated
         self.reverified = logs.reverified
+        self._states: dict[int, RunState] = {}
         self._traces: dict[int, tuple[TracedCall, ...]] = {}
 
     @classmethod
@@ -173,7 +176,11 @@ class Recording:
 
     def state_at(self, cut: int) -> RunState:
         """Return the state after the first `cut` records."""
-        return fold(self.run_id, [(record, b"") for record in self.records[:cut]])
+        if cut not in self._states:
+            if len(self._states) == _MAX_STATES:
+                self._states.popitem()
+            self._states[cut] = fold(self.run_id, [(record, b"") for record in self.records[:cut]])
+        return self._states[cut]
 
     def under(self, plan: Plan) -> Recording:
         """Return a copy of this successful run that uses `plan`, whose verifiers may differ.
@@ -217,10 +224,10 @@ class Recording:
             raise FingerprintMismatch(message, run_id=self.run_id, changed="policies") from error
         return changed
 
-    async def restore(self, logs: RunLogs, cut: int) -> RunState:
+    async def restore(self, logs: RunLogs, cut: int, plan: Plan) -> RunState:
         """Write the first `cut` records to an empty, unencrypted store, and return the state.
 
-        The restored run looks as if its owner had crashed.
+        The restored run looks as if its owner had crashed, and continues under `plan`.
         """
         admitted, shared = self.records[0], self.records[1:cut]
         assert isinstance(admitted, RunAdmitted)
@@ -239,7 +246,15 @@ class Recording:
 
         shared = [NOTHING if is_repeated(entry) else entry for entry in shared]
         state, now = RunState(self.run_id), time.time()
-        first = replace(admitted, at=now, forked_from=(self.run_id, cut), trace="", decisions=())
+        first = replace(
+            admitted,
+            at=now,
+            forked_from=(self.run_id, cut),
+            trace="",
+            decisions=(),
+            plan=plan.spec,
+            fingerprint=plan.fingerprint,
+        )
         state.apply(first, stored := encode_record(first))
         head, (_, meta) = (
             state.head,
@@ -336,6 +351,41 @@ class Recording:
             for call in calls
             if call.details is not None and call.details.kind == "tool"
         } - BUILT_IN_READS
+
+    @cached_property
+    def model_calls(self) -> list[int]:
+        """The number of model calls in each step. Tokens without a recorded call count as one."""
+        calls = Counter(
+            step
+            for _, step, record in self.entries
+            if isinstance(record, CallRecorded)
+            and record.stage == "ended"
+            and record.details is not None
+            and record.details.kind == "model"
+        )
+        paid = {it.step for it in self.entries if getattr(it.record, "cost", FREE).tokens}
+        names = map(self.state.plan.name, range(self.state.plan.size))
+        return [calls[name] or int(name in paid) for name in names]
+
+    @cached_property
+    def junctions(self) -> dict[str, int]:
+        """The steps from which the rest of the run depends only on earlier outputs and effects.
+
+        No step runs beside them. With a budget or a rollback, the retries so far matter too.
+        """
+        plan = self.state.plan
+        if plan.policies.budget or any(isinstance(record, RolledBack) for record in self.records):
+            return {}
+        ancestors = [{*plan.ancestors(step)} for step in range(plan.size)]
+        return {
+            plan.name(step): step
+            for step, own in enumerate(ancestors)
+            if own == {*range(step)} and all(step in later for later in ancestors[step + 1 :])
+        }
+
+    def cut_before(self, step: str) -> int:
+        """Return the number of records that precede one of the `junctions`."""
+        return 1 + max(map(self.state.position, range(self.junctions[step])))
 
     def _entries(self, run_id: str) -> Iterator[tuple[int, str, Record]]:
         records, seen = self._logs.records.get(run_id, []), set()
@@ -463,6 +513,8 @@ class Recording:
             )
         cut = self._cuts[self._first_record_of_output(step)]
         yield Site(kind="step_output", step=step, label=name, cut=cut)
+        if self.state.plan.step(step).votes:
+            yield Site(kind="all_voters", step=step, label=f"{name}/all voters", cut=cut)
         if not calls:
             yield Site(kind="infrastructure", step=step, label=name, cut=cut)
 

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from dataclasses import fields
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.private_files import open_private
 from agentraft_ray._util.ray_jobs import warn_if_temporary
+from agentraft_ray.batch._schema import concatenated, data_frame
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._faults.report_html import render_html
 from agentraft_ray.evaluation._faults.report_text import (
@@ -19,7 +23,11 @@ from agentraft_ray.evaluation._faults.report_text import (
     skipped_tasks,
 )
 from agentraft_ray.evaluation._faults.summary import compare, summarize
+from agentraft_ray.evaluation._faults.table import tables_of, write_parquet
 from agentraft_ray.evaluation._faults.trials import Evaluation
+
+if TYPE_CHECKING:
+    import pandas as pd
 
 __all__ = ["EvaluationReport"]
 
@@ -48,7 +56,7 @@ class EvaluationReport:
 
     @property
     def silent_rate(self) -> Estimate:
-        """The highest of the three rates in `summary.silent_rates`."""
+        """The highest of the rates in `summary.silent_rates`."""
         rates = self.summary.silent_rates.values()
         return max(rates, key=lambda rate: (rate.value is not None, rate.value, rate.high))
 
@@ -113,9 +121,24 @@ class EvaluationReport:
 
     def to_json(self) -> str:
         """Return a JSON object with the keys "summary", "comparison" and "evaluation"."""
-        return msgspec.json.encode(
-            {"summary": self.summary, "comparison": self.comparison, "evaluation": self.evaluation}
-        ).decode()
+        return b"".join(self._json_parts()).decode()
+
+    def _json_parts(self) -> Iterator[bytes]:
+        encode = msgspec.json.Encoder(enc_hook=list).encode
+        rest = {field.name: getattr(self.evaluation, field.name) for field in fields(Evaluation)}
+        trials = rest.pop("trials")
+        head = encode({"summary": self.summary, "comparison": self.comparison, "evaluation": rest})
+        yield head.removesuffix(b"}}") + b',"trials":['
+        yield from ((b"," if at else b"") + encode(trial) for at, trial in enumerate(trials))
+        yield b"]}}"
+
+    def to_pandas(self) -> pd.DataFrame:
+        """Return a data frame with one row for each trial.
+
+        Raises:
+            MissingExtra: The `batch` extra is not installed.
+        """
+        return data_frame(concatenated(list(tables_of(self.evaluation.trials))))
 
     def to_html(self) -> str:
         """Return one HTML page that needs no network and runs no script.
@@ -126,23 +149,26 @@ class EvaluationReport:
         return render_html(self.evaluation, self.summary, self.comparison)
 
     def save(self, path: str | os.PathLike[str]) -> None:
-        """Write the report to a ``.json`` or ``.html`` file.
+        """Write the report as ``.json`` or ``.html``, or the table of trials as ``.parquet``.
 
         A new file is readable only by its owner, because the report quotes outputs.
 
         Raises:
             InvalidConfig: The file has another suffix.
-            MissingExtra: The suffix is ``.html``, and the `report` extra is not installed.
+            MissingExtra: HTML needs the `report` extra, and Parquet the `batch` extra.
         """
-        render = {".json": self.to_json, ".html": self.to_html}.get(Path(path).suffix.lower())
-        if render is None:
+        if (suffix := Path(path).suffix.lower()) not in (".json", ".html", ".parquet"):
             raise InvalidConfig(
-                f"the name of a report must end in .json or .html, got {os.fspath(path)!r}."
+                "the name of a report must end in .json, .html or .parquet, got "
+                f"{os.fspath(path)!r}."
             )
         warn_if_temporary(path)
-        content = render().encode()
+        if suffix == ".parquet":
+            write_parquet(self.evaluation.trials, Path(path))
+            return
+        parts = self._json_parts() if suffix == ".json" else [self.to_html().encode()]
         with open_private(Path(path), "wb") as file:
-            file.write(content)
+            file.writelines(parts)
 
     def __str__(self) -> str:
         return render_text(self.evaluation, self.summary, self.comparison)

@@ -10,7 +10,6 @@ from difflib import SequenceMatcher
 from agentraft_ray._protocol.records import abbreviated
 from agentraft_ray._util.intervals import Estimate, percent
 from agentraft_ray._util.terminal import one_line, table_text
-from agentraft_ray.evaluation._faults.suggestions import Suggestion
 from agentraft_ray.evaluation._faults.summary import (
     OUTCOMES,
     Cell,
@@ -36,7 +35,6 @@ MEANINGS = {
 }
 _WIDTH = 100
 _MAX_EXAMPLES = 3
-_MAX_SUGGESTIONS = 3
 _MAX_MATRIX_ROWS = 40
 
 
@@ -48,7 +46,7 @@ def silent_word(evaluation: Evaluation) -> str:
 def scope(evaluation: Evaluation) -> str:
     """Return one sentence about the size and method of an evaluation."""
     tasks = len({trial.task_id for trial in evaluation.trials})
-    basis = "A scorer" if evaluation.has_scorer else "Equality with the clean run"
+    basis = "A scorer or known answer" if evaluation.has_scorer else "Equality with the clean run"
     method = (
         f"{basis} decides what is correct."
         if evaluation.mode == "full"
@@ -56,7 +54,8 @@ def scope(evaluation: Evaluation) -> str:
     )
     return (
         f"{len(evaluation.trials):,} faults in {tasks:,} tasks, seed {evaluation.seed}. {method} "
-        "Intervals are 95 %, clustered by task."
+        "Intervals are 95 %, clustered by task. Injected faults find blind spots, and estimate no "
+        "error rate."
     )
 
 
@@ -64,6 +63,8 @@ def gaps_of(evaluation: Evaluation) -> Iterator[str]:
     """Yield the reasons for which an evaluation fails every limit."""
     if evaluation.incomplete:
         yield f"The evaluation is incomplete: {evaluation.incomplete}"
+    elif evaluation.forecast:
+        yield forecast(evaluation)
     elif not evaluation.trials:
         yield "No fault was injected."
     elif all(trial.verified.outcome == "inconclusive" for trial in evaluation.trials):
@@ -186,13 +187,27 @@ def false_alarms(summary: EvaluationSummary) -> str:
         if sources
         else ""
     )
-    return f"{summary.false_alarm_rate} of clean runs had an objection{detail}."
+    return (
+        f"{summary.false_alarm_rate} of the clean runs without a known error had an "
+        f"objection{detail}."
+    )
 
 
-def top_suggestions(summary: EvaluationSummary) -> tuple[Suggestion, ...]:
-    """Return the suggestions for all unguarded arguments, and the most urgent of the others."""
-    guards = sum(place.category == "actions" and place.silent > 0 for place in summary.places)
-    return summary.suggestions[: guards + _MAX_SUGGESTIONS]
+def pass_k(summary: EvaluationSummary) -> str:
+    """Describe how often several runs of a task are all right."""
+    rates = ", ".join(f"pass^{k} {percent(rate)} %" for k, rate in summary.pass_k.items())
+    return f"The chance that k runs of a task are all right: {rates}."
+
+
+def forecast(evaluation: Evaluation) -> str:
+    """Describe the result of a dry run."""
+    assert evaluation.forecast is not None
+    size = evaluation.forecast
+    return (
+        f"Dry run: {size.tasks:,} tasks need about {size.trials:,} trials and {size.model_calls:,} "
+        f"model calls, judging by {len(evaluation.clean_runs)} clean runs. Retries that change the "
+        "output can double the calls, and the calls of verifiers are not counted."
+    )
 
 
 def differences(text: str, other: str) -> list[tuple[str, bool]]:
@@ -204,11 +219,6 @@ def differences(text: str, other: str) -> list[tuple[str, bool]]:
     words, others = (re.findall(r"\w+|\W", item) for item in (text, other))
     parts = SequenceMatcher(None, words, others).get_opcodes()
     return [("".join(words[start:end]), tag != "equal") for tag, start, end, _, _ in parts]
-
-
-def advice(suggestion: Suggestion) -> str:
-    """Describe the purpose of a suggested check and the faults that it targets."""
-    return f"{suggestion.purpose} ({suggestion.silent:,} faults: {', '.join(suggestion.faults)})"
 
 
 def site_text(trial: Trial) -> str:
@@ -285,6 +295,8 @@ def render_text(
     evaluation: Evaluation, summary: EvaluationSummary, comparison: Comparison | None
 ) -> str:
     """Return the report for a terminal."""
+    if evaluation.forecast:
+        return "\n\n".join(map(_paragraph, alerts(evaluation, summary)))
     word = silent_word(evaluation)
     blocks = [
         _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
@@ -297,13 +309,10 @@ def render_text(
             if summary.natural
             else []
         ),
-        _paragraph(f"False alarms: {false_alarms(summary)}"),
+        *([_paragraph(pass_k(summary))] if summary.pass_k else []),
+        _paragraph(f"Possible false alarms: {false_alarms(summary)}"),
         table_text(cost_table(summary)),
         *(_example(trial, word) for trial in summary.examples[:_MAX_EXAMPLES]),
-        *(
-            _paragraph(f"In step {item.step}, add {item.check}, which {advice(item)}.")
-            for item in top_suggestions(summary)
-        ),
         *(_paragraph(f"Note: {warning}") for warning in evaluation.warnings),
     ]
     if comparison is not None:

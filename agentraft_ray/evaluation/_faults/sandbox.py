@@ -10,6 +10,9 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import ChildCharged, OutputProposed, waits_only_for_humans
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.journal.interception import current_interceptor
@@ -108,8 +111,19 @@ class Sandbox:
     @cached_property
     def _unverified(self) -> CompiledPipeline:
         """A copy of the pipeline that has no verifiers but can resume the original's runs."""
+        spec = self.compiled.plan.spec
+        alone = tuple(
+            replace(
+                step,
+                voters=tuple(stage[:1] for stage in step.voters[:1]),
+                vote_margin=min(step.vote_margin, 1),
+                max_samples=min(step.max_samples, 1),
+            )
+            for step in spec.block
+        )
         return dataclasses.replace(
             self.compiled,
+            plan=Plan(replace(spec, block=alone)),
             pipeline=without_verifiers(self.compiled.pipeline),
             verifier=NoVerifier(),
         )
@@ -124,8 +138,8 @@ class Sandbox:
         clean, injection = interceptor.clean, interceptor.injection
         assert clean is not None
         async with self._coordinator(interceptor) as coordinator:
-            state = await clean.restore(coordinator.client.logs, cut)
-            if injection is not None and injection.site.kind == "step_output":
+            state = await clean.restore(coordinator.client.logs, cut, coordinator.compiled.plan)
+            if injection is not None and injection.site.kind in ("step_output", "all_voters"):
                 commit = clean.commit(injection.site.step)
                 interceptor.skipped_cost = commit.cost.less(commit.certificate.cost or FREE).less(
                     state.of(injection.site.step).booked
@@ -160,7 +174,7 @@ class Sandbox:
                 coordinator.resume(run_id) if task is None else coordinator.run(task, run_id=run_id)
             )
             for _ in range(_MAX_RESUMES):
-                if result.status != "waiting":
+                if result.status != "waiting" or interceptor.rejoined_at:
                     break
                 if not await self._decide(coordinator, run_id, interceptor):
                     deadline = deadline or time.time() + _MAX_WAIT_S

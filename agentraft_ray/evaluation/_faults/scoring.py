@@ -13,6 +13,7 @@ from agentraft_ray._protocol.records import (
     CallRecorded,
     OutputProposed,
     RolledBack,
+    SampleRecorded,
     abbreviated,
     waits_only_for_humans,
 )
@@ -23,6 +24,7 @@ from agentraft_ray._util.parameters import Parameters
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.batch._answers import matches_answer
 from agentraft_ray.checkpoint._log.outputs import PastType, task_copy
 from agentraft_ray.checkpoint._log.traces import traced_call
 from agentraft_ray.errors import CallRejected, InvalidConfig
@@ -39,6 +41,7 @@ from agentraft_ray.taxonomy import Cost, FailureCause
 
 __all__ = [
     "MAX_REASON_CHARS",
+    "Control",
     "Judge",
     "Objection",
     "Scorer",
@@ -50,7 +53,7 @@ __all__ = [
 Scorer = Callable[..., Any]
 """A sync or async function that returns True for a correct run; see `evaluate`."""
 
-_PARAMETERS = ("task", "output", "outputs", "effects", "expected")
+_PARAMETERS = ("task", "output", "outputs", "effects", "expected", "answer")
 MAX_REASON_CHARS = 300
 _NEEDS_SCORER = "Pass a scorer to decide whether that is correct."
 
@@ -142,6 +145,15 @@ class Stability(NamedTuple):
         )
 
 
+class Control(NamedTuple):
+    """A fault-free repetition. It `passes` by its grade, and `is_right` with its effects too."""
+
+    passes: bool
+    is_right: bool
+    has_same_output: bool
+    has_same_effects: bool
+
+
 class _Comparison(NamedTuple):
     """The differences between a run and the fault-free run of the same task.
 
@@ -182,13 +194,67 @@ class Judge:
         self._parameters = scorer_parameters(scorer)
         self._independent = BUILT_IN_READS.union(independent_reads)
         self._last = compiled.plan.size - 1
+        self._answer: Any = None
+        finished = clean.state.finished
+        self._has_output = finished is not None and finished.outcome == "succeeded"
+        self._usual = {
+            (catch.by, catch.step, subject)
+            for catch, subject in objections(clean.entries)
+            if subject
+        }
+
+    async def use_answer(self, answer: Any) -> None:
+        """Grade by a known answer, unless it cannot be compared with the clean run's output."""
+        self._answer = answer
+        compares = self._has_output and "answer" not in self._parameters
+        if compares and await self.matches(self._clean.output(self._last)) is None:
+            self._answer = None
+
+    async def matches(self, data: bytes) -> bool | None:
+        """Return whether an output equals the known answer, or None if they are not compared."""
+        if self._answer is None or "answer" in self._parameters:
+            return None
+        function = self._compiled.functions[-1]
+        output, task = (
+            PastType(function.output_type).decode(data),
+            task_copy(self._clean.state.task),
+        )
+        return await matches_answer(output, self._answer, function, task)
+
+    @property
+    def grades(self) -> bool:
+        """Whether a scorer or a known answer decides which runs are correct."""
+        if "expected" in self._parameters and not self._has_output:
+            return False
+        return self._scorer is not None or self._answer is not None
+
+    def depends_on_checks(self, run: SandboxRun) -> bool:
+        """Return True if a verified run could have gone differently without checks and votes."""
+        entries = _live(run)
+        if step := run.interceptor.rejoined_at:
+            cut = self._clean.cut_before(step)
+            entries += [entry for entry in self._clean.entries if entry.position >= cut]
+        elif not run.result.success:
+            return True
+        return (
+            any(isinstance(entry.record, SampleRecorded) for entry in entries)
+            or any(
+                isinstance(entry.record, CallRecorded) and entry.record.kind == "question"
+                for entry in entries
+            )
+            or any(objections(entries))
+        )
 
     async def accepts(self, run: Recording, effects: list[CallRecorded] | None = None) -> bool:
-        """Return whether the user's scorer considers a successful run correct.
+        """Return whether the scorer and the known answer consider a successful run correct.
 
         If `effects` is given, the scorer receives it instead of the run's own effects.
         """
-        assert self._scorer is not None
+        compares = self._answer is not None and "answer" not in self._parameters
+        if compares and not await self.matches(run.output(self._last)):
+            return False
+        if self._scorer is None:
+            return True
         plan, records = (
             self._compiled.plan,
             _effects_in_force(run.effects) if effects is None else effects,
@@ -200,6 +266,7 @@ class Judge:
                 plan.name(step): self._output(run, step) for step in range(plan.size)
             },
             "effects": lambda: tuple(traced_call(record, 0, is_repeat=False) for record in records),
+            "answer": lambda: self._answer,
             "expected": lambda: self._output(self._clean, self._last),
         }
         scorer, arguments = self._scorer, {name: values[name]() for name in self._parameters}
@@ -210,15 +277,20 @@ class Judge:
             raise InvalidConfig(f"a scorer must return True or False, got {decision!r:.100}.")
         return bool(decision)
 
-    async def control(self, run: SandboxRun) -> tuple[bool, Stability]:
+    async def control(self, run: SandboxRun) -> Control:
         """Return whether a fault-free repetition is correct, and how it matches the clean run."""
         found = self._compare(run)
-        stability = Stability(found.has_same_output, not found.wrong_effect)
-        return run.result.success and not any(await self._flaws(run, found)), stability
+        flaws = await self._flaws(run, found) if run.result.success else None
+        return Control(
+            passes=flaws is not None and not flaws[0],
+            is_right=flaws is not None and not any(flaws),
+            has_same_output=found.has_same_output,
+            has_same_effects=not found.wrong_effect,
+        )
 
     async def trial(self, run: SandboxRun, stability: Stability) -> TrialRun:
         """Return the outcome of a run with an injected fault."""
-        live = [entry for entry in run.recording.entries if entry.position >= run.cut]
+        live, clean = _live(run), self._clean
         caught, found = self._first_catch(run, live), self._compare(run)
         try:
             outcome, detail = await self._outcome(run, found, live, caught, stability)
@@ -227,12 +299,18 @@ class Judge:
         if outcome == "inconclusive" and (wrong := await self._wrong_action(run, found, stability)):
             outcome, detail = "silent", wrong
         cost = run.result.cost.to_cost() + Cost(seconds=run.interceptor.replayed.seconds)
+        usual, output = clean.state, excerpt(run.result.output) if run.result.success else ""
+        if step := run.interceptor.rejoined_at:
+            usual, output = (
+                clean.state_at(clean.cut_before(step)),
+                excerpt(self._output(clean, self._last)),
+            )
         return TrialRun(
             outcome=outcome,
             caught=caught,
             detail=detail,
-            output=excerpt(run.result.output) if run.result.success else "",
-            extra=cost.less(self._clean.state.cost).view(),
+            output=output,
+            extra=cost.less(usual.cost).view(),
             spent=run.spent.view(),
             has_wrong_action=outcome == "silent" and bool(found.unexpected),
             stale_read=self._read_after_stub(run, found)[1] if outcome == "inconclusive" else "",
@@ -294,6 +372,8 @@ class Judge:
                 "inconclusive",
                 f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip(),
             )
+        if run.interceptor.rejoined_at:
+            return "harmless" if caught is None else "recovered", ""
         if result.status == "waiting" and not waits_only_for_humans(result.waits):
             return "inconclusive", abbreviated(result.error or "", MAX_REASON_CHARS)
         wrong_output, wrong_effect = await self._flaws(run, found)
@@ -302,7 +382,7 @@ class Judge:
                 return "stopped", abbreviated(result.error or "", MAX_REASON_CHARS)
             return "harmless" if caught is None else "recovered", ""
         is_proven = bool(wrong_output) and (
-            self._scorer is not None or self._proves_output(run, caught, stability)
+            self.grades or self._proves_output(run, caught, stability)
         )
         if is_proven or (
             wrong_effect
@@ -330,14 +410,17 @@ class Judge:
                 scores_effects and await self.accepts(self._clean, found.effects + found.missing)
             )
             return "", found.wrong_effect if is_wrong else ""
-        if self._scorer is None:
+        if not self.grades:
             return (
                 "" if found.has_same_output else "The output differs from that of the clean run.",
                 found.wrong_effect,
             )
         if await self.accepts(run.recording, found.effects):
             return "", "" if scores_effects else found.wrong_effect
-        return "The scorer rejects the result.", found.wrong_effect
+        return (
+            f"The {'scorer' if self._scorer else 'known answer'} rejects the result.",
+            found.wrong_effect,
+        )
 
     def _proves_output(self, run: SandboxRun, caught: Catch | None, stability: Stability) -> bool:
         """Return True if a changed output can only have been caused by the injected fault.
@@ -346,10 +429,7 @@ class Judge:
         """
         injection = run.interceptor.injection
         assert injection is not None
-        if (
-            injection.site.kind == "step_output"
-            and run.recording.output(self._last) == injection.data
-        ):
+        if injection.site.call is None and run.recording.output(self._last) == injection.data:
             return True
         return stability.output and (
             caught is None or caught.step != injection.step or caught.by == "runtime"
@@ -381,8 +461,10 @@ class Judge:
                 unexpected.append(record)
             else:
                 del missing[index]
-        has_same_output = run.result.success and _is_equal(
-            run.recording.output(self._last), self._clean.output(self._last)
+        has_same_output = (
+            run.result.success
+            and self._has_output
+            and _is_equal(run.recording.output(self._last), self._clean.output(self._last))
         )
         return _Comparison(has_same_output, records, unexpected, missing)
 
@@ -428,15 +510,12 @@ class Judge:
         assert injection is not None
         if injection.site.kind == "infrastructure":
             return Catch("runtime", injection.step)
-        usual = {
-            (objection.catch.by, objection.catch.step, objection.subject)
-            for objection in objections(self._clean.entries)
-            if objection.subject
-        }
         for catch, subject in objections(live):
-            if (catch.by, catch.step, subject) not in usual:
+            if (catch.by, catch.step, subject) not in self._usual:
                 return catch
-        if run.result.success:
+        if is_outvoted(live, injection.step):
+            return Catch("vote", injection.step)
+        if run.result.success or run.interceptor.rejoined_at:
             return None
         waits = run.result.waits
         step = next(
@@ -452,6 +531,25 @@ class Judge:
         return PastType(self._compiled.output_types[step % self._compiled.plan.width]).decode(
             run.output(step)
         )
+
+
+def _live(run: SandboxRun) -> list[RunRecord]:
+    """Return the records that were not copied, without those of a step that ended a trial early."""
+    ended = run.interceptor.rejoined_at or None
+    return [it for it in run.recording.entries if it.position >= run.cut and it.step != ended]
+
+
+def is_outvoted(entries: Collection[RunRecord], step: str) -> bool:
+    """Return True if the first vote of a step has not ended with its first voter's answer."""
+    own = [entry.record for entry in entries if entry.step == step]
+    first = next((it for it in own if isinstance(it, SampleRecorded) and not it.sample), None)
+    tallies = (getattr(getattr(it, "certificate", None), "tally", None) for it in own)
+    tally = next(filter(None, tallies), None)
+    return (
+        first is not None
+        and tally is not None
+        and not (tally.has_won and first.name in tally.agreed)
+    )
 
 
 def _effects_in_force(effects: list[tuple[int, CallRecorded]]) -> list[CallRecorded]:

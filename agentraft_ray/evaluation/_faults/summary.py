@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TypeVar, get_args
+from typing import Any, TypeVar, get_args
 
-from agentraft_ray._util.intervals import Estimate, clustered_change, clustered_rate
+from agentraft_ray._util.intervals import (
+    Estimate,
+    clustered_change,
+    clustered_rate,
+    rate_of_clusters,
+)
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._faults.suggestions import Suggestion, suggestions_for, urgency
 from agentraft_ray.evaluation._faults.trials import (
     Category,
     CleanRun,
@@ -118,19 +124,21 @@ class EvaluationSummary:
     Attributes:
         silent_rates: For "actions", "outputs" and "infrastructure", the share of conclusive trials
             whose fault went undetected (the outcome "silent", or "missed" in the mode "detect").
+            Faults in "all voters" have their own rate, if any were injected.
         wrong_actions: The number of faults of any category that led to a changed or extra effect.
         verified: The outcomes with verifiers and guards, for each category that has trials.
         unverified: The outcomes without them, unless those runs were skipped.
         places: The results at each place, by category and then worst first.
-        matrix: The results of each kind of fault in each step, by category.
-        suggestions: Checks for all steps, starting with those that prevent wrong actions.
+        matrix: The results of each kind of fault in each step.
         false_alarm_rate: The share of fault-free (clean) runs in which a verifier or guard
-            objected.
+            objected, among the runs that are not known to contain an error.
         false_alarms: The number of those objections by verifier or guard rule.
         natural: How the scorer rated the runs without a fault: "right", "wrong" or "stopped". None
             without a scorer.
         natural_unprotected: Like `natural`, but for the runs without verifiers and guards, or None
             if those runs were skipped.
+        pass_k: For each k from 1 to ``1 + controls``, the probability that k runs of a graded task
+            are all right: the mean of C(right, k) / C(runs, k), as in tau-bench (arXiv 2406.12045).
         clean_cost: The mean cost of a clean run.
         verification_cost: The mean cost of verification in a clean run.
         recovery_cost: The mean extra cost of a recovered fault, or None if there was none.
@@ -144,11 +152,11 @@ class EvaluationSummary:
     unverified: dict[Category, Outcomes]
     places: tuple[Place, ...]
     matrix: tuple[Cell, ...]
-    suggestions: tuple[Suggestion, ...]
     false_alarm_rate: Estimate
     false_alarms: dict[str, int]
     natural: Outcomes | None
     natural_unprotected: Outcomes | None
+    pass_k: dict[int, float]
     clean_cost: CostView | None
     verification_cost: CostView | None
     recovery_cost: CostView | None
@@ -161,71 +169,147 @@ def is_silent(run: TrialRun) -> bool:
     return run.outcome in ("silent", "missed")
 
 
+class _Tally:
+    """The outcomes of a group of runs. Those of one task must be added consecutively."""
+
+    def __init__(self, runs: Iterable[tuple[str, str]] = ()) -> None:
+        self.counts, self.caught_by = Counter[str](), Counter[str]()
+        self._tasks = Counter[tuple[str, ...]]()  # The number of tasks with each list of outcomes.
+        self._task, self._open = "", list[str]()
+        for task, outcome in runs:
+            self.add(task, outcome)
+
+    def add(self, task: str, outcome: str) -> None:
+        if task != self._task:
+            self._tasks[tuple(sorted(self._open))] += 1
+            self._task, self._open = task, []
+        self.counts[outcome] += 1
+        if outcome != "inconclusive":
+            self._open.append(outcome)
+
+    def rate(self, outcome: str) -> Estimate:
+        tasks = itertools.chain(self._tasks.elements(), [tuple(self._open)])
+        return rate_of_clusters([(found.count(outcome), len(found)) for found in tasks if found])
+
+    def outcomes(self, names: Sequence[str]) -> Outcomes:
+        counts = {name: self.counts[name] for name in (*names, "inconclusive")}
+        return Outcomes(counts, {name: self.rate(name) for name in names})
+
+    def figures(self, silent: str) -> dict[str, Any]:
+        """Return the fields that `Cell` and `Place` share."""
+        return {
+            "trials": self.counts.total() - self.counts["inconclusive"],
+            "inconclusive": self.counts["inconclusive"],
+            "silent": self.counts[silent],
+            "silent_rate": self.rate(silent),
+        }
+
+
+class _Tallies:
+    """The counts of all trials, from one pass that keeps only a few examples."""
+
+    def __init__(self, trials: Iterable[Trial]) -> None:
+        self.verified = defaultdict[Category, _Tally](_Tally)
+        self.unverified = defaultdict[Category, _Tally](_Tally)
+        self.places = defaultdict[tuple[Category, str, str], _Tally](_Tally)
+        self.cells = defaultdict[tuple[str, str], _Tally](_Tally)
+        self.examples: dict[tuple[str, str, str], Trial] = {}
+        self.spent = self.recovery = CostView()
+        self.wrong_actions = 0
+        for trial in trials:
+            self._add(trial)
+
+    def _add(self, trial: Trial) -> None:
+        run, category, place = trial.verified, trial.category, _place_name(trial)
+        cell = self.cells[trial.step, trial.fault]
+        for tally in (self.verified[category], self.places[category, trial.step, place], cell):
+            tally.add(trial.task_id, run.outcome)
+        self.spent += run.spent
+        if trial.unverified:
+            self.unverified[category].add(trial.task_id, trial.unverified.outcome)
+            self.spent += trial.unverified.spent
+        if run.outcome == "recovered":
+            self.recovery += run.extra
+        if is_silent(run):
+            self.wrong_actions += trial.is_wrong_action
+            key = trial.step, trial.fault, trial.argument and place
+            if trial.is_wrong_action > self.examples.setdefault(key, trial).is_wrong_action:
+                self.examples[key] = trial
+        elif run.caught and run.outcome != "inconclusive":
+            cell.caught_by[run.caught.by] += 1
+
+
 def summarize(evaluation: Evaluation) -> EvaluationSummary:
-    """Return the statistics of an evaluation."""
+    """Return the statistics of an evaluation, without holding its records in memory."""
     order = {step: position for position, step in enumerate(evaluation.steps)}
-    trials = sorted(
-        evaluation.trials,
-        key=lambda trial: (
-            CATEGORIES.index(trial.category),
-            order.get(trial.step, len(order)),
-            trial.step,
-            trial.fault,
-            trial.id,
-        ),
-    )
     names, clean = OUTCOMES[evaluation.mode], evaluation.clean_runs
-    verified, unverified = {}, {}
-    for category, found in _grouped(trials, lambda trial: trial.category).items():
-        verified[category] = _outcomes(
-            [(one.task_id, one.verified.outcome) for one in found], names
-        )
-        if bare := [(one.task_id, one.unverified.outcome) for one in found if one.unverified]:
-            unverified[category] = _outcomes(bare, names)
-    silent = [trial for trial in trials if is_silent(trial.verified)]
-    catchers = {
-        step: _cell(step, "", found).caught_by
-        for step, found in _grouped(trials, lambda trial: trial.step).items()
-    }
-    unprotected = [(run.task_id, run.unprotected) for run in clean if run.unprotected is not None]
+    found, silent = _Tallies(evaluation.trials), names[-1]
+    verified, unverified = (
+        {name: arm[name].outcomes(names) for name in CATEGORIES if name in arm}
+        for arm in (found.verified, found.unverified)
+    )
+    unprotected = _Tally((run.task_id, run.unprotected) for run in clean if run.unprotected)
+    alarms = _Tally(
+        (run.task_id, "alarm" if run.alarms else "") for run in filter(_may_be_right, clean)
+    )
+    cells = sorted(found.cells.items(), key=lambda cell: (order.get(cell[0][0], 0), cell[0]))
     # Exclude the stored runs that could not be used.
-    measured = [run for run in clean if run.verdicts or run.cost != CostView()]
+    measured = sum(bool(run.verdicts) or run.cost != CostView() for run in clean)
+
+    def urgency(trial: Trial) -> tuple[bool, bool, int]:
+        count = found.cells[trial.step, trial.fault].counts[silent]
+        return trial.category != "actions", not trial.is_wrong_action, -count
+
     return EvaluationSummary(
         silent_rates={
-            name: verified[name].rates[names[-1]] if name in verified else clustered_rate(())
+            name: verified[name].rates[silent] if name in verified else clustered_rate(())
             for name in CATEGORIES
+            if name in verified or name != "all voters"
         },
-        wrong_actions=sum(trial.is_wrong_action for trial in silent),
+        wrong_actions=found.wrong_actions,
         verified=verified,
         unverified=unverified,
-        places=_places(trials, clean),
+        places=_places(found, clean, silent),
         matrix=tuple(
-            _cell(*key, found)
-            for key, found in _grouped(trials, lambda trial: (trial.step, trial.fault)).items()
+            Cell(
+                step=step,
+                fault=fault,
+                caught_by=dict(it.caught_by.most_common()),
+                **it.figures(silent),
+            )
+            for (step, fault), it in cells
         ),
-        suggestions=suggestions_for(silent, catchers),
-        false_alarm_rate=clustered_rate(
-            (run.task_id, bool(run.alarms)) for run in clean if run.verdicts or run.alarms
+        false_alarm_rate=alarms.rate("alarm"),
+        false_alarms=dict(
+            Counter(
+                it.by for run in filter(_may_be_right, clean) for it in run.alarms
+            ).most_common()
         ),
-        false_alarms=dict(Counter(alarm.by for run in clean for alarm in run.alarms).most_common()),
-        natural=_outcomes([(run.task_id, _natural(run)) for run in clean], _NATURAL)
+        natural=_Tally((run.task_id, _natural(run)) for run in clean).outcomes(_NATURAL)
         if evaluation.has_scorer
         else None,
-        natural_unprotected=_outcomes(unprotected, _NATURAL) if unprotected else None,
-        clean_cost=_mean([run.cost for run in measured]),
-        verification_cost=_mean([run.verification for run in measured]),
-        recovery_cost=_mean(
-            [trial.verified.extra for trial in trials if trial.verified.outcome == "recovered"]
-        ),
-        spent=_total(
-            [
-                *(run.spent for run in clean),
-                *(trial.verified.spent for trial in trials),
-                *(trial.unverified.spent for trial in trials if trial.unverified),
-            ]
-        ),
-        examples=_examples(silent),
+        natural_unprotected=unprotected.outcomes(_NATURAL) if unprotected.counts else None,
+        pass_k=_pass_k(clean),
+        clean_cost=_mean((run.cost for run in clean), measured),
+        verification_cost=_mean((run.verification for run in clean), measured),
+        recovery_cost=_mean([found.recovery], sum(it.counts["recovered"] for _, it in cells)),
+        spent=sum((run.spent for run in clean), found.spent),
+        examples=tuple(sorted(found.examples.values(), key=urgency)[:_MAX_EXAMPLES]),
     )
+
+
+def _may_be_right(run: CleanRun) -> bool:
+    """Return True if a run was checked, and is not known to contain an error."""
+    return bool(run.verdicts or run.alarms) and run.unprotected != "wrong"
+
+
+def _pass_k(clean: Iterable[CleanRun]) -> dict[int, float]:
+    tasks = Counter((run.passes, 1 + run.controls) for run in clean if run.passes is not None)
+    return {
+        k: sum(math.comb(right, k) / math.comb(runs, k) for right, runs in tasks.elements())
+        / tasks.total()
+        for k in range(1, 1 + min((runs for _, runs in tasks), default=0))
+    }
 
 
 def _grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
@@ -235,41 +319,10 @@ def _grouped(items: Iterable[T], key: Callable[[T], K]) -> dict[K, list[T]]:
     return groups
 
 
-def _outcomes(runs: Sequence[tuple[str, str]], names: Sequence[str]) -> Outcomes:
-    counts = Counter(outcome for _, outcome in runs)
-    conclusive = [(task, outcome) for task, outcome in runs if outcome != "inconclusive"]
-    rates = {
-        name: clustered_rate((task, outcome == name) for task, outcome in conclusive)
-        for name in names
-    }
-    return Outcomes({name: counts[name] for name in (*names, "inconclusive")}, rates)
-
-
 def _natural(run: CleanRun) -> str:
     if run.is_correct is None:
-        return "inconclusive" if run.status == "succeeded" else "stopped"
+        return "inconclusive" if run.status in ("succeeded", "error") else "stopped"
     return "right" if run.is_correct else "wrong"
-
-
-def _cell(step: str, fault: str, trials: Sequence[Trial]) -> Cell:
-    runs = [
-        (trial.task_id, trial.verified)
-        for trial in trials
-        if trial.verified.outcome != "inconclusive"
-    ]
-    return Cell(
-        step=step,
-        fault=fault,
-        trials=len(runs),
-        inconclusive=len(trials) - len(runs),
-        silent=sum(is_silent(run) for _, run in runs),
-        silent_rate=clustered_rate((task, is_silent(run)) for task, run in runs),
-        caught_by=dict(
-            Counter(
-                run.caught.by for _, run in runs if run.caught and not is_silent(run)
-            ).most_common()
-        ),
-    )
 
 
 def _place_name(trial: Trial) -> str:
@@ -284,50 +337,26 @@ def _place_name(trial: Trial) -> str:
     return trial.site.replace("_", " ") + (trial.call and f" of {trial.call}")
 
 
-def _places(trials: Sequence[Trial], clean: Sequence[CleanRun]) -> tuple[Place, ...]:
+def _places(found: _Tallies, clean: Sequence[CleanRun], silent: str) -> tuple[Place, ...]:
     tasks, places = len(clean) or 1, []
     used = tasks - sum(bool(run.skipped) for run in clean)
-    groups = _grouped(trials, lambda trial: (trial.category, trial.step, _place_name(trial)))
-    for (category, step, name), found in groups.items():
-        cell, total = _cell(step, "", found), len(found) * tasks
-        places.append(
-            Place(
-                category=category,
-                step=step,
-                name=name,
-                trials=cell.trials,
-                inconclusive=cell.inconclusive,
-                silent=cell.silent,
-                silent_rate=cell.silent_rate,
-                worst_case=(total - (cell.trials - cell.silent) * used) / total,
-            )
-        )
+    for (category, step, name), tally in sorted(found.places.items()):
+        figures, total = tally.figures(silent), tally.counts.total() * tasks
+        worst = (total - (figures["trials"] - figures["silent"]) * used) / total
+        places.append(Place(category=category, step=step, name=name, worst_case=worst, **figures))
     return tuple(sorted(places, key=lambda at: (CATEGORIES.index(at.category), -at.worst_case)))
 
 
-def _total(costs: Sequence[CostView]) -> CostView:
-    return sum(costs, CostView())
-
-
-def _mean(costs: Sequence[CostView]) -> CostView | None:
-    if not costs:
+def _mean(costs: Iterable[CostView], count: int) -> CostView | None:
+    if not count:
         return None
-    total, count = _total(costs), len(costs)
+    total = sum(costs, CostView())
     return CostView(
         round(total.tokens / count),
         None if total.usd is None else total.usd / count,
         total.seconds / count,
         total.usd_at_least / count,
     )
-
-
-def _examples(silent: Sequence[Trial]) -> tuple[Trial, ...]:
-    groups = _grouped(
-        sorted(silent, key=lambda trial: not trial.is_wrong_action),
-        lambda trial: (trial.step, trial.fault, trial.argument and _place_name(trial)),
-    ).values()
-    ranked = sorted(groups, key=urgency)
-    return tuple(group[0] for group in ranked[:_MAX_EXAMPLES])
 
 
 @dataclass(frozen=True, slots=True)
@@ -476,17 +505,14 @@ def compare(baseline: Evaluation, current: Evaluation) -> Comparison:
             (new.task_id, bool(new.alarms) - bool(old.alarms)) for old, new in clean
         ),
         cost_change=_mean(
-            [new.cost.to_cost().less(old.cost.to_cost()).view() for old, new in clean]
+            [new.cost.to_cost().less(old.cost.to_cost()).view() for old, new in clean], len(clean)
         ),
     )
 
 
 def _worse_places(baseline: Evaluation, current: Evaluation) -> Iterable[str]:
     before, after = (
-        {
-            f"{at.name} in step {at.step}": at.worst_case
-            for at in _places(one.trials, one.clean_runs)
-        }
+        {f"{at.name} in step {at.step}": at.worst_case for at in summarize(one).places}
         for one in (baseline, current)
     )
     yield from (name for name, rate in after.items() if rate > before.get(name, 0))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -13,6 +14,7 @@ __all__ = [
     "Category",
     "CleanRun",
     "Evaluation",
+    "Forecast",
     "Mode",
     "Trial",
     "TrialOutcome",
@@ -28,14 +30,16 @@ TrialOutcome = Literal[
 
 Mode = Literal["full", "detect"]
 
-Category = Literal["actions", "outputs", "infrastructure"]
-"""The subject of a fault: an effect's arguments, another value, or a failing call or worker."""
+Category = Literal["actions", "outputs", "infrastructure", "all voters"]
+"""The subject of a fault: an effect's arguments, another value, a failure, or a whole vote."""
 
 
 def category_of(site: FaultSite, *, is_disruption: bool) -> Category:
     """Return the category of a fault at a site."""
     if is_disruption or site == "infrastructure":
         return "infrastructure"
+    if site == "all_voters":
+        return "all voters"
     return "actions" if site == "effect_arguments" else "outputs"
 
 
@@ -108,7 +112,8 @@ class Trial:
         before: An excerpt of the value around the change.
         after: The same excerpt with the fault.
         verified: The run with the pipeline's verifiers and guards.
-        unverified: The run without them, or None if that run was skipped.
+        unverified: The run without them and with the first voter alone, or None if it was omitted.
+            It is a copy of `verified` if no check or vote could have changed that run.
         reproduce: A shell command that repeats this trial, or a Python argument if the pipeline has
             no import path.
     """
@@ -131,7 +136,7 @@ class Trial:
 
     @property
     def category(self) -> Category:
-        """The rate in which the trial counts: "actions", "outputs" or "infrastructure"."""
+        """The rate in which the trial counts."""
         return category_of(self.site, is_disruption=self.is_disruption)
 
     @property
@@ -147,8 +152,8 @@ class CleanRun:
 
     Attributes:
         task_id: The task.
-        status: The status of the run.
-        is_correct: The scorer's decision, or None without a scorer or an output.
+        status: The status of the run, or "error" if the task is invalid or its evaluation raised.
+        is_correct: The decision of the scorer or the known answer, or None if there is none.
         skipped: Why no faults were injected into this run, or "".
         verdicts: The number of outputs and guarded actions that were checked.
         alarms: The objections among them. They are false alarms unless the pipeline made a real
@@ -158,6 +163,8 @@ class CleanRun:
         spent: The cost of the work that ran live, including the controls.
         controls: The number of fault-free repetitions.
         controls_differing: The repetitions whose output or effects were not correct.
+        passes: The number of right results among this run and its controls, or None for a stored
+            run or an ungraded task.
         unprotected: How a run without verifiers and guards ended, or None if that run was skipped.
     """
 
@@ -173,6 +180,23 @@ class CleanRun:
     controls: int = 0
     controls_differing: int = 0
     unprotected: Literal["right", "wrong", "stopped"] | None = None
+    passes: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Forecast:
+    """The size of an evaluation, extrapolated from the clean runs of its first tasks.
+
+    Attributes:
+        tasks: The number of tasks in the input.
+        trials: The estimated number of trials.
+        model_calls: The estimated calls of the steps, without those of verifiers. It assumes that
+            a trial repeats its step once, and that one run continues with the fault.
+    """
+
+    tasks: int
+    trials: int
+    model_calls: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,10 +209,12 @@ class Evaluation:
         mode: "full" continues the run after each fault. "detect" only calls the verifiers and
             guards at the fault.
         seed: The seed of the evaluation.
-        has_scorer: Whether a scorer decided what is correct. If not, equality with the clean run
-            did.
+        has_scorer: Whether a scorer or known answers decided what is correct. If not, equality
+            with the clean run did.
         clean_runs: One record for each task.
-        trials: One record for each fault that changed a value.
+        trials: One record for each injected fault, task by task. Many records are kept in a
+            temporary file.
+        forecast: The result of a dry run, or None.
         incomplete: Why the evaluation ended early, such as an exhausted budget, or "".
         untested: The selected steps, effects, arguments and categories that have no trial.
         warnings: Caveats that apply to the results.
@@ -199,8 +225,9 @@ class Evaluation:
     mode: Mode = "full"
     seed: int = 0
     has_scorer: bool = False
-    clean_runs: tuple[CleanRun, ...] = ()
-    trials: tuple[Trial, ...] = ()
+    clean_runs: Sequence[CleanRun] = ()
+    trials: Sequence[Trial] = ()
     incomplete: str = ""
     warnings: tuple[str, ...] = ()
     untested: tuple[str, ...] = ()
+    forecast: Forecast | None = None

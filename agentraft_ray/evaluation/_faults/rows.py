@@ -1,18 +1,17 @@
-"""The jobs of an evaluation. Each is one fault-free (clean) run, or a few fault trials.
-
-A job is a row of a batch, so it executes in this process or on a worker, and its result is durable.
-"""
+"""The row of an evaluation's batch: one task's fault-free (clean) run, and its fault trials."""
 
 from __future__ import annotations
 
 import asyncio
+import dataclasses
+import itertools
 import shlex
-import time
-from collections.abc import Callable, Iterator, Mapping
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from random import Random
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import msgspec
 
@@ -23,6 +22,7 @@ from agentraft_ray._protocol.records import (
     TaskRecord,
     abbreviated,
 )
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.in_evaluation import evaluation_process, unseen_effects
 from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._values.codec import decode_output
@@ -43,7 +43,7 @@ from agentraft_ray.evaluation._faults.injection import Injection, Safety, TrialI
 from agentraft_ray.evaluation._faults.parts import leaves_of
 from agentraft_ray.evaluation._faults.recording import Recording, Site
 from agentraft_ray.evaluation._faults.sandbox import Answer, Sandbox, SandboxRun
-from agentraft_ray.evaluation._faults.scoring import Judge, Scorer, Stability, objections
+from agentraft_ray.evaluation._faults.scoring import Control, Judge, Scorer, Stability, objections
 from agentraft_ray.evaluation._faults.trials import (
     CleanRun,
     Mode,
@@ -53,14 +53,25 @@ from agentraft_ray.evaluation._faults.trials import (
     parts_at,
 )
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.taxonomy import FREE, Cost, CostView
 
-__all__ = ["MAX_JOB_BYTES", "CleanJob", "Experiment", "JobResult", "JobStep", "TrialJob"]
+__all__ = [
+    "MAX_ROW_BYTES",
+    "Case",
+    "Coverage",
+    "Experiment",
+    "TaskResult",
+    "TaskStep",
+    "packed",
+    "unconfirmed_text",
+    "unpacked",
+]
 
-MAX_JOB_BYTES = 64 * 1024 * 1024
-_MAX_SHARED_VALUE_BYTES = 256 * 1024
-# The longest time for which a job holds the event loop, which must also renew leases.
-_MAX_HOLD_S = 0.01
+T = TypeVar("T")
+
+MAX_ROW_BYTES = 64 * 1024 * 1024
+_MAX_LENT_BYTES = 64 * 1024  # Every row stores the values of the tasks that it borrows from.
+_MIN_COMPRESSED_BYTES = 4096
 _DRAWS_PER_ARGUMENT = 16
 _MAX_DRAWS = 256
 _EMPTY: tuple[object, ...] = (None, "", [], (), {})
@@ -68,7 +79,7 @@ _EMPTY: tuple[object, ...] = (None, "", [], (), {})
 
 @dataclass(frozen=True, kw_only=True)
 class Experiment:
-    """The settings that all jobs share; see `evaluate`. It is pickled for workers.
+    """The settings that all rows share; see `evaluate`. It is pickled for workers.
 
     Attributes:
         compile: Returns the pipeline with its verifier and policies.
@@ -83,6 +94,12 @@ class Experiment:
     mode: Mode = "full"
     seed: int = 0
     repeats: int = 1
+    max_trials: int | None = None
+    unverified: bool = True
+    dry_run: bool = False
+    trial: str = ""
+    trials_at_once: int = 1
+    name: str = ""
     controls: int = 1
     unprotected: bool = False
     scorer: Scorer | None = None
@@ -95,74 +112,105 @@ class Experiment:
 
     def injects(self, fault: Fault, kind: str) -> bool:
         """Return True if this evaluation injects `fault` at sites of the given kind."""
-        is_detectable = kind in ("step_output", "effect_arguments") and fault.disruption is None
+        is_detectable = kind not in ("model_response", "tool_result") and fault.disruption is None
         return kind in fault.sites and (self.mode == "full" or is_detectable)
 
 
-class CleanJob(msgspec.Struct, frozen=True, tag=True):
-    """A job that runs a task without faults, or loads `recording`, and validates that run."""
-
-    task_id: str
-    run_id: str
-    task: TaskRecord | None = None
-    recording: bytes = b""
-
-
-class TrialJob(msgspec.Struct, frozen=True, tag=True):
-    """A job that runs some of a task's fault trials, or the single trial with the id `only`.
-
-    `others` holds values from other tasks, which a fault may substitute for the correct value.
-    `runs` has the ids of the stored runs among this task and those tasks.
-    """
-
-    task_id: str
-    recording: bytes
-    stability: Stability
-    others: list[dict[str, bytes]]
-    runs: list[str]
-    start: int
-    stop: int
-    only: str = ""
-
-
-class JobResult(msgspec.Struct):
-    """The result of a job.
+class Coverage(msgspec.Struct, omit_defaults=True):
+    """The names of the things that tasks contain, and of those that their trials have tested.
 
     Attributes:
-        undeclared: The unconfirmed tools that stopped the job. Once the user confirms them, the job
-            must run again from the trial at `start`.
-        tools: The tools that have run.
-        candidates: The number of combinations of site, fault and seed. Not all of them change a
-            value.
-        values: The values at the sites of a clean run, for the faults of other tasks.
-        uncovered: The parts of a clean run in which no fault can be injected.
-        parts: The parts of a clean run that need a trial; see `parts_at`.
+        parts: The parts of the clean runs that need a trial; see `parts_at`.
         arguments: The arguments that faults should change, as "effect(argument)".
-        has_unseen_effect: See `note_unseen_effect`.
-        code: The digests of the application's modules when the job ran.
+        tested: The parts and arguments that have a trial.
+        faults: The faults that have a trial.
+        uncovered: The parts in which no fault can be injected.
+        tools: The tools that have run.
+        stale_rules: See `Stability`.
     """
 
-    undeclared: set[str] = set()
-    tools: set[str] = set()
-    trials: list[Trial] = []
-    start: int = 0
-    clean: CleanRun | None = None
-    recording: bytes = b""
-    stability: Stability = Stability()
-    candidates: int = 0
-    values: dict[str, bytes] = {}
-    uncovered: set[str] = set()
     parts: set[str] = set()
     arguments: set[str] = set()
-    has_unseen_effect: bool = False
-    code: dict[str, str] = {}
+    tested: set[str] = set()
+    faults: set[str] = set()
+    uncovered: set[str] = set()
+    tools: set[str] = set()
+    stale_rules: set[str] = set()
+
+    def update(self, other: Coverage) -> None:
+        for name in self.__struct_fields__:
+            getattr(self, name).update(getattr(other, name))
 
 
-_jobs = msgspec.msgpack.Decoder(CleanJob | TrialJob)
+class TaskResult(msgspec.Struct, omit_defaults=True):
+    """The output of a row.
+
+    Attributes:
+        undeclared: The unconfirmed tools that stopped the row.
+        recording: The clean run of a lender.
+        values: The values at a lender's sites, for the faults of other tasks.
+        planned_trials: The number of trials that a dry run has left out.
+        planned_calls: The estimated model calls of the whole task, in a dry run.
+    """
+
+    clean: CleanRun
+    trials: list[Trial] = []
+    coverage: Coverage = msgspec.field(default_factory=Coverage)
+    stability: Stability = Stability()
+    undeclared: set[str] = set()
+    recording: bytes = b""
+    values: dict[str, bytes] = {}
+    planned_trials: int = 0
+    planned_calls: int = 0
+
+    @classmethod
+    def unusable(cls, task_id: str, reason: str, status: str = "error") -> TaskResult:
+        return cls(CleanRun(task_id=task_id, status=status, skipped=reason))
 
 
-class _Undeclared(Exception):
-    """Raised when a run needs a tool that the user has not confirmed."""
+class Case(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The input of a row: a task, the `recording` of a stored run, or an `assessed` clean run.
+
+    Attributes:
+        answer: The encoded known answer.
+        is_lender: Whether the row ends after its clean run, whose values other tasks borrow.
+        others: The `TaskResult.values` of some lenders.
+        runs: The ids of the stored runs that are needed to reproduce a trial.
+    """
+
+    task_id: str
+    task: TaskRecord | None = None
+    recording: bytes = b""
+    assessed: TaskResult | None = None
+    answer: bytes | None = None
+    is_lender: bool = False
+    others: list[dict[str, bytes]] = []
+    runs: list[str] = []
+
+    @classmethod
+    def unusable(cls, task_id: str, reason: str, status: str = "error") -> Case:
+        return cls(task_id, assessed=TaskResult.unusable(task_id, reason, status))
+
+
+def packed(value: Case | TaskResult) -> bytes:
+    """Return the stored form of a row's input or output. Trials compress well."""
+    data = msgspec.msgpack.encode(value, order="deterministic")
+    return zlib.compress(data, level=0 if len(data) < _MIN_COMPRESSED_BYTES else 1)
+
+
+def unpacked(data: bytes, kind: type[T]) -> T:
+    """Decode the result of `packed`."""
+    return msgspec.msgpack.decode(zlib.decompress(data), type=kind)
+
+
+def unconfirmed_text(tools: Iterable[str]) -> str:
+    """Return the error message for tools that may not run."""
+    return (
+        f"These tools are declared neither as effects nor as read-only: "
+        f"{', '.join(sorted(tools))}. They would run again for every fault, as does I/O that "
+        "bypasses the step's context. List the safe ones in read_only= (--read-only), make the "
+        "others effects, or pass confirm=True (--yes)."
+    )
 
 
 class _Candidate(NamedTuple):
@@ -171,45 +219,40 @@ class _Candidate(NamedTuple):
     seed: int
     argument: str
 
+    def trial_id(self, task_id: str) -> str:
+        label = f"{self.site.label}.{self.argument}" if self.argument else self.site.label
+        return f"{task_id}/{label}/{self.fault.name}/{self.seed}"
 
-class JobStep:
-    """The step function that executes a job."""
+
+class TaskStep:
+    """The step function that evaluates one task."""
 
     def __init__(self, experiment: Experiment) -> None:
         self._experiment = experiment
 
     def __reduce__(self) -> Any:
-        return JobStep, (self._experiment,)
+        return TaskStep, (self._experiment,)
 
     @cached_property
     def _sandbox(self) -> Sandbox:
-        return Sandbox(self._experiment.compile(), self._experiment.answer)
-
-    @cached_property
-    def _code(self) -> dict[str, str]:
-        """The digests of the application's modules here. A worker may have loaded older ones."""
-        return self._experiment.code | running_digests(self._experiment.code, ())
+        compiled, code = self._experiment.compile(), self._experiment.code
+        if changed := sorted(dict(code.items() - (code | running_digests(code, ())).items())):
+            raise NonRetryableError(
+                f"a worker has loaded other code for {', '.join(changed)}. Restart the cluster."
+            )
+        return Sandbox(compiled, self._experiment.answer)
 
     async def __call__(self, ctx: StepContext) -> bytes:
-        """Return the encoded `JobResult` of the job in the task's inputs."""
-        job, work = (
-            _jobs.decode(ctx.task.inputs["job"]),
-            _Work(self._experiment, self._sandbox, ctx),
-        )
-        try:
-            with evaluation_process():
-                before = unseen_effects()
-                try:
-                    await (work.assess(job) if isinstance(job, CleanJob) else work.inject(job))
-                finally:
-                    work.result.has_unseen_effect = unseen_effects() != before
-        except _Undeclared:
-            pass
-        except Exception as error:
-            # A scorer or fault is wrong, and a retry would pay for the runs again.
-            raise NonRetryableError(described(error)) from error
-        work.result.code = self._code
-        return msgspec.msgpack.encode(work.result)
+        """Return the packed `TaskResult` of the case in the task's inputs."""
+        work = _Work(self._experiment, self._sandbox, ctx, unpacked(ctx.task.inputs["case"], Case))
+        with evaluation_process():
+            before = unseen_effects()
+            result = await work.run()
+        if unseen_effects() != before:
+            result.coverage.parts.add(
+                "an effect outside the evaluated run (start other pipelines with ctx.run)"
+            )
+        return packed(result)
 
 
 def _key(site: Site) -> str:
@@ -217,26 +260,63 @@ def _key(site: Site) -> str:
 
 
 class _Work:
-    """One execution of a job."""
+    """One execution of a row."""
 
-    def __init__(self, experiment: Experiment, sandbox: Sandbox, ctx: StepContext) -> None:
-        self.result = JobResult()
+    def __init__(
+        self, experiment: Experiment, sandbox: Sandbox, ctx: StepContext, case: Case
+    ) -> None:
+        self._result = case.assessed or TaskResult(CleanRun(task_id=case.task_id))
         self._experiment = experiment
         self._sandbox = sandbox
         self._compiled = sandbox.compiled
         self._ctx = ctx
-        self._spent = FREE
+        self._case = case
+        self._spent = self._result.clean.spent.to_cost()
         self._values: dict[str, tuple[Any, list[Any], list[Any]]] = {}
+
+    async def run(self) -> TaskResult:
+        result = self._result
+        try:
+            await self._evaluate()
+        except* Exception as errors:  # noqa: BLE001 - a scorer, stub or fault may raise anything
+            error = errors.exceptions[0]
+            reason = (
+                str(error) if result.undeclared else f"Its evaluation raised {described(error)}"
+            )
+            result.trials = []
+            result.clean = dataclasses.replace(
+                result.clean, status="error", skipped=reason, spent=self._spent.view()
+            )
+        return result
+
+    async def _evaluate(self) -> None:
+        case, result = self._case, self._result
+        clean = await self._assess() if case.assessed is None else None
+        if result.clean.skipped:
+            return
+        clean = clean or Recording.decode(result.recording)
+        if case.is_lender:
+            result.recording, result.values = clean.encode(), _lent_values(clean)
+        else:
+            result.recording, result.values = b"", {}
+            await self._inject(clean)
 
     def _note(self, run: SandboxRun) -> SandboxRun:
         self._charge(run.spent)
+        self._result.coverage.tools |= run.interceptor.tools
+        self._result.undeclared |= run.interceptor.undeclared
         if run.interceptor.invalid_stub:
             raise InvalidConfig(run.interceptor.invalid_stub)
-        self.result.tools |= run.interceptor.tools
-        self.result.undeclared |= run.interceptor.undeclared
         if run.interceptor.undeclared:
-            raise _Undeclared
+            raise InvalidConfig(unconfirmed_text(run.interceptor.undeclared))
         return run
+
+    async def _judge(self, clean: Recording) -> Judge:
+        experiment = self._experiment
+        judge = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads)
+        if self._case.answer is not None:
+            await judge.use_answer(decode_output(self._case.answer))
+        return judge
 
     def _charge(self, cost: Cost) -> None:
         self._spent += cost
@@ -265,21 +345,22 @@ class _Work:
 
     # --- clean runs ---
 
-    async def assess(self, job: CleanJob) -> None:
+    async def _assess(self) -> Recording:
         """Run or load a fault-free run, check that it is usable, and repeat it as a control."""
-        experiment, result = self._experiment, self.result
-        if job.task is None:
-            clean, status = Recording.decode(job.recording), "succeeded"
+        experiment, result, case = self._experiment, self._result, self._case
+        if case.task is None:
+            clean, status = Recording.decode(case.recording), "succeeded"
             alarms, verdict_cost = await Detector(self._compiled, clean).recheck()
             self._charge(verdict_cost)
             skipped = (
                 "The current verifiers do not pass the run's recorded outputs." if alarms else ""
             )
         else:
+            # The idempotency keys must differ from those of a real run of the task.
+            key = digest_of_parts(experiment.name.encode(), case.task_id.encode(errors="replace"))
+            interceptor = TrialInterceptor(experiment.safety)
             run = self._note(
-                await self._sandbox.run(
-                    task_copy(job.task), job.run_id, TrialInterceptor(experiment.safety)
-                )
+                await self._sandbox.run(task_copy(case.task), f"eval-{key.hex()[:16]}", interceptor)
             )
             clean, status, alarms, skipped = (
                 run.recording,
@@ -287,28 +368,25 @@ class _Work:
                 [],
                 _why_unusable(run),
             )
-        judge = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads)
-        is_correct = (
-            await judge.accepts(clean)
-            if experiment.scorer is not None and status == "succeeded"
+        judge = await self._judge(clean)
+        is_correct = await judge.accepts(clean) if judge.grades and status == "succeeded" else None
+        if is_correct is False:
+            skipped = "The scorer or the known answer rejects the clean run."
+        # pass^k must also count the repetitions of a task whose first run was wrong.
+        counts_passes = judge.grades and clean.is_simulated
+        repeats = experiment.controls if counts_passes or not skipped else 0
+        controls = [await self._control(clean, judge) for _ in range(repeats)]
+        unprotected = (
+            await self._unprotected(clean, judge)
+            if experiment.unprotected and judge.grades
             else None
         )
-        encoded = clean.encode()
-        if is_correct is False:
-            skipped = "The scorer rejects the clean run."
-        elif len(encoded) > MAX_JOB_BYTES // 2:
-            skipped = (
-                f"Its log has {len(encoded):,} bytes, and the limit is {MAX_JOB_BYTES // 2:,}."
-            )
-        controls = (
-            []
-            if skipped
-            else [await self._control(clean, judge) for _ in range(experiment.controls)]
+        result.planned_calls = (clean.is_simulated + repeats + bool(unprotected)) * sum(
+            clean.model_calls
         )
-        unprotected = await self._unprotected(clean, judge) if experiment.unprotected else None
         stale_rules = () if skipped or clean.is_simulated else await self._stale_rules(clean)
         result.clean = CleanRun(
-            task_id=job.task_id,
+            task_id=self._case.task_id,
             status=status,
             is_correct=is_correct,
             skipped=skipped,
@@ -325,28 +403,17 @@ class _Work:
             verification=_verification_cost(clean).view(),
             spent=self._spent.view(),
             controls=len(controls),
-            controls_differing=sum(not is_right for is_right, _ in controls),
+            controls_differing=0 if skipped else sum(not it.is_right for it in controls),
+            passes=bool(is_correct) + sum(it.passes for it in controls) if counts_passes else None,
             unprotected=unprotected,
         )
-        if not skipped:
-            candidates = self._candidates(clean)
-            result.recording, result.candidates = encoded, len(candidates)
-            result.parts = set(self._parts(clean, candidates))
-            result.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
-            result.stability = Stability(
-                all(control.output for _, control in controls),
-                all(control.effects for _, control in controls),
-                stale_rules,
-            )
-            values = {
-                _key(site): clean.value(site)
-                for site in clean.sites
-                if site.kind != "infrastructure"
-            }
-            result.values = {
-                key: value for key, value in values.items() if len(value) <= _MAX_SHARED_VALUE_BYTES
-            }
-            result.uncovered = set(self._uncovered(clean))
+        result.stability = Stability(
+            all(control.has_same_output for control in controls),
+            all(control.has_same_effects for control in controls),
+            stale_rules,
+        )
+        result.coverage.stale_rules = {rule for _, rule in stale_rules}
+        return clean
 
     def _parts(self, clean: Recording, candidates: list[_Candidate]) -> Iterator[str]:
         for site, fault, _, argument in candidates:
@@ -403,7 +470,7 @@ class _Work:
         )
         return self._note(await self._sandbox.resume(injection.site.cut, interceptor))
 
-    async def _control(self, clean: Recording, judge: Judge) -> tuple[bool, Stability]:
+    async def _control(self, clean: Recording, judge: Judge) -> Control:
         return await judge.control(
             self._note(
                 await self._sandbox.resume(1, TrialInterceptor(self._experiment.safety, clean))
@@ -428,78 +495,92 @@ class _Work:
 
     # --- trials ---
 
-    async def inject(self, job: TrialJob) -> None:
-        """Run the job's trials."""
-        experiment, clean = self._experiment, Recording.decode(job.recording)
-        candidates = self._candidates(clean)
-        Random(f"{experiment.seed}/{job.task_id}").shuffle(candidates)
-        judge, detector = (
-            Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads),
-            Detector(self._compiled, clean),
+    async def _inject(self, clean: Recording) -> None:
+        """Run a seeded sample of the task's trials."""
+        experiment, result, task_id = self._experiment, self._result, self._case.task_id
+        candidates, coverage = self._candidates(clean), result.coverage
+        coverage.parts.update(self._parts(clean, candidates))
+        coverage.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
+        coverage.uncovered = set(self._uncovered(clean))
+        Random(f"{experiment.seed}/{task_id}").shuffle(candidates)
+        applicable = (
+            (candidate, injection)
+            for candidate in candidates
+            if experiment.trial in ("", candidate.trial_id(task_id))
+            and (injection := self._injection(clean, candidate)) is not None
         )
-        yielded_at = time.monotonic()
-        for index in range(job.start, job.stop):
-            # Yield explicitly, because rule-based verifiers never do.
-            if time.monotonic() - yielded_at > _MAX_HOLD_S:
-                await asyncio.sleep(0)
-                yielded_at = time.monotonic()
-            self.result.start = index
-            site, fault, seed, argument = candidates[index]
-            label = f"{site.label}.{argument}" if argument else site.label
-            trial_id = f"{job.task_id}/{label}/{fault.name}/{seed}"
-            injection = (
-                None
-                if job.only and job.only != trial_id
-                else self._injection(clean, job, candidates[index], trial_id)
-            )
-            if injection is None:
-                continue
-            if experiment.mode == "detect":
-                verified, unverified = await self._detect(clean, detector, job, injection), None
-            else:
-                verified = await self._run(clean, judge, job, injection, verifies=True)
-                unverified = verified and await self._run(
-                    clean, judge, job, injection, verifies=False
-                )
-            if verified is not None:
-                self.result.trials.append(
-                    self._trial(trial_id, job, candidates[index], injection, verified, unverified)
-                )
+        sample = itertools.islice(applicable, experiment.max_trials)
+        judge, detector = await self._judge(clean), Detector(self._compiled, clean)
 
-    async def _run(
-        self, clean: Recording, judge: Judge, job: TrialJob, injection: Injection, *, verifies: bool
-    ) -> TrialRun | None:
+        async def run_trials() -> None:
+            for candidate, injection in sample:
+                await asyncio.sleep(0)  # Rule-based verifiers never yield to the renewal of leases.
+                if experiment.dry_run:
+                    self._plan(clean, injection)
+                elif experiment.mode == "full":
+                    self._add(candidate, injection, *await self._runs(clean, judge, injection))
+                else:
+                    self._add(candidate, injection, await self._detect(clean, detector, injection))
+
+        async with asyncio.TaskGroup() as group:
+            for _ in range(experiment.trials_at_once):
+                group.create_task(run_trials())
+        result.trials.sort(key=lambda trial: trial.id)
+        for trial in result.trials:
+            coverage.faults.add(trial.fault)
+            coverage.tested.add(f"{trial.call}({trial.argument})")
+            coverage.tested.update(parts_at(trial.category, trial.step, trial.call, trial.argument))
+
+    def _plan(self, clean: Recording, injection: Injection) -> None:
+        """Count a trial as one retry of its step. A changed value also reaches the later steps."""
+        own, *later = clean.model_calls[injection.site.step :]
+        self._result.planned_trials += 1
+        if self._experiment.mode == "full":
+            rejoins = injection.disruption and self._result.stability.output
+            self._result.planned_calls += own if rejoins else own + sum(later)
+
+    async def _runs(
+        self, clean: Recording, judge: Judge, injection: Injection
+    ) -> tuple[TrialRun | None, TrialRun | None]:
+        """Return the runs with and without verification, or None if the fault does not apply."""
+        run = await self._run(clean, injection, verifies=True)
+        if not run.interceptor.is_applicable:
+            return None, None
+        verified = await judge.trial(run, self._result.stability)
+        if not self._experiment.unverified:
+            return verified, None
+        if not judge.depends_on_checks(run):
+            return verified, dataclasses.replace(verified, spent=CostView())
+        run = await self._run(clean, injection, verifies=False)
+        return verified, await judge.trial(run, self._result.stability)
+
+    async def _run(self, clean: Recording, injection: Injection, *, verifies: bool) -> SandboxRun:
         site = injection.site
         is_killed_in_effect = injection.disruption == "killed_worker" and site.began == site.cut
         interceptor = TrialInterceptor(self._experiment.safety, clean, injection, verifies=verifies)
-        run = self._note(
-            await self._sandbox.resume(
-                site.cut + 1 if is_killed_in_effect else site.cut, interceptor
-            )
-        )
-        return await judge.trial(run, job.stability) if interceptor.is_applicable else None
+        return self._note(await self._sandbox.resume(site.cut + is_killed_in_effect, interceptor))
 
     async def _detect(
-        self, clean: Recording, detector: Detector, job: TrialJob, injection: Injection
+        self, clean: Recording, detector: Detector, injection: Injection
     ) -> TrialRun | None:
-        if injection.site.kind == "step_output":
+        if injection.site.call is None:
             found, cost = await detector.output(injection)
             self._charge(cost)
             return found
         if not clean.may_have_rules(injection.site):
             return TrialRun(outcome="missed", detail="The effect has no guard rules.")
         run = await self._run_to_guard(clean, injection)
-        return detector.guard(run, job.stability) if run.interceptor.is_applicable else None
+        return (
+            detector.guard(run, self._result.stability) if run.interceptor.is_applicable else None
+        )
 
-    def _injection(
-        self, clean: Recording, job: TrialJob, candidate: _Candidate, trial_id: str
-    ) -> Injection | None:
+    def _injection(self, clean: Recording, candidate: _Candidate) -> Injection | None:
         """Return the injection for a fault and site, or None if the fault does not apply there."""
         site, fault, _, argument = candidate
-        step = self._compiled.plan.name(site.step)
+        step, trial_id = self._compiled.plan.name(site.step), candidate.trial_id(self._case.task_id)
         if fault.disruption is not None:
             return Injection(site, step, fault.disruption)
-        before, others, earlier = self._values_at(clean, job, site)
+        before, others, earlier = self._values_at(clean, site)
 
         def change(value: Any, draw: int = 0) -> Any:
             random = Random(f"{trial_id}/{draw}" if draw else trial_id)
@@ -543,9 +624,7 @@ class _Work:
             else Injection(site, step, None, before, after, data)
         )
 
-    def _values_at(
-        self, clean: Recording, job: TrialJob, site: Site
-    ) -> tuple[Any, list[Any], list[Any]]:
+    def _values_at(self, clean: Recording, site: Site) -> tuple[Any, list[Any], list[Any]]:
         key = _key(site)
         if key not in self._values:
             kind = (
@@ -558,7 +637,7 @@ class _Work:
                     decode_output(data, kind)
                     for data in (
                         clean.value(site),
-                        *(other[key] for other in job.others if key in other),
+                        *(other[key] for other in self._case.others if key in other),
                     )
                 )
             except OutputMismatch:  # a stored run has an output of an older type
@@ -566,23 +645,26 @@ class _Work:
             self._values[key] = before, others, clean.earlier_results(site)
         return self._values[key]
 
-    def _trial(
+    def _add(
         self,
-        trial_id: str,
-        job: TrialJob,
         candidate: _Candidate,
         injection: Injection,
-        verified: TrialRun,
-        unverified: TrialRun | None,
-    ) -> Trial:
+        verified: TrialRun | None,
+        unverified: TrialRun | None = None,
+    ) -> None:
+        if verified is None:
+            return
+        trial_id = candidate.trial_id(self._case.task_id)
         site, fault, seed, argument = candidate
         before, after = (
             ("", "") if fault.disruption else excerpts(injection.before, injection.after)
         )
-        command = self._experiment.command and " --run ".join([self._experiment.command, *job.runs])
-        return Trial(
+        command = self._experiment.command and " --run ".join(
+            [self._experiment.command, *self._case.runs]
+        )
+        trial = Trial(
             id=trial_id,
-            task_id=job.task_id,
+            task_id=self._case.task_id,
             step=injection.step,
             site=site.kind,
             call=site.name,
@@ -599,6 +681,19 @@ class _Work:
             if command
             else f"trial={trial_id!r}",
         )
+        self._result.trials.append(trial)
+
+
+def _lent_values(clean: Recording) -> dict[str, bytes]:
+    """Return the values at a run's sites, without the largest ones if they exceed the limit."""
+    values = {
+        _key(site): clean.value(site) for site in clean.sites if site.kind != "infrastructure"
+    }
+    keys = sorted(values, key=lambda key: len(values[key]))
+    totals = itertools.accumulate(len(values[key]) for key in keys)
+    return {
+        key: values[key] for key, size in zip(keys, totals, strict=True) if size <= _MAX_LENT_BYTES
+    }
 
 
 def _can_occur(site: Site, before: Any, after: Any) -> bool:

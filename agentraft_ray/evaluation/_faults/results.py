@@ -1,0 +1,132 @@
+"""Combines the results of an evaluation's rows, and describes what they leave untested."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import (
+    Collection,
+    Iterator,
+    Sequence,
+)
+
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint.encryption import Cipher
+from agentraft_ray.evaluation._faults.rows import (
+    Coverage,
+    Experiment,
+    TaskResult,
+)
+from agentraft_ray.evaluation._faults.spooled import Spooled
+from agentraft_ray.evaluation._faults.trials import (
+    CleanRun,
+    Evaluation,
+    Forecast,
+    Trial,
+)
+
+__all__ = ["Results"]
+
+_MAX_LISTED = 25
+
+
+class Results:
+    """The results of the rows so far."""
+
+    def __init__(self, experiment: Experiment, compiled: CompiledPipeline, cipher: Cipher) -> None:
+        self._experiment, self._compiled = experiment, compiled
+        self._trials, self._clean_runs = Spooled(Trial, cipher), Spooled(CleanRun, cipher)
+        self._coverage = Coverage()
+        self._stale_reads = Counter[str]()
+        self._planned_trials = self._planned_calls = 0
+
+    def add(self, result: TaskResult) -> None:
+        self._clean_runs.extend([result.clean])
+        self._trials.extend(result.trials)
+        self._coverage.update(result.coverage)
+        self._stale_reads.update(filter(None, (one.verified.stale_read for one in result.trials)))
+        self._planned_trials += result.planned_trials
+        self._planned_calls += result.planned_calls
+
+    def evaluation(self, tasks: int, incomplete: str, notes: Sequence[str]) -> Evaluation:
+        """Return the records of an evaluation whose input has this many tasks."""
+        experiment, plan, forecast = self._experiment, self._compiled.plan, None
+        if experiment.dry_run and not incomplete:
+            scale = tasks / (len(self._clean_runs) or 1)
+            forecast = Forecast(
+                tasks, round(scale * self._planned_trials), round(scale * self._planned_calls)
+            )
+        is_whole = bool(self._trials) and not incomplete and not experiment.trial
+        return Evaluation(
+            pipeline=self._compiled.pipeline.name,
+            steps=tuple(map(plan.name, range(plan.size))),
+            mode=experiment.mode,
+            seed=experiment.seed,
+            has_scorer=experiment.scorer is not None
+            or any(run.is_correct is not None or run.unprotected for run in self._clean_runs),
+            clean_runs=self._clean_runs,
+            trials=self._trials,
+            incomplete=incomplete,
+            untested=tuple(sorted(self._coverage.parts - self._coverage.tested)),
+            warnings=(*self._warnings(), *notes, *(self._unused() if is_whole else ())),
+            forecast=forecast,
+        )
+
+    def _warnings(self) -> Iterator[str]:
+        experiment, coverage, tasks = self._experiment, self._coverage, len(self._clean_runs)
+        differing = Counter(run.is_correct for run in self._clean_runs if run.controls_differing)
+        if differing[True]:
+            yield (
+                f"{differing[True]} of {tasks} tasks fail or are wrong when they are repeated "
+                "without a fault, so some stopped and silent trials have another cause."
+            )
+        if differing[None]:
+            yield (
+                f"{differing[None]} of {tasks} tasks end differently when they are repeated "
+                "without a fault, so a difference from the clean run proves nothing. Pass a "
+                "scorer."
+            )
+        if self._experiment.mode == "full" and any(
+            step.needs_approval or step.approve_before for step in self._compiled.pipeline.block
+        ):
+            yield (
+                "Approvals that the clean run needed were granted without review, so faults that "
+                "a reviewer would notice count as silent."
+            )
+        if reads := self._stale_reads:
+            yield (
+                f"{reads.total()} trials are inconclusive because of a read after a stubbed "
+                f"effect. {min(reads)} If no effect changes a tool's results, list it in "
+                "independent_reads= (--independent-read)."
+            )
+        if tools := coverage.tools.difference(experiment.safety.allowed or ()):
+            yield (
+                "These tools are declared neither as effects nor as read-only, and have run: "
+                f"{_listed(tools)}."
+            )
+        if coverage.stale_rules:
+            yield (
+                "These guard rules object to the stored runs' own effects, perhaps because the "
+                f"effects have already happened: {_listed(coverage.stale_rules)}. Trials in which "
+                "they object are inconclusive. Test them with tasks that have not run."
+            )
+        if experiment.faults and coverage.uncovered:
+            yield f"No faults were injected into {_listed(coverage.uncovered, '; ')}."
+
+    def _unused(self) -> Iterator[str]:
+        experiment, coverage = self._experiment, self._coverage
+        if arguments := coverage.arguments - coverage.tested:
+            yield f"No trial changed these arguments: {_listed(arguments)}."
+        wanted = {
+            fault.name
+            for fault in experiment.faults
+            if any(experiment.injects(fault, kind) for kind in fault.sites)
+        }
+        if unused := wanted - coverage.faults:
+            reason = "found nothing to change"
+            reason += " or were not sampled" if experiment.max_trials else ""
+            yield f"These faults {reason}, and were not tested: {_listed(unused)}."
+
+
+def _listed(names: Collection[str], separator: str = ", ") -> str:
+    more = [f"and {len(names) - _MAX_LISTED} more"] if len(names) > _MAX_LISTED else []
+    return separator.join([*sorted(names)[:_MAX_LISTED], *more])

@@ -1,0 +1,112 @@
+"""The stored runs and batches that an evaluation uses as its clean runs."""
+
+from __future__ import annotations
+
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+)
+from typing import Any
+
+from agentraft_ray._protocol.plan import Plan
+from agentraft_ray.batch._batch import AsyncBatch
+from agentraft_ray.checkpoint._batches.table import (
+    BatchTable,
+)
+from agentraft_ray.checkpoint._run_store import ERASED
+from agentraft_ray.checkpoint.encryption import NoCipher
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
+from agentraft_ray.client._client import Client
+from agentraft_ray.errors import (
+    FingerprintMismatch,
+    InvalidConfig,
+    RunExpired,
+    RunNotFound,
+)
+from agentraft_ray.evaluation._faults.recording import read_recording
+from agentraft_ray.evaluation._faults.rows import (
+    Case,
+)
+
+__all__ = ["StoredRuns"]
+
+
+class StoredRuns:
+    """A reader that only copies runs.
+
+    Args:
+        call: Runs a coroutine on an event loop where the client's store is open.
+    """
+
+    def __init__(
+        self, client: Client, call: Callable[[Coroutine[Any, Any, Any]], Awaitable[Any]]
+    ) -> None:
+        self.client, self.call = client, call
+        self.run_ids: list[str] = []
+        self.tools: set[str] = set()
+
+    def check_encryption(self, target: Client) -> None:
+        """Raise InvalidConfig if copies of encrypted runs would be stored as plain text."""
+        if (
+            isinstance(target.logs.cipher, NoCipher)
+            and not isinstance(self.client.logs.cipher, NoCipher)
+            and not isinstance(target.store, InMemoryCheckpointStore)
+        ):
+            raise InvalidConfig(
+                "The store of an evaluation must be encrypted if its source is, because it "
+                "receives copies of the runs. Use an encrypted store, or store='memory'."
+            )
+
+    async def case(self, run_id: str, plan: Plan, answer: bytes | None = None) -> Case:
+        """Return the case of a run. Raises RunNotFound or RunExpired."""
+        run = await self.call(read_recording(self.client.logs, run_id, is_simulated=False))
+        self.run_ids.append(run_id)
+        status = "waiting" if run.state.finished is None else run.state.finished.outcome
+        if status != "succeeded":
+            return Case.unusable(run_id, "The stored run has not succeeded.", status)
+        try:
+            recording = run.under(plan).encode()
+        except FingerprintMismatch as error:
+            return Case.unusable(run_id, f"The stored run cannot be used: {error}.", status)
+        self.tools |= run.tools
+        return Case(run_id, recording=recording, answer=answer)
+
+    async def rows(self, batch: str, plan: Plan) -> AsyncIterator[Case]:
+        """Yield a case for each row of a batch."""
+
+        async def listed() -> list[tuple[str, bytes | None]]:
+            status = await AsyncBatch(self.client, batch).status()
+            if status.state not in ("finished", "waiting"):
+                raise InvalidConfig(
+                    f"an evaluated batch must have finished, but {batch!r} is {status.state}. Run "
+                    "it to its end, or pass its input."
+                )
+            table = BatchTable(self.client.logs, batch)
+            return [
+                (table.run_id(entry), entry.answer)
+                async for entries in table.scan()
+                for entry in entries
+                if not entry.is_gone and not entry.is_erased
+            ]
+
+        for run_id, answer in await self.call(listed()):
+            try:
+                yield await self.case(run_id, plan, answer)
+            except (RunNotFound, RunExpired):
+                yield Case.unusable(run_id, "The row is invalid, or its log has expired.")
+
+    async def check_erased(self, evaluation: str) -> None:
+        """Reject runs that were erased after being read. An erasure finds only stored rows."""
+        metas = await self.call(self.client.store.metas(self.run_ids)) if self.run_ids else []
+        for run_id, meta in zip(self.run_ids, metas, strict=True):
+            if isinstance(meta, Exception):
+                raise meta
+            if meta is not None and meta.outcome == ERASED:
+                raise RunExpired(
+                    f"Run {run_id!r} was erased during the evaluation, which may have a copy. Run "
+                    f"`agentraft erase --evaluation {evaluation}`.",
+                    run_id=run_id,
+                    outcome=ERASED,
+                )
