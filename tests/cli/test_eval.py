@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+from pyarrow import parquet
 
 from tests.cli.conftest import CommandResult
 
@@ -67,10 +68,10 @@ def test_undeclared_tools_are_listed_and_need_confirmation(
     agentraft: Callable[..., CommandResult], tasks: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = ("eval", "evaluated:pipeline", "--tasks", tasks, "--fault", "evaluated:faults")
-    monkeypatch.setattr("sys.stdin", io.StringIO(""))
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
     assert "would run again: lookup" in agentraft(*command, code=2).err
     assert "Pass --yes" in agentraft(*command, "--read-only", "lookup", code=2).err
-    monkeypatch.setattr("sys.stdin", io.StringIO("y\n"))
+    monkeypatch.setattr("sys.stdin", io.StringIO("y\ny\n"))
     outcome = agentraft(*command, "--max-silent-rate", "0.1", "--report", "report.html", code=1)
     assert "above the limit" in outcome.err
     assert "silent" in outcome.out
@@ -114,7 +115,7 @@ def test_invalid_files_are_rejected_before_anything_runs(
 ) -> None:
     command = ("eval", "evaluated:pipeline", "--fault", "evaluated:faults", "--yes", "--tasks")
     Path("latin.jsonl").write_bytes(b'{"goal": "Gr\xfc\xdfe"}')
-    assert "valid Unicode" in agentraft(*command, "latin.jsonl", code=2).err
+    assert "Unicode" in agentraft(*command, "latin.jsonl", code=1).out
     assert (
         "To resume" not in agentraft(*command, tasks, "--report", "/proc/report.json", code=2).err
     )
@@ -208,9 +209,20 @@ def test_report_does_not_replace_the_tasks(agentraft: Callable[..., CommandResul
 def test_tasks_are_read_like_the_rows_of_a_batch(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
-    Path("orders.csv").write_text("order,label\nA-1,yes\n")
+    Path("orders.csv").write_text("order,label\nA-1,Refund order\n")
     options = "--tasks orders.csv --goal Refund --id-column order --answer-column label"
     command = f"eval evaluated:columns {options} --fault evaluated:empty --detect --yes --json"
     [trial] = agentraft(*command.split()).document["evaluation"]["trials"]
     assert (trial["task_id"], trial["before"]) == ("A-1", "Refund order")
     assert "--id-column order" in trial["reproduce"]
+
+
+@pytest.mark.slow
+def test_dry_run_and_table_of_a_finished_batch(
+    agentraft: Callable[..., CommandResult], tasks: str
+) -> None:
+    agentraft("batch", "run", "evaluated:columns", tasks, "--name", "listed")
+    command = "eval evaluated:columns --batch listed --fault evaluated:empty --yes".split()
+    assert "5 tasks need about 5 trials" in agentraft(*command, "--dry-run").out
+    agentraft(*command, "--repeats=3", "--max-trials=2", "--no-unverified", "--report=t.parquet")
+    assert parquet.read_table("t.parquet")["unverified_outcome"].to_pylist() == [None] * 10

@@ -41,7 +41,7 @@ from agentraft_ray.checkpoint.redis._archive_catalog import Catalog
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.errors import InvalidConfig, KeyMismatch, RunExpired, RunNotFound
 from agentraft_ray.evaluation import Audit, evaluate
-from agentraft_ray.evaluation._faults import engine
+from agentraft_ray.evaluation._faults import stored_runs
 
 GONE, KEPT = "Erasable", "Neighbour"
 ROWS = [{"id": name, "goal": name} for name in (GONE, KEPT)]
@@ -530,7 +530,7 @@ async def test_s3_archive_is_rewritten(embedded: Any, s3: str, is_racing: bool) 
 
 @pytest.mark.slow
 async def test_evaluation_that_starts_during_an_erasure_fails() -> None:
-    read = engine.read_recording
+    read = stored_runs.read_recording
 
     async def read_early(*args: Any, **options: Any) -> Any:
         recording = await read(*args, **options)
@@ -540,7 +540,7 @@ async def test_evaluation_that_starts_during_an_erasure_fails() -> None:
     async with on(store := InMemoryCheckpointStore()) as coordinator:
         await run_both(coordinator)
         with (
-            patch.object(engine, "read_recording", read_early),
+            patch.object(stored_runs, "read_recording", read_early),
             pytest.raises(RunExpired, match="erase --evaluation late"),
         ):
             await evaluate(PLAIN, runs=["a"], name="late", store=store, verifier=RulesVerifier())

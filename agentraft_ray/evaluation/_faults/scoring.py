@@ -340,38 +340,8 @@ class Judge:
         stability: Stability,
     ) -> tuple[TrialOutcome, str]:
         result = run.result
-        if not run.interceptor.has_had_effect:
-            return (
-                "inconclusive",
-                (
-                    "The replay diverged from the clean run and did not reach the fault. Make the "
-                    "step's code deterministic."
-                ),
-            )
-        for doubt in filter(
-            None,
-            (
-                stability.doubt_about(objection.catch.step, objection.catch.by)
-                for objection in objections(live)
-            ),
-        ):
+        if doubt := self._doubt(run, found, live, stability):
             return "inconclusive", doubt
-        for _, _, record in live:
-            if (
-                isinstance(record, AttemptFailed)
-                and record.cause == FailureCause.REJECTED_BY_EVALUATION.value
-            ):
-                # In production, the step would have continued.
-                return "inconclusive", abbreviated(record.message, MAX_REASON_CHARS)
-        # If the user's code in another process passes that error on as text, no field survives.
-        for objection in objections(live):
-            if REJECTED in objection.catch.reason:
-                return "inconclusive", objection.catch.reason
-        if read := self._read_after_stub(run, found)[1]:
-            return (
-                "inconclusive",
-                f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip(),
-            )
         if run.interceptor.rejoined_at:
             return "harmless" if caught is None else "recovered", ""
         if result.status == "waiting" and not waits_only_for_humans(result.waits):
@@ -400,6 +370,38 @@ class Judge:
                 f"{_NEEDS_SCORER}"
             ).strip(),
         )
+
+    def _doubt(
+        self, run: SandboxRun, found: _Comparison, live: list[RunRecord], stability: Stability
+    ) -> str:
+        """Return why a trial proves nothing whatever its result, or ""."""
+        if not run.interceptor.has_had_effect:
+            return (
+                "The replay diverged from the clean run and did not reach the fault. Make the "
+                "step's code deterministic."
+            )
+        for doubt in filter(
+            None,
+            (
+                stability.doubt_about(objection.catch.step, objection.catch.by)
+                for objection in objections(live)
+            ),
+        ):
+            return doubt
+        for _, _, record in live:
+            if (
+                isinstance(record, AttemptFailed)
+                and record.cause == FailureCause.REJECTED_BY_EVALUATION.value
+            ):
+                # In production, the step would have continued.
+                return abbreviated(record.message, MAX_REASON_CHARS)
+        # If the user's code in another process passes that error on as text, no field survives.
+        for objection in objections(live):
+            if REJECTED in objection.catch.reason:
+                return objection.catch.reason
+        if read := self._read_after_stub(run, found)[1]:
+            return f"{read} {found.wrong_effect if found.unexpected else ''}".rstrip()
+        return ""
 
     async def _flaws(self, run: SandboxRun, found: _Comparison) -> tuple[str, str]:
         """Return why the output is wrong and why the effects are wrong, with "" for correct."""
@@ -548,7 +550,7 @@ def is_outvoted(entries: Collection[RunRecord], step: str) -> bool:
     return (
         first is not None
         and tally is not None
-        and not (tally.has_won and first.name in tally.agreed)
+        and not (tally.has_won and first.name in tally.agreeing)
     )
 
 

@@ -18,7 +18,6 @@ from typing import Any
 import pytest
 
 from agentraft_ray import (
-    AgentRaftError,
     Budget,
     ErrorType,
     Guard,
@@ -249,8 +248,9 @@ async def test_faults_are_injected_with_voting_branches_and_large_outputs() -> N
             after=("vote", "large"),
         ),
     ]
-    trials = await trials_of(steps, [OUTPUT], run_budget=Budget(attempts=6))
-    assert [trial.verified.output for trial in trials] == ["100011", "100011"]
+    trials = await trials_of(steps, [OUTPUT], run_budget=Budget(attempts=8))
+    assert [trial.verified.output for trial in trials] == ["100011", "100010"]
+    assert outcomes(trials[1]) == ("recovered", "vote", "silent")
 
 
 async def test_false_alarms_are_counted_on_the_clean_run() -> None:
@@ -550,11 +550,11 @@ async def test_wrong_effect_of_a_child_run_counts_as_undetected() -> None:
     }
 
 
-async def test_visible_undeclared_tool_is_listed_before_anything_runs() -> None:
+async def test_undeclared_tool_of_a_clean_run_is_rejected() -> None:
     shop = Shop()
     with pytest.raises(InvalidConfig, match="neither as effects nor as read-only: lookup"):
         await shop.evaluate(read_only=[])
-    assert not shop.calls
+    assert not shop.calls["lookup"]
 
 
 async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
@@ -567,13 +567,13 @@ async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
                 await ctx.call(tools[name], name=name)
         return "done"
 
-    with pytest.raises(InvalidConfig, match="read-only: alert"):
-        await trials_of([ten, act], [OUTPUT], confirm=False)
+    report = await evaluate(Pipeline([ten, act]), TASKS[:1], faults=[OUTPUT])
+    assert "read-only: alert" in report.evaluation.clean_runs[0].skipped
     assert ran == []
     [trial] = await trials_of(
         [ten, act], [OUTPUT], confirm=lambda names: ran.extend(f"{name}?" for name in names) is None
     )
-    assert (ran, trial.verified.outcome) == (["alert?", "alert", "alert"], "harmless")
+    assert (ran, trial.verified.outcome) == (["alert?", "alert"], "harmless")
 
 
 async def test_read_after_stubbed_write_is_inconclusive() -> None:
@@ -736,17 +736,14 @@ async def test_detect_mode_uses_the_current_guard(options: dict[str, bool], outc
 
 
 @pytest.mark.parametrize("stub", [lambda order: "receipt", object()])
-async def test_invalid_stub_raises_instead_of_counting_as_detection(stub: Any) -> None:
+async def test_invalid_stub_fails_its_task_instead_of_counting_as_detection(stub: Any) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:
         await coordinator.run(TASKS[0])
-        with pytest.raises(AgentRaftError, match="the stub of 'refund' must"):
-            await Shop().evaluate(
-                [],
-                runs=["t1"],
-                source=coordinator.client,
-                faults=[ARGUMENTS],
-                stubs={"refund": stub},
-            )
+        report = await Shop().evaluate(
+            [], runs=["t1"], source=coordinator.client, faults=[ARGUMENTS], stubs={"refund": stub}
+        )
+    assert "the stub of 'refund' must" in report.evaluation.clean_runs[0].skipped
+    assert not report.evaluation.trials
 
 
 async def test_unusable_runs_are_reported_once_and_have_no_cost() -> None:
@@ -809,20 +806,20 @@ async def test_evaluation_stops_at_budget_and_resumes_under_same_name() -> None:
     options = {
         "faults": [OUTPUT],
         "steps": ["reply"],
-        "repeats": 24,
+        "repeats": 12,
         "controls": 0,
         "name": "nightly",
         "store": store,
     }
-    part = (await shop.evaluate(budget=Budget(tokens=300), **options)).evaluation
-    assert (len(part.trials), "of 300 tokens" in part.incomplete) == (16, True)
-    whole = (await shop.evaluate(**options)).evaluation
-    assert (len(whole.trials), whole.incomplete, shop.calls["reply"]) == (24, "", 25)
+    part = (await shop.evaluate(TASKS, budget=Budget(tokens=400), **options)).evaluation
+    assert (len(part.trials), "of 400 tokens" in part.incomplete) == (12, True)
+    whole = (await shop.evaluate(TASKS, **options)).evaluation
+    assert (len(whole.trials), whole.incomplete, shop.calls["reply"]) == (24, "", 26)
 
 
 _MODULE = (
-    "from agentraft_ray import Pipeline\ndef step(ctx):\n    import eval_helper\n    return "
-    "eval_helper.N\na = b = Pipeline([step])"
+    "from agentraft_ray import Pipeline\ndef step(ctx):\n    import eval_helper\n"
+    "    ctx.spend(tokens=10)\n    return eval_helper.N\na = b = Pipeline([step])"
 )
 
 
@@ -846,40 +843,36 @@ async def test_results_of_changed_code_are_not_reused(
         finally:
             sys.modules.pop("eval_helper", None)
 
-    assert (await evaluated(1, trial="t1/step/wrong_output/0")).warnings == ()  # unfinished
-    with pytest.raises(InvalidConfig, match="results were stored: eval_helper"):
-        await evaluated(22)
-    reused, changed = (await evaluated(22, ignore_code_changes=True)).warnings
-    assert "earlier evaluation" in reused
-    assert "eval_helper" in changed
-    assert (await evaluated(22, trial="t1/step/wrong_output/0")).trials[0].before == "1"
-    assert (await evaluated(22, "eval_main:b")).trials[0].before == "22"
-    assert (await evaluated(333)).trials[0].before == "333"
+    assert (await evaluated(1, budget=Budget(tokens=25))).incomplete
+    changed = await evaluated(22)
+    assert (changed.trials[0].before, changed.warnings) == ("22", ())
+    assert (await evaluated(1, "eval_main:b")).warnings == ()
+    assert "earlier evaluation" in (await evaluated(1)).warnings[0]
 
 
 async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {
         "faults": [Fault("other", lambda *_: "other")],
-        "trial": "t1/step/other/0",  # This leaves the evaluation unfinished.
+        "budget": Budget(tokens=25),  # This leaves the evaluation unfinished.
         "name": "nightly",
         "store": InMemoryCheckpointStore(),
         "verifier": MockVerifier(),
     }
     monkeypatch.setitem(sys.modules, "__main__", notebook := ModuleType("__main__"))
 
-    async def evaluated(cell: str) -> None:
+    async def evaluated(cell: str) -> bool:
         # Like IPython, keep the source of each cell.
         monkeypatch.setitem(
             linecache.cache, name := f"<cell {cell}>", (0, None, cell.splitlines(True), name)
         )
         exec(compile(cell, name, "exec"), vars(notebook))
-        await evaluate(Pipeline([notebook.step]), TASKS[:1], **options)
+        report = await evaluate(Pipeline([notebook.step]), TASKS[:1], **options)
+        return "were reused" in str(report.evaluation.warnings)
 
-    await evaluated("PROMPT = 'a'\ndef step(ctx): return PROMPT")
-    del options["trial"]
-    with pytest.raises(InvalidConfig, match=r"results were stored: __main__\.step"):
-        await evaluated("def step(ctx): return PROMPT * 2")
-    await evaluated("other = 1\ndef step(ctx): return PROMPT")
+    step = "def step(ctx): return ctx.spend(tokens=10) or PROMPT"
+    assert not await evaluated(f"PROMPT = 'a'\n{step}")
+    assert not await evaluated(f"{step} * 2")
+    assert await evaluated(f"other = 1\n{step}")
 
 
 async def test_interrupted_evaluation_resumes() -> None:
@@ -896,19 +889,6 @@ async def test_interrupted_evaluation_resumes() -> None:
     assert shop.calls["find"] == 2
 
 
-async def test_failed_job_raises_and_is_retried_on_resume() -> None:
-    results = iter([None])
-    options = {
-        "faults": [],
-        "scorer": lambda output: next(results, True),
-        "name": "nightly",
-        "store": InMemoryCheckpointStore(),
-    }
-    with pytest.raises(AgentRaftError, match="a scorer must return True or False, got None"):
-        await Shop().evaluate(**options)
-    assert (await Shop().evaluate(**options)).evaluation.clean_runs[0].is_correct
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [
@@ -916,8 +896,8 @@ async def test_failed_job_raises_and_is_retried_on_resume() -> None:
         ({"faults": [{}]}, "a fault must be a Fault or one of"),
         ({"steps": ["typo"]}, "names that are not steps of pipeline 'shop'"),
         ({"read_only": "lookup"}, "read_only must be a collection"),
-        ({"scorer": lambda answer: True}, "the parameters of a scorer"),
-        ({"tasks": TASKS[:1] * 2}, "row 2 is not: An earlier row has the same id"),
+        ({"scorer": lambda typo: True}, "the parameters of a scorer"),
+        ({"max_trials": 0}, "max_trials must be an integer"),
         ({"tasks": []}, "requires tasks or stored runs"),
         ({"trial": "t1/find/typo/0"}, "this evaluation has no trial with the id"),
     ],

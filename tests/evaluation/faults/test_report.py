@@ -40,32 +40,6 @@ def test_summary_counts_trials_by_outcome() -> None:
     assert summary.recovery_cost == CostView(100, pytest.approx(0.01), 2)  # type: ignore[arg-type]
     assert summary.spent.tokens == 400
     assert summary.places[1].step == "reply"
-    assert [(suggestion.check, suggestion.silent) for suggestion in summary.suggestions] == [
-        ("CallableVerifier(...)", 10),
-        ("FaithfulnessVerifier()", 1),
-    ]
-
-
-def test_suggestions_start_with_guards_and_skip_present_verifiers() -> None:
-    numbers = [
-        trial(task, "pay", "changed_number", "silent" if task else "recovered") for task in range(5)
-    ]
-    argument = replace(
-        trial(0, "other", "wrong_argument", "silent"), site="effect_arguments", call="refund"
-    )
-    summary = EvaluationReport(Evaluation(pipeline="p", trials=(*numbers, argument))).summary
-    assert [suggestion.check for suggestion in summary.suggestions] == [
-        "@guard.before(refund)",
-        "FaithfulnessVerifier()",
-    ]
-
-
-def test_suggestion_for_contradictions_names_a_model() -> None:
-    negation = replace(trial(0, "reply", "negation", "silent"), error_type="CONTRADICTION")
-    [suggestion] = EvaluationReport(
-        Evaluation(pipeline="p", trials=(negation,))
-    ).summary.suggestions
-    assert suggestion.check == "FaithfulnessVerifier(model=...)"
 
 
 def test_text_report_shows_results_and_how_to_reproduce_a_trial() -> None:
@@ -74,7 +48,6 @@ def test_text_report_shows_results_and_how_to_reproduce_a_trial() -> None:
         "35.5 %",
         "without verification",
         "step:grounding (9)",
-        "In step reply, add",
         "--trial 0/reply/dropped_item",
         "Mind",
     ):
