@@ -31,6 +31,7 @@ if TYPE_CHECKING:
         ErrorType,
         MaxRetriesExceeded,
         NonRetryableError,
+        OutputRejected,
         VerifierUnavailable,
     )
     from agentraft_ray.events import Event, EventType
@@ -71,7 +72,7 @@ else:
             "config": "AgentRaftConfig",
             "errors": (
                 "CORRECTION_HINTS AgentRaftError CircuitBreakerOpen ErrorType MaxRetriesExceeded "
-                "NonRetryableError VerifierUnavailable"
+                "NonRetryableError OutputRejected VerifierUnavailable"
             ),
             "events": "Event EventType",
             "guard": "Guard GuardTrace",
@@ -116,6 +117,7 @@ __all__ = [
     "MaxRetriesExceeded",
     "MockVerifier",
     "NonRetryableError",
+    "OutputRejected",
     "Pipeline",
     "Price",
     "RateLimit",

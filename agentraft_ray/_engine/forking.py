@@ -216,18 +216,9 @@ class Sharing:
         The records of these steps are not copied to the fork.
         """
         found: set[int] = set()
-        for step, new_index in self._new_indexes.items():
-            if new_index is None or (
-                new_index not in self._rerun_steps and not self._is_same(step)
-            ):
-                found |= {
-                    step,
-                    *(
-                        descendant
-                        for descendant in self._origin.plan.descendants(step)
-                        if self._new_indexes[descendant] not in self._rerun_steps
-                    ),
-                }
+        for step in self._new_indexes:
+            if step not in found and not self._is_same(step):
+                found |= {step, *self._origin.plan.descendants(step)}
         return found
 
     def _before(self) -> Iterator[Record]:
@@ -240,8 +231,9 @@ class Sharing:
                 case [RunReopened(is_correction=True)]:  # The amendment ends the run again.
                     yield NOTHING
                 case _:
-                    is_kept = left_out.isdisjoint(_steps_of(record))
-                    yield self._renumbered(record) if is_kept else NOTHING
+                    copy = _without(left_out, record) if isinstance(record, RolledBack) else record
+                    is_kept = left_out.isdisjoint(_steps_of(copy))
+                    yield self._renumbered(copy) if is_kept else NOTHING
 
     def _of_other_branches(self, end: int) -> Iterator[Record]:
         for record in self._records[self._cut : end]:
@@ -281,6 +273,14 @@ class Sharing:
         if certificate is not None:
             changed["certificate"] = replace(certificate, step=new_indexes[certificate.step])
         return replace(record, **changed)
+
+
+def _without(steps: set[int], record: RolledBack) -> RolledBack:
+    """Return a rollback without the dependents that a fork omits, so that it keeps the repair."""
+    removed = tuple(commit for commit in record.removed if commit[0] not in steps)
+    return replace(
+        record, removed=removed, accuser=-1 if record.accuser in steps else record.accuser
+    )
 
 
 def _step_of(record: Record) -> int:

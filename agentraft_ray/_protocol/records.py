@@ -831,7 +831,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
 
     Attributes:
         suspect: The blamed step.
-        accuser: The step that has blamed it, or -1 for the parent run.
+        accuser: The step that has blamed it, or -1 if that step is not part of this run.
         removed: Each step that loses its commit, with the log position of that commit.
         then: "retry" runs the step again, and passes a repeated output to a human. "revise" allows
             a repeat. "review" passes the output to a human now. "restart" occurs only in logs of

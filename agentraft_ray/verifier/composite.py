@@ -63,7 +63,7 @@ class QuorumVerifier(CombinedVerifier):
     Faults and abstentions do not count as votes. If the vote is undecided, the result is a fault if
     the members that faulted could still produce a pass, and an abstention otherwise. A rejection
     has the most common error type among the rejecting members, with ties going to the earlier
-    member, and takes its hint and blame from the first such member.
+    member, and takes its hint and blame from one such member, preferably one with blame.
 
     The cost is the sum over all members. If a call was cancelled, `usd` is None and `usd_at_least`
     holds the known part.
@@ -256,7 +256,7 @@ class QuorumVerifier(CombinedVerifier):
         same = [vote for vote in rejecting if vote.error_type is chosen.error_type]
         evidence = [item for vote in same for item in vote.evidence]
         return replace(
-            chosen,
+            next((vote for vote in same if vote.blame), chosen),
             confidence=max(vote.confidence for vote in same),
             reasoning="; ".join(
                 f"{vote.verifier}: {vote.error_type} {vote.reasoning}".strip() for vote in rejecting

@@ -268,26 +268,11 @@ class _Body:
 class Judge(Verifier):
     """A verifier that takes 5 to 30 ms and triggers retries and rollbacks.
 
-    It rejects drafts, and rejects the accuser step for an inherited flaw. Only its second opinion
-    finds that flaw in the suspect step.
+    It rejects drafts, and blames the suspect step for a flaw that the accuser step inherits.
     """
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
         return await self._noted(request, self._verdict(request))
-
-    async def second_opinion(
-        self, request: VerifyInput, previous: str
-    ) -> VerificationResult | None:
-        if request.output["flawed"]:
-            found = VerificationResult.fail(
-                ErrorType.HALLUCINATION,
-                reasoning="flawed, on a second look",
-                verifier="second look",
-                is_fact=True,
-            )
-        else:
-            found = VerificationResult.ok(verifier="second look")
-        return await self._noted(request, found)
 
     def _verdict(self, request: VerifyInput) -> VerificationResult:
         output = request.output

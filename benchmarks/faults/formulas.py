@@ -220,26 +220,35 @@ def _block_predictions(scenario: Scenario) -> tuple[Prediction, ...]:
         return ()
     rest = scenario.n_steps % (fault.upstream_distance + 1)
     plain = step_distribution(scenario)
-    passes = {can_go_back: _pass(scenario, plain, can_go_back) for can_go_back in (False, True)}
+    first = step_distribution(replace(scenario, max_retries=0))
+    this, rejected = _pass(scenario, first, plain), 1 - first.right - first.wrong
 
     @cache
-    def ahead(left_blocks: int, left_rollbacks: int) -> _Ahead:
-        """Return the expectation from the start of a block to the end of the run."""
-        if not left_blocks:
+    def ahead(blocks: int, rollbacks: int, retries: int) -> _Ahead:
+        """Return the expectation from an attempt at a block's first step, given what is left."""
+        if rollbacks < 0 or retries < 0:
+            return _Ahead(*[0.0] * 5)
+        if not blocks:
             return _tail(plain, rest)
-        this = passes[left_rollbacks > 0]
-        after = ahead(left_blocks - 1, left_rollbacks)
-        again = ahead(left_blocks, left_rollbacks - 1) if this.back else _Ahead(*[0.0] * 5)
-        done = this.clean + this.corrupt
+        after = ahead(blocks - 1, rollbacks, scenario.max_retries)
+        paths = (
+            (this.clean, after),
+            (this.corrupt, after._replace(clean=0.0)),
+            (rejected, ahead(blocks, rollbacks, retries - 1)),
+            (this.back, ahead(blocks, rollbacks - 1, retries - 1)),
+        )
+        now = (
+            0.0,
+            0.0,
+            this.generations,
+            this.verdicts,
+            this.back if rollbacks and retries else 0.0,
+        )
         return _Ahead(
-            this.clean * after.clean + this.back * again.clean,
-            done * after.finished + this.back * again.finished,
-            this.generations + done * after.generations + this.back * again.generations,
-            this.verdicts + done * after.verdicts + this.back * again.verdicts,
-            this.back + done * after.rollbacks + this.back * again.rollbacks,
+            *(own + sum(chance * path[k] for chance, path in paths) for k, own in enumerate(now))
         )
 
-    whole = ahead(scenario.blocks, scenario.max_rollbacks)
+    whole = ahead(scenario.blocks, scenario.max_rollbacks, scenario.max_retries)
     return (
         Prediction("baseline_success", "share", scenario.right_unprotected),
         Prediction("success", "share", whole.clean),
@@ -264,18 +273,20 @@ def _tail(plain: StepDistribution, steps: int) -> _Ahead:
     )
 
 
-def _pass(scenario: Scenario, plain: StepDistribution, can_go_back: bool) -> _Pass:
+def _pass(scenario: Scenario, first: StepDistribution, plain: StepDistribution) -> _Pass:
+    """Return the outcomes of one attempt at a block's first step, and of the steps after it."""
     fault, middle = scenario.fault, scenario.fault.upstream_distance - 1
-    before = _tail(plain, middle + 1)  # The block's first step and the steps in between.
-    generations, verdicts = before.generations, before.verdicts
+    inner, started = _tail(plain, middle), first.right + first.wrong
+    generations = first.generations + started * inner.generations
+    verdicts = first.verdicts + started * inner.verdicts
     between, between_clean = (plain.right + plain.wrong) ** middle, plain.right**middle
     clean = corrupt = back = 0.0
     for source in (
-        _Source(plain.right * (1 - fault.upstream), False, False),
-        _Source(plain.right * fault.upstream, True, False),
-        _Source(plain.wrong, False, True),
+        _Source(first.right * (1 - fault.upstream), False, False),
+        _Source(first.right * fault.upstream, True, False),
+        _Source(first.wrong, False, True),
     ):
-        right, wrong, sent_back, tries, asked = _symptom(scenario, source, can_go_back)
+        right, wrong, sent_back, tries, asked = _symptom(scenario, source)
         reached = source.chance * between
         is_clean = not source.is_flawed and not source.is_wrong
         clean += source.chance * between_clean * right * is_clean
@@ -286,36 +297,21 @@ def _pass(scenario: Scenario, plain: StepDistribution, can_go_back: bool) -> _Pa
     return _Pass(clean, corrupt, back, generations, verdicts)
 
 
-def _symptom(
-    scenario: Scenario, source: _Source, can_go_back: bool
-) -> tuple[float, float, float, float, float]:
+def _symptom(scenario: Scenario, source: _Source) -> tuple[float, float, float, float, float]:
     """Return the outcome probabilities and mean cost of a block's last step.
 
-    The values are: committed correct, committed wrong, rolled back, generations and verdicts.
+    The values are: committed correct, committed wrong, blame, generations and verdicts.
     """
     p = 1.0 if source.is_flawed else scenario.fault.p_fail
     on_wrong, on_right = panel_distribution(scenario, True), panel_distribution(scenario, False)
-    blamed = (scenario.blame_accuracy if source.is_flawed else scenario.false_blame) * can_go_back
-    fails_recheck = scenario.recheck_recall if source.is_flawed or source.is_wrong else scenario.fpr
+    blamed = (
+        scenario.blame_accuracy if source.is_flawed else scenario.false_blame
+    ) * scenario.rolls_back
     passes, misses = (1 - p) * (1 - on_right.rejects), p * (1 - on_wrong.rejects)
     rejects = 1 - passes - misses
     asked = p * on_wrong.asked + (1 - p) * on_right.asked
-    # The probabilities that the first step can still be blamed, and that it passed its recheck.
-    open_, cleared = 1.0, 0.0
-    right = wrong = back = tries = verdicts = 0.0
-    for _ in range(scenario.max_retries + 1):
-        left = open_ + cleared
-        right += left * passes
-        wrong += left * misses
-        tries += left
-        accused = open_ * rejects * blamed
-        verdicts += left * asked + accused
-        back += accused * fails_recheck
-        open_, cleared = (
-            open_ * rejects * (1 - blamed),
-            cleared * rejects + accused * (1 - fails_recheck),
-        )
-    return right, wrong, back, tries, verdicts
+    tries = sum((rejects * (1 - blamed)) ** attempt for attempt in range(scenario.max_retries + 1))
+    return tries * passes, tries * misses, tries * rejects * blamed, tries, tries * asked
 
 
 # Confidence intervals for the measurements, and tests of whether they agree with the predictions.

@@ -92,7 +92,10 @@ def local_counts(scenario: Scenario, seed: int, start: int, stop: int) -> Counts
 
     async def count(trial: int) -> Counts:
         run = await run_in_sandbox(sandbox, task_of(scenario, seed, trial))
-        rollbacks = sum(isinstance(record, RolledBack) for record in run.recording.records)
+        rollbacks = sum(
+            isinstance(record, RolledBack) and record.then == "retry"
+            for record in run.recording.records
+        )
         return count_of(result_of(run.result, rollbacks), model.right_unprotected(trial))
 
     async def count_all() -> Counts:

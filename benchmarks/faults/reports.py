@@ -194,9 +194,11 @@ def _rollback(distance: int, accuracy: float | None) -> Cell:
     fault = FaultConfig(
         p_fail=0.05, retry_improvement=1.0, upstream=0.15, upstream_distance=distance
     )
-    depth, blame = (0, 0.0) if accuracy is None else (3, accuracy)
+    blame = accuracy or 0.0
     how = "no rollback" if accuracy is None else f"{accuracy:.0%} of rejections blame it"
-    scenario = Scenario(12, fault, max_rollback_depth=depth, blame_accuracy=blame, false_blame=0.05)
+    scenario = Scenario(
+        12, fault, rolls_back=accuracy is not None, blame_accuracy=blame, false_blame=0.05
+    )
     return Cell(f"cause {distance} back, {how}", {"distance": distance, "blame": blame}, scenario)
 
 
@@ -310,7 +312,7 @@ REPORTS: dict[str, Report] = {
             "Faults whose cause lies in an earlier step",
             "12 steps. In each block, the first step has a hidden flaw with probability 0.15, and "
             "the last step then fails until the first is redone. 5 % of the other rejections "
-            "wrongly blame the first step. A recheck rejects a bad output with probability 0.9.",
+            "wrongly blame the first step. Each blame uses one of its retries.",
             tuple(
                 _rollback(distance, accuracy)
                 for distance in (1, 2)

@@ -123,13 +123,10 @@ class Scenario:
         verifiers: The number of verifiers, which check each output in turn.
         reject_at: The number of flags that reject an output.
         verifier_correlation: The correlation between the verifiers' errors on one output.
-        max_rollback_depth: How many steps a run may roll back. 0 disables rollbacks to earlier
-            steps.
+        rolls_back: Whether blame rolls back an earlier step.
         blame_accuracy: The probability that a rejection at a block's last step blames the first
             step when that step is flawed.
         false_blame: The same probability when the first step is not flawed.
-        recheck_recall: The probability that a recheck rejects a bad output. A good output is
-            rejected with probability `fpr`.
     """
 
     n_steps: int = 10
@@ -142,19 +139,17 @@ class Scenario:
     verifiers: int = 1
     reject_at: int = 1
     verifier_correlation: float = 0.0
-    max_rollback_depth: int = 3
+    rolls_back: bool = True
     blame_accuracy: float = 0.5
     false_blame: float = 0.0
-    recheck_recall: float = 0.9
 
     def __post_init__(self) -> None:
-        for name in ("recall", "fpr", "blame_accuracy", "false_blame", "recheck_recall"):
+        for name in ("recall", "fpr", "blame_accuracy", "false_blame"):
             check_share(name, getattr(self, name))
         check_share("verifier_correlation", self.verifier_correlation, below_one=True)
         check_count("n_steps", self.n_steps, 1, MAX_STEPS)
         check_count("verifiers", self.verifiers, 1, MAX_VERIFIERS)
         check_count("reject_at", self.reject_at, 1, self.verifiers)
-        check_count("max_rollback_depth", self.max_rollback_depth, 0, MAX_STEPS)
         # Attempt numbers continue across rollbacks, and each rollback skips one number.
         check_count(
             "max_retries",
@@ -171,7 +166,7 @@ class Scenario:
     @property
     def max_rollbacks(self) -> int:
         """The maximum number of rollbacks to earlier steps in one run."""
-        return _MAX_ROLLBACKS if self.max_rollback_depth >= self.fault.upstream_distance else 0
+        return _MAX_ROLLBACKS if self.rolls_back else 0
 
     @property
     def blocks(self) -> int:
@@ -214,7 +209,6 @@ CLASS: Final = 1
 HIDDEN: Final = 2
 REPEATS: Final = 3
 BLAME: Final = 4
-RECHECK: Final = 5
 VERDICT: Final = 32
 
 _MASK = (1 << 64) - 1
@@ -324,7 +318,6 @@ class TrialModel:
         self._is_correlated = bool(fault.retry_correlation)
         self._repeats, self._hidden = below(fault.repeats), below(fault.upstream)
         self._blame = (below(scenario.false_blame), below(scenario.blame_accuracy))
-        self._recheck = (below(scenario.fpr), below(scenario.recheck_recall))
         shares = list(fault.error_dist.items())
         self._classes = [
             (below(sum(share for _, share in shares[: index + 1])), kind)
@@ -413,7 +406,3 @@ class TrialModel:
     def blames(self, draw_index: int, is_spoilt: bool) -> bool:
         """Return whether a rejection at a block's last step blames its first step."""
         return draw(self.key, draw_index | BLAME) < self._blame[is_spoilt]
-
-    def fails_recheck(self, draw_index: int, is_bad: bool) -> bool:
-        """Return whether a blamed output is rejected when it is verified again."""
-        return draw(self.key, draw_index | RECHECK) < self._recheck[is_bad]

@@ -26,15 +26,16 @@ class Policy(TypedDict):
     """The arguments of `wrap` for a scenario."""
 
     max_retries: int
-    max_rollback_depth: int
+    rollback_on_failure: bool
     failure_threshold: int
 
 
 def policy_of(scenario: Scenario) -> Policy:
     """Return the retry and rollback settings of a scenario."""
-    depth = scenario.max_rollback_depth if scenario.fault.upstream else 0
     return Policy(
-        max_retries=scenario.max_retries, max_rollback_depth=depth, failure_threshold=_NEVER
+        max_retries=scenario.max_retries,
+        rollback_on_failure=scenario.rolls_back,
+        failure_threshold=_NEVER,
     )
 
 
@@ -94,13 +95,6 @@ class SimulatedPanel(Verifier):
         model, trial = _model_of(request.task.inputs)
         step, kind = _step_of(request.step.name), TRUTH[request.output]
         draw_index, source = model.draw_index(trial, step, request.attempt), model.source_of(step)
-        if request.is_suspect:
-            return self._verdict(
-                ErrorType.CONTRADICTION
-                if model.fails_recheck(draw_index, kind is not Kind.RIGHT)
-                else None,
-                1,
-            )
         is_rejected, calls = model.verdict(draw_index, kind is Kind.WRONG)
         if not is_rejected:
             return self._verdict(None, calls)

@@ -116,7 +116,6 @@ class Client:
         values: dict[str, Any] = {
             "attempt": 0,
             "output": payload,
-            "position": -1,
             "previous": "",
             "timeout_s": 60.0,
         }

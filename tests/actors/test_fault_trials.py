@@ -51,7 +51,7 @@ def _settings(scenario: Scenario) -> dict[str, object]:
     return {
         "retry": RetryPolicy(max_retries=scenario.max_retries),
         "failure_threshold": 10**9,
-        "max_rollback_depth": 0,
+        "rollback_on_failure": False,
     }
 
 

@@ -112,20 +112,7 @@ async def test_rolled_back_step_shows_its_new_output() -> None:
         "d": [VerificationResult.fail(ErrorType.CONTRADICTION, blame="b"), VerificationResult.ok()]
     }
 
-    class Fickle(MockVerifier):
-        seen = 0
-
-        async def verify(self, request: Any) -> VerificationResult:
-            if request.step.name == "b":
-                self.seen += 1
-                return (
-                    VerificationResult.fail(ErrorType.HALLUCINATION)
-                    if self.seen == 2
-                    else VerificationResult.ok(verifier="mock")
-                )
-            return await super().verify(request)
-
-    of = compiled(steps(), Fickle(script))
+    of = compiled(steps(), MockVerifier(script))
     await finished(store, of)
     outputs = outputs_of(of, LoggedRuns(lambda: store, NoCipher()))
     state = outputs._read().state

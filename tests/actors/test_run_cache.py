@@ -205,7 +205,7 @@ async def test_step_reads_the_new_ancestor_after_a_rollback(cluster: LocalCluste
             return VerificationResult.fail(
                 ErrorType.INCOMPLETE, hint="The source is wrong.", blame="first"
             )
-        return not request.is_suspect
+        return True
 
     steps = [
         Step("first", lambda ctx: f"lineage {ctx.lineage}"),

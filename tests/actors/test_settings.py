@@ -136,11 +136,9 @@ async def rollbacks_of_a_rejected_step(run: Runner) -> int:
 
 
 async def first_output_after_blame(run: Runner) -> str:
-    """Report whether a step is rolled back after a later step blames it."""
+    """Report whether a step runs again after a later step blames it."""
 
     def verdict(request: VerifyInput) -> VerificationResult:
-        if request.step.name == "a":
-            return REJECT if run.verified == ["a", "b", "a"] else PASS
         return (
             VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
             if run.verified == ["a", "b"]
@@ -148,16 +146,7 @@ async def first_output_after_blame(run: Runner) -> str:
         )
 
     await run(Step("a", fresh), Step("b", fresh), verdict=verdict)
-    return "rolled back" if run.verified.count("a") == 3 else "kept"
-
-
-async def checks_of_the_previous_step(run: Runner) -> int:
-    await run(
-        Step("a", fresh),
-        Step("b", fresh, max_retries=0),
-        verdict=lambda request: PASS if request.step.name == "a" else REJECT,
-    )
-    return run.verified.count("a")
+    return "ran again" if run.verified.count("a") == 2 else "reviewed"
 
 
 async def status_after_an_abstention(run: Runner) -> str:
@@ -320,12 +309,6 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
         "rollback_on_failure": Runs(
             rollbacks_of_a_rejected_step, {"rollback_on_failure": False}, 0, 1
         ),
-        "max_rollback_depth": Runs(
-            first_output_after_blame, {"max_rollback_depth": 0}, "kept", "rolled back"
-        ),
-        "rollback_on_exhaustion": Runs(
-            checks_of_the_previous_step, {"rollback_on_exhaustion": True}, 2, 1
-        ),
         "on_undecided": Runs(
             status_after_an_abstention, {"on_undecided": "fail"}, "failed", "waiting"
         ),
@@ -396,7 +379,9 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             accepts_a_large_output, limits(max_payload_bytes=1_000), False, None
         ),
         "max_step_calls": Runs(accepts_three_calls, limits(max_step_calls=2), False, True),
-        "max_rollbacks": Runs(first_output_after_blame, limits(max_rollbacks=0), "kept", None),
+        "max_rollbacks": Runs(
+            first_output_after_blame, limits(max_rollbacks=0), "reviewed", "ran again"
+        ),
         "max_verifier_faults": Runs(
             calls_of_a_failing_verifier,
             limits(max_verifier_faults=2, **NO_PAUSE),

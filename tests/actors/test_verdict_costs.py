@@ -207,9 +207,6 @@ async def test_verdict_in_flight_during_rollback_is_charged(
                 await until(lambda: model.asked, "the slow verdict")
                 seen.append(1)
                 return VerificationResult.fail(ErrorType.CONTRADICTION, blame="source")
-            if request.step.name == "source" and len(seen) == 1:
-                seen.append(2)
-                return VerificationResult.fail(ErrorType.HALLUCINATION)
             return VerificationResult.ok()
 
     seen: list[int] = []

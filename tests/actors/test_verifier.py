@@ -22,7 +22,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray._protocol.messages import VerdictReturned
-from agentraft_ray._protocol.records import Payload, StepCommitted, decode_record
+from agentraft_ray._protocol.records import Payload
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._worker import step_runner
@@ -202,9 +202,8 @@ async def test_unknown_definition_is_reported_as_missing() -> None:
 # --- Second opinions ---
 
 
-@pytest.mark.parametrize("position", [-1, 5], ids=["output", "suspect"])
 @pytest.mark.parametrize("previous", ["", "by another", "by the same"])
-async def test_second_opinions_match_local_verification(previous: str, position: int) -> None:
+async def test_second_opinions_match_local_verification(previous: str) -> None:
     async def first(request: VerifyInput) -> Any:
         return VerificationResult.ok(reasoning="first")
 
@@ -213,10 +212,9 @@ async def test_second_opinions_match_local_verification(previous: str, position:
             first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")}
         )
     )
-    reply = await here.ask(here.judge(previous=previous, position=position))
+    reply = await here.ask(here.judge(previous=previous))
     assert isinstance(reply, VerdictReturned)
-    if previous == "by the same" and position < 0:
-        # Without another mechanism, the same verifier rechecks a suspect output.
+    if previous == "by the same":
         assert reply.result is None
     else:
         assert verdict(reply).reasoning == ("second" if previous == "by another" else "first")
@@ -233,13 +231,10 @@ async def test_higher_tier_gives_second_opinion() -> None:
 # --- Reading from the store ---
 
 
-@pytest.mark.parametrize("max_inline_bytes", [100, 100_000], ids=["blobs", "inline"])
-async def test_blamed_outputs_tasks_and_ancestors_are_read_from_the_store(
-    max_inline_bytes: int, monkeypatch: pytest.MonkeyPatch
+async def test_outputs_tasks_and_ancestors_are_read_from_the_store(
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(
-        "agentraft_ray._worker.compiled_pipeline._MAX_INLINE_BYTES", max_inline_bytes
-    )
+    monkeypatch.setattr("agentraft_ray._worker.compiled_pipeline._MAX_INLINE_BYTES", 100)
 
     async def inspects(request: VerifyInput) -> Any:
         return VerificationResult.ok(
@@ -256,45 +251,14 @@ async def test_blamed_outputs_tasks_and_ancestors_are_read_from_the_store(
             Task("its goal", id="run")
         )
     ).success
-    records = [decode_record(stored) for stored in await store.read("run")]
-    position = max(
-        place for place, record in enumerate(records) if isinstance(record, StepCommitted)
-    )
     data = encode_output("second " * 400)
     payload = Payload(digest(data), len(data), None)
-    suspect = here.judge(step=1, output=payload, position=position, task=None, parents=((0, None),))
-    assert verdict(await here.ask(suspect)).reasoning == "second its goal ['first ']"
-    if max_inline_bytes == 100:
-        proposed = here.judge(
-            step=1, output=payload, parents=((0, encode_output("first as it came")),)
-        )
-        assert verdict(await here.ask(proposed)).reasoning == "second the goal ['first ']"
+    stored = here.judge(step=1, output=payload, task=None, parents=((0, None),))
+    assert verdict(await here.ask(stored)).reasoning == "second its goal ['first ']"
+    proposed = here.judge(step=1, output=payload, parents=((0, encode_output("first as it came")),))
+    assert verdict(await here.ask(proposed)).reasoning == "second the goal ['first ']"
     lost = here.judge(step=1, output=Payload(digest(b"?"), 1, None))
     assert "no longer in the store" in verdict(await here.ask(lost)).reasoning
-
-
-async def test_blamed_output_is_rechecked_by_different_verifier() -> None:
-    async def first(request: VerifyInput) -> Any:
-        return VerificationResult.ok(verifier="by another")
-
-    store = InMemoryCheckpointStore()
-    verifier = FunctionVerifier(
-        first, {"by another": VerificationResult.fail(ErrorType.GOAL_DRIFT, reasoning="second")}
-    )
-    here = await client(verifier, store)
-    assert (
-        await wrap(here.compiled.pipeline, store=store, verifier=verifier).run(
-            Task("its goal", id="run")
-        )
-    ).success
-    records = [decode_record(stored) for stored in await store.read("run")]
-    position = max(
-        place for place, record in enumerate(records) if isinstance(record, StepCommitted)
-    )
-    suspect = here.judge(
-        step=1, output=Payload(b"", 0, None), position=position, task=None, parents=((0, None),)
-    )
-    assert verdict(await here.ask(suspect)).reasoning == "second"
 
 
 async def test_requests_are_returned_while_store_is_unavailable() -> None:

@@ -396,7 +396,7 @@ def test_script_pipeline_without_import_path_must_be_named(
     settings = {**os.environ, "PYTHONPATH": str(ROOT)}
     for run_id, options in (
         ("scripted", "max_retries=7"),
-        ("cancelled", "max_rollback_depth=1"),
+        ("cancelled", "rollback_on_failure=False"),
         ("moved", "max_retries=7"),
     ):
         subprocess.run(

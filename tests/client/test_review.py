@@ -267,7 +267,7 @@ async def test_protocol_ignores_stale_decisions_and_implicit_overruling() -> Non
 
 async def test_start_after_a_rollback_is_a_new_wait() -> None:
     def blame(request: Any) -> VerificationResult:
-        if request.step.name == "refund" and not request.is_suspect:
+        if request.step.name == "refund":
             return VerificationResult.ok()
         return VerificationResult.fail(ErrorType.INCOMPLETE, blame="refund")
 

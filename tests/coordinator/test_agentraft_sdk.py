@@ -221,7 +221,7 @@ def test_wrap_accepts_sdk_keywords() -> None:
     )
     assert set(wanted.split()) <= set(_parameter_defaults(wrap))
     assert isinstance(wrap(Pipeline([Step("a", lambda ctx: 1)])), Coordinator)
-    assert set("durability on_breaker_open budget require_model max_rollback_depth".split()) <= set(
+    assert set("durability on_breaker_open budget require_model".split()) <= set(
         _parameter_defaults(wrap)
     )
 
@@ -284,7 +284,6 @@ def test_wrap_rejects_invalid_settings() -> None:
         {"max_retries": -1},
         {"failure_threshold": 0},
         {"cooldown_seconds": -1},
-        {"max_rollback_depth": -1},
         {"on_breaker_open": "explode"},
         {"store": "nowhere"},
         {"durability": "fsync", "store": "memory"},

@@ -426,11 +426,7 @@ async def test_custom_store_mirrors_rollback() -> None:
         verified.append(request.step.name)
         if request.step.name == "two" and verified.count("two") == 1:
             return blame
-        return (
-            ErrorType.HALLUCINATION
-            if request.step.name == "one" and verified.count("one") == 2
-            else ErrorType.NONE
-        )
+        return ErrorType.NONE
 
     assert (await run([one, two], task, store=store, verifier=MockVerifier(fn=judge))).success
     assert store.seen == ["one", "back to -1", "one", "two"]
@@ -444,12 +440,12 @@ async def test_custom_store_keeps_parallel_commits_after_rollback(
             return log[start : start + count]
 
     steps = {"one": (), "late": (), "aside": (), "two": (0,)}
-    policies = Policies(verifier="v1", max_rollback_depth=1)
+    policies = Policies(verifier="v1")
     scripted = ScriptedRun(
         policies, **{name: StepSpec(name, parents) for name, parents in steps.items()}
     ).commits("1")
     late = scripted._next(RunStep)
-    scripted.commits("2").returns("3").rejects(blame="one").rejects(verifier="v2")
+    scripted.commits("2").returns("3").rejects(blame="one")
     log = list(scripted.log)
     scripted.open.insert(0, late)
     scripted.commits("4")  # not in the log yet

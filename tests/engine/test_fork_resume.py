@@ -27,7 +27,6 @@ from agentraft_ray import (
     StepContext,
     Task,
     VerificationResult,
-    Verifier,
     VerifyInput,
     wrap,
 )
@@ -551,11 +550,7 @@ async def test_fork_is_consistent_during_concurrent_rollback() -> None:
         calls_made.append(request.step.name)
         if calls_made == ["a", "b", "c"]:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
-        return (
-            VerificationResult.fail(ErrorType.HALLUCINATION)
-            if calls_made == ["a", "b", "c", "a"]
-            else VerificationResult.ok()
-        )
+        return VerificationResult.ok()
 
     store = GrowingStore()
     steps = [Step(name, lambda ctx: calls.append(ctx.step_name) or ctx.lineage) for name in "abc"]
@@ -588,52 +583,6 @@ async def test_fork_does_not_block_event_loop(
     monkeypatch.setattr("agentraft_ray._engine.forking.fold", slow)
     await coordinator.fork("r", "b")
     assert folds == [True]
-
-
-class LateRejecter(Verifier):
-    """A verifier that passes a bad output on its first call, and rejects it afterwards."""
-
-    def __init__(self) -> None:
-        self.calls_made = 0
-
-    async def verify(self, request: VerifyInput) -> VerificationResult:
-        self.calls_made += 1
-        is_bad = request.output == "bad" and self.calls_made > 1
-        return (
-            VerificationResult.fail(ErrorType.CONTRADICTION, is_fact=True)
-            if is_bad
-            else VerificationResult.ok()
-        )
-
-
-async def test_fork_after_rollback_requires_compatible_pipeline() -> None:
-    store = InMemoryCheckpointStore()
-
-    def coordinator(max_retries: int = 1, goal: str = "") -> Coordinator:
-        first = Step("first", lambda ctx: "good" if ctx.lineage else "bad")
-        second = Step("second", lambda ctx: ctx.outputs["first"], goal=goal)
-        pipeline = Pipeline([first, second, Step("third", lambda ctx: "done")])
-        return wrap(
-            pipeline,
-            store=store,
-            verifier=LateRejecter(),
-            max_retries=max_retries,
-            rollback_on_exhaustion=True,
-        )
-
-    result = await coordinator().run(Task("t", id="r"))
-    assert result.success, result.error
-    assert result.rollbacks
-    patient = coordinator(max_retries=2)
-    with pytest.raises(FingerprintMismatch, match=r"'second' differs.*Fork at an earlier step"):
-        await patient.fork("r", "third", new_id="f")
-    with pytest.raises(RunNotFound):
-        await patient.result("f")
-    assert (await patient.resume(await patient.fork("r", "first", new_id="f"))).success
-    with pytest.raises(FingerprintMismatch, match="'second' differs .*Fork at an earlier step"):
-        await coordinator(goal="another").fork("r", "second")
-    with pytest.raises(FingerprintMismatch, match="Fork at 'second' or before it"):
-        await coordinator(goal="another").fork("r", "third")
 
 
 # --- a store that fails ---

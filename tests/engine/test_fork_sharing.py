@@ -245,9 +245,7 @@ async def test_fork_of_random_graph_reruns_only_step_and_dependents(seed: int) -
         return ctx.lineage
 
     def judge(request: VerifyInput) -> VerificationResult:
-        is_bad = is_first[0] and (
-            request.is_suspect or (request.step.name in blames and not request.output)
-        )
+        is_bad = is_first[0] and (request.step.name in blames and not request.output)
         return (
             VerificationResult.fail(ErrorType.CONTRADICTION, blame=blames.get(request.step.name))
             if is_bad

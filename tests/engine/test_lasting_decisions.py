@@ -206,19 +206,20 @@ async def test_decision_outlives_a_rollback(desk: Desk, reply: Receipt, status: 
         has_blamed = False
 
         async def verify(self, request: VerifyInput) -> VerificationResult:
-            if request.is_suspect or (request.step.name == "book" and not self.has_blamed):
+            if request.step.name == "book" and not self.has_blamed:
                 self.has_blamed = True
-                return VerificationResult.fail(ErrorType.GOAL_DRIFT, blame="read")
+                return VerificationResult.fail(ErrorType.GOAL_DRIFT, blame="scan")
             return VerificationResult.ok()
 
-        async def second_opinion(self, request: VerifyInput, previous: str) -> Any:
-            return await self.verify(request)
-
     read = desk.step(WRONG, reply, needs_approval=lambda output: output == WRONG)
-    pipeline = Pipeline([read, Step("book", lambda ctx: "booked")])
+    pipeline = Pipeline(
+        [Step("scan", lambda ctx: "page"), read, Step("book", lambda ctx: "booked")]
+    )
     async with wrap(pipeline, verifier=Blaming()) as coordinator:
         await coordinator.run(TASK)
         await coordinator.accept("r", "read", RIGHT)
+        await coordinator.resume("r")
+        await coordinator.accept("r", "scan", note="The scan is right.")
         assert (await coordinator.resume("r")).status == status
         assert not desk.replies
 

@@ -208,7 +208,7 @@ def test_random_verdicts_end_or_pause_run_with_valid_log(
             store=store,
             verifier=RandomVerifier(seed, len(graph)),
             max_retries=3,
-            rollback_on_exhaustion=back,
+            rollback_on_failure=back,
             limits=QUICK,
         )
         result = await run_to_the_end(coordinator)

@@ -225,26 +225,3 @@ async def test_abstention_fails_run_when_on_undecided_is_fail() -> None:
         "OutputUndecided",
         "limit",
     )
-
-
-async def test_earlier_step_is_reverified_before_human_is_asked() -> None:
-    """With `rollback_on_exhaustion`, repeating an output counts as running out of retries."""
-    verified: list[str] = []
-
-    def judge(request: VerifyInput) -> bool:
-        verified.append(request.step.name)
-        # The first verification misses the bad output.
-        return request.output != "bad" or len(verified) == 1
-
-    steps = [
-        Step("first", lambda ctx: "good" if ctx.lineage else "bad"),
-        Step("second", lambda ctx: ctx.outputs["first"]),
-    ]
-    coordinator = wrap(
-        Pipeline(steps),
-        verifier=CallableVerifier(judge),
-        store="memory",
-        rollback_on_exhaustion=True,
-    )
-    result = await coordinator.run(Task("t"))
-    assert (result.output, verified) == ("good", ["first", "second", "first", "first", "second"])

@@ -48,8 +48,6 @@ RUNTIME_SETTINGS: dict[str, dict[str, Any]] = {
     "a budget": {"budget": Budget(attempts=9)},
     "rollbacks": {
         "rollback_on_failure": False,
-        "max_rollback_depth": 0,
-        "rollback_on_exhaustion": True,
     },
     "what is kept": {"keep_rejected": True},
     "no people": {"on_undecided": "fail"},

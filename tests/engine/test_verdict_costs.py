@@ -143,19 +143,6 @@ async def test_cancelled_call_of_quorum_verifier_makes_total_price_unknown() -> 
 # --- repeated verdicts ---
 
 
-async def test_blamed_step_is_reverified() -> None:
-    model = Model(
-        verdict_json(),
-        verdict_json("CONTRADICTION", blame="a"),
-        verdict_json("HALLUCINATION"),
-        verdict_json(),
-    )
-    events = []
-    result = await run([Step("a", text), Step("b", text)], judge(model), on_event=events.append)
-    assert (result.success, model.asked) == (True, 5)
-    assert [event.step_name for event in events if event.type is EventType.STEP_ROLLBACK] == ["a"]
-
-
 # --- budgets ---
 
 
@@ -244,7 +231,7 @@ async def test_unpriced_model_needs_reserve_under_dollar_budget() -> None:
     assert result.cost.usd is None
 
 
-async def test_reverifying_blamed_step_stays_within_budget() -> None:
+async def test_rollback_stays_within_budget() -> None:
     class Blaming(Verifier):
         """A verifier that blames the first step and charges tokens for every verdict."""
 

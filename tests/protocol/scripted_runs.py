@@ -284,11 +284,9 @@ def retry_with_hint() -> ScriptedRun:
 
 
 def rollback_after_blame() -> ScriptedRun:
-    policies = Policies(verifier="v1", max_rollback_depth=2)
+    policies = Policies(verifier="v1")
     run = ScriptedRun(policies, first=None, second=None, third=None).commits("one").commits("two")
-    run.returns("three?").rejects(blame="second").passes()  # The blamed step is cleared.
-    # The blamed step is rolled back with its dependents.
-    run.returns("three??").rejects(blame="first").rejects(verifier="v2")
+    run.returns("three?").rejects(blame="first")
     return run.commits("one again").commits("two again").commits("three")
 
 

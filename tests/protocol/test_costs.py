@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from agentraft_ray._protocol import encode_record, fold
+from agentraft_ray._protocol.attempt import Phase
 from agentraft_ray._protocol.messages import (
     CallEvent,
     RequestBudget,
@@ -14,7 +15,6 @@ from agentraft_ray._protocol.messages import (
     StepRaised,
     StepReturned,
     UsageReport,
-    VerdictReturned,
     Verify,
     WorkerLost,
 )
@@ -24,19 +24,16 @@ from agentraft_ray._protocol.records import (
     CommandTaken,
     Question,
     RolledBack,
-    SuspectCleared,
     decode_record,
 )
-from agentraft_ray.errors import ErrorType, InvalidConfig, LogCorrupted
+from agentraft_ray.errors import InvalidConfig, LogCorrupted
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import Allowance, Cost, FailureCause, VerificationResult
 from tests.protocol.scripted_runs import RUN, SCRIPTED, ScriptedRun
 
 
 def policies(**budget: object) -> Policies:
-    return Policies(
-        verifier="v1", max_verifier_faults=2, max_rollback_depth=2, budget=BudgetSpec(**budget)
-    )  # type: ignore[arg-type]
+    return Policies(verifier="v1", max_verifier_faults=2, budget=BudgetSpec(**budget))  # type: ignore[arg-type]
 
 
 def exhausted_resource(run: ScriptedRun) -> str:
@@ -145,17 +142,7 @@ def test_open_attempt_is_charged_when_another_step_fails() -> None:
 def test_attempt_interrupted_by_rollback_is_charged() -> None:
     steps = {"root": StepSpec("root", ()), "a": StepSpec("a", (0,)), "b": StepSpec("b", (0,))}
     run = ScriptedRun(policies(tokens=10_000), **steps).commits("root")
-    run.returns("a?").rejects(blame="root")  # The root step is verified again.
-    run.returns("b", tokens=700)  # b's output goes to the verifier
-    recheck = next(
-        request for request in run.open if isinstance(request, Verify) and request.position >= 0
-    )
-    run.open.remove(recheck)
-    run.feed(
-        VerdictReturned(
-            recheck.call, VerificationResult.fail(ErrorType.HALLUCINATION, verifier="v2")
-        )
-    )
+    run.returns("a?").returns("b", tokens=700).rejects(blame="root")
     assert run.machine.state.rollbacks == 1
     assert run.machine.state.cost.tokens == 700
 
@@ -272,10 +259,11 @@ def test_rollback_limit_holds_when_two_rejections_blame_earlier_steps() -> None:
         "c": StepSpec("c", (0,)),
         "d": StepSpec("d", (1,)),
     }
-    limited = Policies(verifier="v1", max_rollback_depth=2, max_rollbacks=1)
+    limited = Policies(verifier="v1", max_rollbacks=1)
     run = ScriptedRun(limited, **steps).returns("a").returns("b").passes().passes()
     run.returns("c?").returns("d?").rejects(blame="a").rejects(blame="b")
-    assert len(run.machine.state.accusations) == 1
+    assert run.machine.state.rollbacks == 1
+    assert run.machine.attempts[3].phase is Phase.READING
 
 
 def test_worker_losses_are_counted_per_sample() -> None:
@@ -309,27 +297,14 @@ def forged(source: ScriptedRun, record_type: type, changes: dict[str, object]) -
 def test_log_validation_rejects_rollback_with_mismatched_verdict(
     changes: dict[str, object],
 ) -> None:
-    run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
-    run.commits("one").returns("two?").rejects(blame="first").rejects(verifier="v2")
+    run = ScriptedRun(Policies(verifier="v1"), first=None, second=None)
+    run.commits("one").returns("two?").rejects(blame="first")
     place = next(
         k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), RolledBack)
     )
     fold(RUN, run.log[: place + 1])
     with pytest.raises(LogCorrupted):
         fold(RUN, [*run.log[:place], forged(run, RolledBack, changes)])
-
-
-@pytest.mark.parametrize("changes", [{"run": "another"}, {"kind": "reject"}, {"output": b"x" * 32}])
-def test_log_validation_rejects_forged_suspect_cleared_record(
-    changes: dict[str, object],
-) -> None:
-    run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), first=None, second=None)
-    run.commits("one").returns("two?").rejects(blame="first").passes()
-    place = next(
-        k for k, stored in enumerate(run.log) if isinstance(decode_record(stored), SuspectCleared)
-    )
-    with pytest.raises(LogCorrupted):
-        fold(RUN, [*run.log[:place], forged(run, SuspectCleared, changes)])
 
 
 def test_log_validation_rejects_commit_without_approval_to_run() -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from agentraft_ray._protocol.attempt import Phase
 from agentraft_ray._protocol.messages import RunStep, Verify
-from agentraft_ray._protocol.plan import BudgetSpec, Policies, StepSpec
+from agentraft_ray._protocol.plan import BudgetSpec, Policies
 from agentraft_ray._protocol.records import (
     OutputProposed,
     RunParked,
@@ -158,27 +158,3 @@ def test_new_owner_retries_verifier_without_rerunning_step() -> None:
     run.answers(fault(FaultKind.CLOSED, 3000.0)).feed_tick(3100.0).passes()
     assert run.machine.state.finished is not None
     assert sum(isinstance(decode_record(stored), OutputProposed) for stored in run.log) == 1
-
-
-def test_run_waits_if_verifier_fails_while_rechecking_earlier_step() -> None:
-    run = ScriptedRun(
-        Policies(verifier="v1", max_rollback_depth=2), first=None, second=None
-    ).commits("one")
-    run.returns("two?").rejects(blame="first").answers(fault(after_s=600.0))
-    assert run.machine.state.parked == (
-        Wait("verifier", "second", "after 600.0 s", error="p:m rate_limited"),
-    )
-    run.feed_tick(700.0).passes()
-    run.commits("two")
-    assert run.machine.state.finished is not None
-
-
-@pytest.mark.parametrize("after_s", [4.0, 60.0])
-def test_second_accuser_waits_for_the_retry_time_of_the_blamed_output(after_s: float) -> None:
-    steps = {"first": None, "left": StepSpec("left", (0,)), "right": StepSpec("right", (0,))}
-    run = ScriptedRun(Policies(verifier="v1", max_rollback_depth=1), **steps).commits("one")
-    run.returns("left?").rejects(blame="first").answers(fault(after_s=after_s))
-    run.returns("right?").rejects(blame="first")
-    assert not asked(run)
-    run.feed_tick(2 * after_s).passes().passes().commits("left").commits("right")
-    assert run.machine.state.committed == 3

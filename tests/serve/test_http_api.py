@@ -422,7 +422,6 @@ async def test_read_only_server_forwards_decisions_to_owner() -> None:
         {"on_breaker_open": "park", "max_retries": 1, "keep_rejected": True},
         {
             "budget": Budget(attempts=20, usd=1.0, reserve=Cost(10, 0.01, 1.0)),
-            "max_rollback_depth": 0,
         },
         {
             "config": AgentRaftConfig(

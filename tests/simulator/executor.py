@@ -21,7 +21,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     Verify,
 )
-from agentraft_ray._protocol.records import StepCommitted
+from agentraft_ray._protocol.records import Payload
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._worker.compiled_pipeline import HostedPipeline
 from agentraft_ray.errors import AgentRaftError, LogCorrupted
@@ -77,13 +77,6 @@ class SimulatedExecutor:
     def verify(self, run: Run, command: Verify) -> None:
         run.calls[command.call.number] = command
         payload, previous = command.output, command.previous
-        if payload is None:
-            committed = run.outputs.record_at(command.position)
-            if not isinstance(committed, StepCommitted):
-                raise LogCorrupted(
-                    "a failover has replaced the commit", run_id=run.run_id, index=command.position
-                )
-            payload, previous = committed.output, committed.certificate.verifier
         data, inputs = run.outputs.payload_data(payload), _inputs(run, command.step)
         if self._node.survives_command(self._loop):
             self._world.guarded(
@@ -199,7 +192,7 @@ class SimulatedRules(Verifier):
             inputs = _inputs(run, step)
         except LogCorrupted:
             return None
-        command = Verify(Call(run.machine.token, -1), step, 0, None, -1, "", 0.0)
+        command = Verify(Call(run.machine.token, -1), step, 0, Payload(b"", 0, None), "", 0.0)
         result: Any = world.guarded(
             world.services.verify_now,
             self._node,

@@ -54,8 +54,6 @@ class Faults:
     verdict_abstains: float = 0.0
     verdict_wrong: float = 0.0
     blame: float = 0.0  # the share of rejections that blame an earlier step
-    # The share of blamed outputs that are rejected regardless of quality.
-    suspect_rejected: float = 0.0
     verdict_lost: float = 0.0
     # Faults of the breaker, drawn at every request.
     permit_lost: float = 0.0
@@ -120,7 +118,6 @@ _CEILINGS = {
     "verdict_wrong": 0.3,
     "blame": 1.0,
     "verdict_lost": 0.2,
-    "suspect_rejected": 1.0,
     "permit_lost": 0.3,
     "permit_twice": 0.3,
     "late_command": 0.2,
@@ -131,6 +128,6 @@ _CEILINGS = {
     "verdict_has_retry_time": 1.0,
 }
 
-_OFTEN = {"bad_output": 0.8, "blame": 0.8, "suspect_rejected": 0.8, "frozen_clock": 0.7}
+_OFTEN = {"bad_output": 0.8, "blame": 0.8, "frozen_clock": 0.7}
 
 NO_FAULTS = Faults()

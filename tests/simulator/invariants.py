@@ -27,7 +27,6 @@ from agentraft_ray._protocol.records import (
     RunReopened,
     SampleRecorded,
     StepCommitted,
-    SuspectCleared,
     WaitKind,
 )
 from agentraft_ray._util.identity import digest
@@ -217,7 +216,8 @@ def vote_is_followed(log: LogModel, record: Record, tally: Tally) -> str | None:
             if step in log.picks
             else log.winners(step, record.certificate.attempt)
         )
-        return None if record.output.digest in allowed else f"step {step} commits a losing output"
+        is_allowed = record.output.digest in allowed or _is_recalled(log, record.certificate)
+        return None if is_allowed else f"step {step} commits a losing output"
     if (isinstance(record, AttemptFailed) and record.cause == "no_majority") or (
         isinstance(record, OutputProposed) and getattr(record.certificate, "verifier", "") == "vote"
     ):
@@ -232,6 +232,7 @@ def undecided_only_at_the_end(log: LogModel, record: Record, tally: Tally) -> st
     if not isinstance(record, OutputProposed) or record.certificate is None:
         return None
     is_due = record.step in log.picks or not log.retries_left(record.step, after=1)
+    is_due |= record.certificate.is_blame or record.step in log.accused
     return None if is_due or record.certificate.passed else f"step {record.step} has attempts left"
 
 
@@ -265,34 +266,31 @@ def rollback_is_complete(log: LogModel, record: Record, tally: Tally) -> str | N
             f"the rollback of step {record.suspect} removes {record.removed}, its committed "
             f"dependents are {expected}"
         )
-    policies = log.plan.policies
-    depth = log.distance(record.accuser, record.suspect)
-    if record.accuser not in log.accusers or not depth:
-        return (
-            f"step {record.accuser} blames step {record.suspect} without having failed or without "
-            "depending on it"
-        )
-    if (
-        depth > policies.max_rollback_depth
-        or log.rollbacks >= policies.max_rollbacks
-        or not policies.rollback_on_failure
-    ):
-        return (
-            f"rollback {log.rollbacks + 1} goes {depth} steps back, but the limits are "
-            f"{policies.max_rollbacks} rollbacks and {policies.max_rollback_depth} steps"
-        )
-    return _check_suspect_verdict(log, record.certificate, record.suspect, ("reject",), tally)
+    policies, blame = log.plan.policies, log.accusers.get(record.accuser)
+    if blame is None or blame.blame != record.suspect or record.accuser not in affected:
+        return f"step {record.accuser} has not blamed its ancestor {record.suspect}"
+    if record.hint != blame.hint or not policies.rollback_on_failure:
+        return f"the rollback of step {record.suspect} lacks its hint, or is switched off"
+    return None
 
 
-def clearing_is_certified(log: LogModel, record: Record, tally: Tally) -> str | None:
-    """Check that a blamed step is cleared only by a verdict on its committed output."""
-    if not isinstance(record, SuspectCleared):
+def rollback_respects_humans(log: LogModel, record: Record, tally: Tally) -> str | None:
+    """Check that effects, a human's value and exhausted limits bring blame to a human."""
+    if not isinstance(record, RolledBack):
         return None
-    if record.suspect not in log.commits or record.position != log.commits[record.suspect].position:
-        return f"step {record.suspect} is cleared but is not committed at {record.position}"
-    return _check_suspect_verdict(
-        log, record.certificate, record.suspect, ("pass", "abstain"), tally
+    step = record.suspect
+    acted = ({step} | log.dependents(step)) & set(log.acted.values())
+    if any(it in log.commits or log.is_ready(it) for it in acted) and (
+        record.accuser not in log.allowed
+    ):
+        return f"no human has allowed the rollback of the effects of steps {acted}"
+    may_run = (
+        log.retries_left(step, after=1)
+        and log.rollbacks < log.plan.policies.max_rollbacks
+        and log.commits[step].position not in log.by_human
     )
+    expected = "retry" if may_run else "review"
+    return None if record.then == expected else f"the blamed step {step} needs a {expected}"
 
 
 def command_was_sent(log: LogModel, record: Record, tally: Tally) -> str | None:
@@ -365,7 +363,7 @@ def retries_are_bounded(log: LogModel, record: Record, tally: Tally) -> str | No
 def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str | None:
     """Check that harmless outages use no retry, and that only some rejections are exempt too.
 
-    These follow a probe, the denial of an undecided output, or a stage that blames another step.
+    These follow a probe, the denial of an undecided output, or the blame of another step.
     """
     if (
         isinstance(record, AttemptFailed)
@@ -377,7 +375,7 @@ def waiting_costs_no_retries(log: LogModel, record: Record, tally: Tally) -> str
         certificate = record.certificate
         waiting = getattr(log.proposals.get(certificate.step), "certificate", None)
         is_denied = waiting is not None and not waiting.passed
-        if is_denied or (log.spec(certificate.step).voters and record.blame >= 0):
+        if is_denied or record.goes_back:
             return None
         name = f"{log.run}/{certificate.step}/{certificate.lineage}/{certificate.attempt}"
         return (
@@ -479,6 +477,9 @@ def _check_certificate(log: LogModel, certificate: Certificate, tally: Tally) ->
         return f"step {step}: the verdict's inputs do not match the parents' current commits"
     if certificate.parents != tuple(log.commits[parent].position for parent in log.parents[step]):
         return f"step {step}: the verdict has the wrong parent positions {certificate.parents}"
+    if certificate.is_blame:
+        is_known = (step, certificate.output) in log.blamed and certificate.kind == "reject"
+        return None if is_known else f"step {step}: no check has blamed this output"
     # A reviewer may pick a candidate that was denied earlier.
     if (
         certificate.cached
@@ -507,8 +508,8 @@ def _check_certificate(log: LogModel, certificate: Certificate, tally: Tally) ->
             if is_same
             else f"step {step}: verdict {found.id} is reused for a different output"
         )
-    actual = (found.run, found.step, found.attempt, found.inputs, found.output, found.position)
-    recorded = (log.run, step, certificate.attempt, certificate.inputs, certificate.output, -1)
+    actual = (found.run, found.step, found.attempt, found.inputs, found.output)
+    recorded = (log.run, step, certificate.attempt, certificate.inputs, certificate.output)
     if actual != recorded or found.lineage not in {None, certificate.lineage}:
         return (
             f"step {step}: verdict {found.id} was for {found}, but the certificate is {certificate}"
@@ -529,24 +530,6 @@ def _check_same_verdict(certificate: Certificate, found: Any) -> str | None:
             f"{recorded}"
         )
     return None
-
-
-def _check_suspect_verdict(
-    log: LogModel, certificate: Certificate, suspect: int, kinds: tuple[str, ...], tally: Tally
-) -> str | None:
-    commit, found = log.commits[suspect], tally.judgements.get(certificate.prompt)
-    if found is None or certificate.kind not in kinds:
-        return (
-            f"blamed step {suspect}: verdict {certificate.prompt!r} was never given or has the "
-            f"wrong kind {certificate.kind}"
-        )
-    actual = (found.run, found.step, found.position, found.output)
-    if (
-        actual != (log.run, suspect, commit.position, commit.output)
-        or certificate.output != commit.output
-    ):
-        return f"blamed step {suspect}: verdict {found.id} was for {found}"
-    return _check_same_verdict(certificate, found)
 
 
 def _returned(
@@ -571,8 +554,12 @@ def _returned(
     )
 
 
+def _is_recalled(log: LogModel, verdict: Certificate) -> bool:
+    return verdict.is_blame and log.recalled.get((verdict.step, verdict.lineage)) == verdict.output
+
+
 def _check_output_was_returned(log: LogModel, certificate: Certificate, tally: Tally) -> str | None:
-    if certificate.output in _returned(log, certificate, tally):
+    if certificate.output in _returned(log, certificate, tally) or _is_recalled(log, certificate):
         return None
     return (
         f"step {certificate.step}: attempt {certificate.attempt} of lineage {certificate.lineage} "
@@ -596,7 +583,7 @@ RECORD_INVARIANTS: tuple[RecordInvariant, ...] = (
     undecided_only_at_the_end,
     committed_once,
     rollback_is_complete,
-    clearing_is_certified,
+    rollback_respects_humans,
     command_was_sent,
     decision_fits_its_wait,
     retries_are_bounded,
@@ -632,6 +619,8 @@ def runs_only_open_attempts(log: LogModel, new: Execution, tally: Tally) -> Iter
         yield f"step {step} runs attempt {new.attempt}; attempts {log.closed[step]} have ended"
     if new.inputs != log.inputs(step):
         yield f"step {step} runs on inputs that are not committed in the log"
+    if step in log.accusers:
+        yield f"step {step} runs before its blame is resolved"
     if not log.retries_left(step):
         yield f"step {step} runs without a retry left"
     if log.spec(step).approve_before and (step, new.lineage, b"") not in log.approvals:

@@ -37,7 +37,6 @@ from agentraft_ray._protocol.records import (
     RunResumed,
     SampleRecorded,
     StepCommitted,
-    SuspectCleared,
     Wait,
 )
 from agentraft_ray._util.identity import NO_OWNER, OwnerToken
@@ -120,7 +119,13 @@ class LogModel:
         self.judges: dict[tuple[int, bytes, bytes], str] = {}
         # The rejected outputs whose rejection is objective.
         self.facts: set[tuple[int, bytes, bytes]] = set()
-        self.accusers: set[int] = set()  # steps whose last attempt was rejected or failed
+        self.accusers: dict[int, AttemptRejected] = {}  # the blame that is not resolved yet
+        self.allowed: set[int] = set()  # the accusers whose rollback a human has allowed
+        self.acted: dict[bytes, int] = {}  # the step of each effect that may have happened
+        self.blamed: set[tuple[int, bytes]] = set()  # the outputs that were rolled back
+        self.accused: set[int] = set()  # the steps whose check has ever blamed another step
+        self.recalled: dict[tuple[int, int], bytes] = {}  # the output to review, by (step, lineage)
+        self.by_human: set[int] = set()  # the positions of the commits that a human has chosen
         self.started = 0
         self.rollbacks = 0
         self.approvals: set[tuple[int, int, bytes]] = set()
@@ -190,16 +195,6 @@ class LogModel:
             found |= again
             again = {other for other, parents in enumerate(self.parents) if found & set(parents)}
         return found - {step}
-
-    def distance(self, step: int, ancestor: int) -> int | None:
-        """Return the length of the shortest path from `step` back to `ancestor`, or None."""
-        reached, edges = {step}, 0
-        while ancestor not in reached:
-            further = reached | {parent for item in reached for parent in self.parents[item]}
-            if further == reached:
-                return None
-            reached, edges = further, edges + 1
-        return edges
 
     def is_ready(self, step: int) -> bool:
         return step not in self.commits and all(
@@ -338,42 +333,38 @@ class LogModel:
                 if record.rewinds:
                     self.journal(record.step).rewind()
             case StepCommitted(certificate=certificate):
+                key = (certificate.step, certificate.lineage, certificate.output)
+                if certificate.step in self.picks or key in self.approvals:
+                    self.by_human.add(self.count)
                 self._close(certificate.step, certificate.attempt)
                 self.journals.pop(certificate.step, None)
                 self.commits[certificate.step] = Commit(
                     self.count, certificate.output, certificate.attempt, certificate.verifier
                 )
+            case AttemptRejected(certificate=certificate, goes_back=True):
+                self._close(certificate.step, certificate.attempt)
+                self.accusers[certificate.step] = record
+                self.accused.add(certificate.step)
+                self.allowed.discard(certificate.step)
             case AttemptRejected(certificate=certificate):
                 self._close(certificate.step, certificate.attempt)
-                self.accusers.add(certificate.step)
                 self.journal(certificate.step).rewind()
                 self.rejections[certificate.step, certificate.lineage] += not record.is_free
                 self._add_rejection(certificate.step, record)
             case AttemptFailed():
                 self._close(record.step, record.attempt)
-                self.accusers.add(record.step)
                 counter = self.rejections if record.cause == "no_majority" else self.errors
                 counter[record.step, record.lineage] += 1
             case RolledBack():
-                self.rollbacks += 1
-                affected = {record.suspect} | self.dependents(record.suspect)
-                gone = [step for step in affected if step in self.commits or self.is_ready(step)]
-                self._add_rejection(record.suspect, record)
-                for step in gone:
-                    self.journals.pop(step, None)
-                    self.questions.pop(step, None)
-                    self.lineage[step] += 1
-                    self.commits.pop(step, None)
-                    self.proposals.pop(step, None)
-                    self.picks.pop(step, None)
-                    self.accusers.discard(step)
-            case SuspectCleared():
-                self.accusers.discard(record.accuser)
+                self._roll_back(record)
             case CommandTaken():
                 self.commands.add(record.id)
                 self.cancelled = self.cancelled or (record.applied and record.kind == "cancel")
                 if record.applied and record.kind == "answer":
                     self.questions.get(record.step, set()).discard(record.output)
+                    if record.note == "no":
+                        self.accusers.pop(record.step, None)
+                    self.allowed.add(record.step)
                     self.answers.setdefault(record.output, []).append(record.note)
                     self.journal(record.step).answers[record.output] = record.note
                 if record.applied and record.wait:
@@ -390,6 +381,28 @@ class LogModel:
             case RunReopened():
                 self._reopen(record)
 
+    def _roll_back(self, record: RolledBack) -> None:
+        self.rollbacks += 1
+        blamed, output = record.suspect, record.certificate.output
+        affected = {blamed} | self.dependents(blamed)
+        old, new = (blamed, self.lineage[blamed]), (blamed, self.lineage[blamed] + 1)
+        self.rejections[new] = self.rejections[old] + (record.then == "retry")
+        self.errors[new] = self.errors[old]
+        self.blamed.add((blamed, output))
+        if record.then == "review":
+            self.recalled[new] = output
+        for step in [step for step in affected if step in self.commits or self.is_ready(step)]:
+            self.lineage[step] += 1
+            for known in (
+                self.journals,
+                self.questions,
+                self.commits,
+                self.proposals,
+                self.picks,
+                self.accusers,
+            ):
+                known.pop(step, None)
+
     def _called(self, record: CallRecorded) -> None:
         if record.kind == "run":
             self.children = (
@@ -398,6 +411,10 @@ class LogModel:
                 else self.children | {record.name}
             )
         if record.kind == "effect":
+            if record.stage == "began":
+                self.acted[record.id] = record.step
+            elif record.stage == "void":
+                self.acted.pop(record.id, None)
             self.open_effects = (
                 self.open_effects | {record.id}
                 if record.stage == "began"
@@ -429,7 +446,7 @@ class LogModel:
             self.judges = {key: judge for key, judge in self.judges.items() if key[0] != step}
             self.facts = {key for key in self.facts if key[0] != step}
 
-    def _add_rejection(self, step: int, record: AttemptRejected | RolledBack) -> None:
+    def _add_rejection(self, step: int, record: AttemptRejected) -> None:
         if record.certificate.kind != "reject":
             return
         key = (step, record.certificate.inputs, record.certificate.output)
@@ -442,4 +459,3 @@ class LogModel:
         self.questions.pop(step, None)
         self.proposals.pop(step, None)
         self.picks.pop(step, None)
-        self.accusers.discard(step)

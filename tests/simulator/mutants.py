@@ -20,7 +20,7 @@ from agentraft_ray._engine.manager.ownership import OwnershipChecks
 from agentraft_ray._engine.manager.unloading import RunUnloader
 from agentraft_ray._engine.recovery import Recovered, Recovery
 from agentraft_ray._engine.scheduler import Scheduler
-from agentraft_ray._protocol import calls, commands, dispatch, transitions, verification
+from agentraft_ray._protocol import blame, calls, commands, dispatch, transitions, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.journal import Journal
@@ -37,6 +37,7 @@ from agentraft_ray._protocol.messages import (
     WorkerLost,
 )
 from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.progress import StepProgress
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     Certificate,
@@ -57,7 +58,6 @@ from agentraft_ray.checkpoint._log import run_log
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
 from agentraft_ray.checkpoint.memory import LogTable, RunRow
-from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
 
 __all__ = ["BUGS", "Bug", "always", "forgets", "planted"]
@@ -276,18 +276,6 @@ def keeps_a_dependent(rolled_back: Any) -> Any:
     return roll_back
 
 
-def trusts_blame(_: Any) -> Any:
-    """Roll back a blamed step without verifying it again."""
-
-    def recheck(run: Run, attempt: Attempt) -> None:
-        attempt.phase = Phase.RECHECK
-        suspicion = VerificationResult.fail(ErrorType.CONTRADICTION, verifier="blame")
-        call = run.open_call(attempt)
-        verification.rechecked(run, attempt, VerdictReturned(call, suspicion))
-
-    return recheck
-
-
 def resets_the_budget(claimed: Any) -> Any:
     def claim(self: RunState, record: OwnerClaimed) -> None:
         claimed(self, record)
@@ -341,16 +329,16 @@ def reserves_nothing(send: Any) -> Any:
 
 
 def same_lineage(start_lineage: Any) -> Any:
-    def start(self: StepHistory, hint: str | None) -> None:
-        start_lineage(self, hint)
+    def start(self: StepHistory) -> None:
+        start_lineage(self)
         self.lineage -= 1
 
     return start
 
 
 def first_attempt_again(start_lineage: Any) -> Any:
-    def start(self: StepHistory, hint: str | None) -> None:
-        start_lineage(self, hint)
+    def start(self: StepHistory) -> None:
+        start_lineage(self)
         self.attempt = 0
 
     return start
@@ -506,13 +494,17 @@ def treats_rejections_as_facts(rejected_before: Any) -> Any:
 
 
 def forgets(*names: str) -> Make:
-    """Make a record also clear the named attributes of the state."""
+    """Make a record also clear the named attributes of the state or of each step."""
 
     def make(apply: Any) -> Any:
         def applied(self: RunState, record: Any) -> None:
             apply(self, record)
             for name in names:
-                getattr(self, name).clear()
+                if name in StepProgress.__struct_fields__:
+                    for progress in self.progress.values():
+                        setattr(progress, name, None)
+                else:
+                    getattr(self, name).clear()
 
         return applied
 
@@ -667,7 +659,8 @@ BUGS: dict[str, Bug] = {
     ),
     "rollback_lists_too_little": planted((RunState, "dependents", forgets_a_dependent)),
     "rollback_keeps_a_dependent": planted((_APPLY, RolledBack, keeps_a_dependent)),
-    "blame_is_believed": planted((verification, "recheck", trusts_blame)),
+    "rollback_ignores_effects": planted((blame, "started_effects", always({}))),
+    "rollback_without_a_retry": planted((blame, "may_run_again", always(True))),
     "lineage_stays_after_rollback": planted((StepHistory, "start_lineage", same_lineage)),
     "attempts_restart_after_rollback": planted((StepHistory, "start_lineage", first_attempt_again)),
     "repeat_judged_alike": planted((verification, "verify", verifies_a_repeat_again)),
@@ -701,7 +694,7 @@ BUGS: dict[str, Bug] = {
     "state_changed_behind_the_log": planted((RunMachine, "feed", changes_unpersisted)),
     "two_probes": planted((ScopedBreakers, "_acquire_probe", allows_parallel_probes)),
     "permit_given_away": planted((RunMachine, "permits", leaks_permits)),
-    "calls_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("journals"))),
+    "calls_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("journal"))),
     "rejected_work_given_back": planted((Journal, "rewind", always(None))),
     "rewind_passes_the_last_effect": planted((Journal, "rewind", rewinds_everything)),
     "answer_outlives_a_rejection": planted(
@@ -714,7 +707,7 @@ BUGS: dict[str, Bug] = {
     "run_ends_before_its_effect": planted((Run, "stop_work", stops_without_waiting)),
     "late_result_dropped": planted((calls, "called_late", always(None))),
     "human_asked_about_a_running_effect": planted((calls, "effect_status", hides_running_effects)),
-    "samples_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("polls"))),
+    "samples_lost_with_their_owner": planted((_APPLY, OwnerClaimed, forgets("poll"))),
     "one_vote_wins": planted(
         (StepSpec, "stage", lambda stage: lambda *args: stage(*args)._replace(margin=1))
     ),

@@ -289,9 +289,7 @@ class Services:
         judgement = self._judgement(
             node, command, run, command.step, command.attempt, inputs, data, previous
         )
-        world.note(
-            "verify", run, command.call, command.step, command.attempt, command.position, previous
-        )
+        world.note("verify", run, command.call, command.step, command.attempt, previous)
         if world.chance("verdict_lost"):
             self._overdue[run, command.step] = partial(
                 self._judge, node, run, command, judgement, data
@@ -325,7 +323,7 @@ class Services:
         previous: str,
     ) -> Judgement:
         log = self.world.checkers.logs[run]
-        question = (run, command.call.token, step, attempt, command.position)
+        question = (run, command.call.token, step, attempt)
         self._asked[run, command.call].append(question)
         self.world.checkers.asking_a_verifier(
             self._retry_times.get(question, (0.0, None))[0], node.now, run, command
@@ -339,7 +337,6 @@ class Services:
             step,
             attempt,
             log.lineage[step] if owned else None,
-            command.position,
             digest_of(log.task, *map(digest, inputs)),
             digest(data),
             previous,
@@ -373,7 +370,7 @@ class Services:
         world, rng = self.world, self.world.rng
         cost = Cost(VERDICT_TOKENS, 0.0, 0.0)
         verifier = "first" if judgement.previous != "first" else "second"
-        if judgement.previous and judgement.position < 0 and rng.random() < 0.3:
+        if judgement.previous and rng.random() < 0.3:
             return None  # No second verifier is available.
         if world.chance("verdict_fault"):
             failure = None
@@ -391,8 +388,6 @@ class Services:
                 "cannot tell", verifier=verifier, cost=cost, prompt=judgement.id
             )
         good = (b"good " in data) != world.chance("verdict_wrong")
-        if judgement.position >= 0 and world.chance("suspect_rejected"):
-            good = False
         confidence = round(rng.random(), 3)
         if good:
             approval = (

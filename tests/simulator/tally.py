@@ -96,7 +96,6 @@ class Judgement:
     step: int
     attempt: int
     lineage: int | None
-    position: int
     inputs: bytes
     output: bytes
     previous: str
@@ -153,12 +152,12 @@ class Tally:
     def tokens_spent(self, run: str, besides: Execution) -> int:
         """Return the tokens used by all executions except `besides`, plus one verdict per attempt.
 
-        Further verdicts on an attempt, after a fault, timeout or blame, may exceed its reservation.
+        Further verdicts on an attempt, after a fault or timeout, may exceed its reservation.
         """
         judged = {
             (judgement.step, judgement.attempt): judgement.tokens
             for judgement in self.judgements.values()
-            if judgement.run == run and judgement.position < 0
+            if judgement.run == run
         }
         return sum(
             execution.tokens for execution in self.executed(run) if execution is not besides

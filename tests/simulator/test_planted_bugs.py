@@ -36,7 +36,7 @@ def _failovers(seed: int, faults: Faults) -> float:
 
 
 def _rollbacks(seed: int, faults: Faults) -> float:
-    return faults.bad_output * faults.blame * faults.suspect_rejected
+    return faults.bad_output * faults.blame
 
 
 def _pauses(seed: int, faults: Faults) -> float:
@@ -110,7 +110,6 @@ CHANCES: dict[str, Callable[[int, Faults], float]] = {
 # These seeds are tried first. A seed that is out of date only costs time;
 # `python -m tests.simulator --bug NAME` lists new ones.
 CAUGHT_BY = {
-    "blame_is_believed": 17,
     "effect_repeated_by_the_next_owner": 19,
     "samples_lost_with_their_owner": 10,
     "verifier_overruled_implicitly": 445,

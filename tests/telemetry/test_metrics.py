@@ -108,8 +108,6 @@ async def test_costs_waits_and_rollbacks_are_counted_once(meter: Meter) -> None:
         seen.append(request.step.name)
         if request.step.name == "b" and seen.count("b") == 1:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
-        if request.step.name == "a" and seen.count("a") == 2:
-            return VerificationResult.fail(ErrorType.HALLUCINATION, cost=Cost(5))
         return VerificationResult.ok(cost=Cost(100, 0.25, 0.0))
 
     def say(ctx: StepContext) -> str:

@@ -163,8 +163,6 @@ async def test_rollback_ends_step_spans_and_links_new_ones(
         seen.append(request.step.name)
         if request.step.name == "c" and seen.count("c") == 1:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="a")
-        if request.step.name == "a" and seen.count("a") == 2:
-            return VerificationResult.fail(ErrorType.HALLUCINATION)
         return VerificationResult.ok()
 
     result = await wrap(
@@ -184,7 +182,6 @@ async def test_rollback_ends_step_spans_and_links_new_ones(
         spans.named("step b")[1].links[0].context.span_id
         == spans.named("step b")[0].context.span_id
     )
-    assert spans.named("evaluate a")[1].attributes["agentraft.verdict.suspect"] is True
     (event,) = spans.one("invoke_workflow p").events
     assert event.name == "rolled_back"
     assert event.attributes["agentraft.steps.removed"] == ("a", "b")

@@ -177,7 +177,7 @@ async def test_rejection_uses_most_common_error_type():
     ]
     verdict = await QuorumVerifier(members, k=1, rule="k_of_n").verify(REQUEST)
     assert verdict.error_type is ErrorType.HALLUCINATION
-    assert (verdict.hint, verdict.evidence, verdict.blame) == ("hint of b", ("b", "c"), "extract")
+    assert (verdict.hint, verdict.evidence, verdict.blame) == ("hint of c", ("b", "c"), "extract")
     tied = await QuorumVerifier(members[:2], k=1, rule="k_of_n").verify(REQUEST)
     assert tied.error_type is ErrorType.INCOMPLETE
 

@@ -221,16 +221,11 @@ async def test_second_opinion_uses_l1_and_a_different_tier():
 async def test_lower_tier_cannot_overturn_a_rejection(criticality):
     tiered = TieredVerifier(l2=Tier("l2"), l3=Tier("l3"))
     assert await tiered.second_opinion(request(criticality), "l3") is None
-    # A suspect output was passed before, so a lower tier may verify it.
-    assert (
-        await tiered.second_opinion(request(criticality, is_suspect=True), "l3")
-    ).verifier == "l2"
 
 
 async def test_second_opinion_fault_does_not_pass_rejected_output():
     tiered = TieredVerifier(l2=Tier("l2"), l3=Tier("l3", RuntimeError("down")), on_fault="l1")
     assert (await tiered.second_opinion(request(), "l2")).kind is VerdictKind.FAULT
-    assert (await tiered.second_opinion(request(is_suspect=True), "l2")).passed
 
 
 def test_uses_model_depends_on_reachable_tiers():

@@ -154,7 +154,6 @@ MEASURED = [
     Scenario(
         8,
         FaultConfig(upstream=0.4, retry_improvement=1.0),
-        recheck_recall=0.5,
         false_blame=0.3,
         max_retries=1,
     ),
@@ -168,7 +167,7 @@ MEASURED = [
     Scenario(
         11,
         FaultConfig(upstream=0.3, upstream_distance=3, retry_improvement=1.0),
-        max_rollback_depth=2,
+        rolls_back=False,
     ),
 ]
 

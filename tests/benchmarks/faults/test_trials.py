@@ -69,10 +69,9 @@ def scenarios(draw_: st.DrawFn) -> Scenario:
         verifiers=verifiers,
         reject_at=draw_(st.integers(1, verifiers)),
         verifier_correlation=draw_(CORRELATIONS),
-        max_rollback_depth=draw_(st.integers(0, 3)),
+        rolls_back=draw_(st.booleans()),
         blame_accuracy=draw_(SHARES),
         false_blame=draw_(SHARES),
-        recheck_recall=draw_(SHARES),
     )
 
 

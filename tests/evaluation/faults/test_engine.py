@@ -227,11 +227,11 @@ async def test_faults_receive_typed_values() -> None:
 
 async def test_earlier_step_blamed_by_verifier_is_rolled_back() -> None:
     def check(request: VerifyInput) -> VerificationResult:
-        if request.output == 10 or (request.step.name == "ten" and not request.is_suspect):
+        if request.output == 10 or request.step.name == "ten":
             return VerificationResult.ok()
         return replace(
             VerificationResult.fail(ErrorType.CONTRADICTION),
-            blame=None if request.is_suspect else "ten",
+            blame=None if request.history[0][1] == 10 else "ten",
         )
 
     steps = [ten, Step("copy", lambda ctx: ctx.outputs["ten"])]

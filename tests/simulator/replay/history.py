@@ -270,6 +270,9 @@ class History:
                     set(),
                     self._earlier_effects | self._performed,
                 )
+            case AttemptRejected(goes_back=True):  # The accuser keeps its calls and its hint.
+                self._last_error = None
+                return
             case AttemptRejected() | RunReopened(steps=(_, *_)):
                 self._rewind()
         if isinstance(record, RolledBack | AttemptRejected) or (

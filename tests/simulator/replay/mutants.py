@@ -208,7 +208,9 @@ def rewinds_after(cause: FailureCause, *, rewinds: bool) -> Any:
 
 def keeps_outcomes(apply: Any) -> Any:
     def applied(self: RunState, record: Any) -> None:
-        before = {step: dict(journal.outcomes) for step, journal in self.journals.items()}
+        before = {
+            step: dict(it.journal.outcomes) for step, it in self.progress.items() if it.journal
+        }
         apply(self, record)
         for step, outcomes in before.items():
             self._journal(step).outcomes = outcomes
@@ -289,7 +291,7 @@ BUGS: dict[str, Bug] = {
         (calls, "effect_status", ignores_running_effects), _NO_SHARED_LEASE
     ),
     "refusal_forgotten_in_a_retry": planted((calls, "replay_for", forgets_refusals)),
-    "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journals"))),
+    "restart_discards_the_journal": planted((_APPLY, OwnerClaimed, forgets("journal"))),
     "timeout_rewinds": planted(
         (calls, "forget_after_failure", rewinds_after(FailureCause.TIMED_OUT, rewinds=True))
     ),

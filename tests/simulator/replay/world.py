@@ -236,7 +236,7 @@ class _RandomVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         world, is_last = self._world, request.step.name == "work"
         blame = "prepare" if is_last and request.history and world.chance("rollback") else None
-        if blame or request.is_suspect or (is_last and world.chance("rejection")):
+        if blame or (is_last and world.chance("rejection")):
             return VerificationResult.fail(
                 ErrorType.CONTRADICTION,
                 hint=f"hint {world.seen.total()}",
@@ -379,9 +379,11 @@ class Process:
                 : world.rng.choice((1, 10, 10))
             ]:
                 await self._answer(run, name, question.text)
-            if state.parked and any(wait.about == "output" for wait in open_waits(state)):
+            for step in [
+                it.step for it in open_waits(state) if state.parked and it.about == "output"
+            ]:
                 with contextlib.suppress(AgentRaftError):
-                    await self._coordinator.accept(run, "work", note="Checked")
+                    await self._coordinator.accept(run, state.plan.name(step), note="Checked")
         if any(wait.kind != "answer" and wait.cause != "rejected" for wait in result.waits):
             await asyncio.sleep(20.0)
 
@@ -389,9 +391,11 @@ class Process:
         # The question was withdrawn or answered meanwhile.
         with contextlib.suppress(AgentRaftError):
             if self.is_alive:
-                await self._coordinator.answer(
-                    run, self.world.services.answer(run, text), question=question
-                )
+                if text.startswith("A check blames"):
+                    answer = self.world.rng.choice(("yes", "yes", "no"))
+                else:
+                    answer = self.world.services.answer(run, text)
+                await self._coordinator.answer(run, answer, question=question)
 
     async def _check_breaker(self) -> None:
         """Check that an invalid key opens the step's breaker, so that later runs wait for it."""

@@ -336,15 +336,12 @@ async def test_effect_of_a_step_that_was_rolled_back(amount: int) -> None:
         if not blamed and request.step.name == "late":
             blamed.append(True)
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="early")
-        is_rejected = request.is_suspect
-        return (
-            VerificationResult.fail(ErrorType.INCOMPLETE)
-            if is_rejected
-            else VerificationResult.ok()
-        )
+        return VerificationResult.ok()
 
     steps = early, Step("late", shop.call)
-    result = await run_with_answers(coordinator_for(*steps, verifier=CallableVerifier(verify)))
+    result = await run_with_answers(
+        coordinator_for(*steps, verifier=CallableVerifier(verify)), "yes"
+    )
     assert (result.status, shop.paid) == ("succeeded" if amount == 50 else "waiting", [50])
     assert not result.success or outputs(result) == ["receipt", "repeat"]
 

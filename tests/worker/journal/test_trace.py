@@ -212,10 +212,8 @@ async def test_step_suspected_of_a_later_error_keeps_its_effects_after_rollback(
     class Blaming(Verifier):
         async def verify(self, request: VerifyInput) -> VerificationResult:
             requests.append(request)
-            if request.is_suspect or request.output == "based on 0":
-                return VerificationResult.fail(
-                    ErrorType.CONTRADICTION, blame=None if request.is_suspect else "first"
-                )
+            if request.output == "based on 0":
+                return VerificationResult.fail(ErrorType.CONTRADICTION, blame="first")
             return VerificationResult.ok()
 
     async def first(ctx: StepContext) -> int:
@@ -228,10 +226,8 @@ async def test_step_suspected_of_a_later_error_keeps_its_effects_after_rollback(
     coordinator = coordinator_for(
         first, Step("second", lambda ctx: f"based on {ctx.outputs['first']}"), verifier=Blaming()
     )
-    assert (await run_with_answers(coordinator, "continue")).success
-    original, suspect, redone = (request for request in requests if request.step.name == "first")
-    assert suspect.is_suspect
-    assert suspect.calls == original.calls
+    assert (await run_with_answers(coordinator, "yes", "continue")).success
+    _, redone = (request for request in requests if request.step.name == "first")
     assert summary(redone.calls) == [
         ("not requested again", "b"),
         ("echo", 1),
