@@ -98,6 +98,7 @@ _NOT_REPRODUCED = {
     metavar="NAME",
     help="A built-in fault or MODULE:FAULT. May be repeated (default: FAULTS).",
 )
+@click.option("--errors", type=_FILE, help="A JSONL file of labelled outputs to replay.")
 @click.option(
     "--step",
     multiple=True,
@@ -164,6 +165,11 @@ _NOT_REPRODUCED = {
     "--stubs",
     metavar="MODULE:DICT",
     help="A dict that maps effect names to stub results, or to functions of their arguments.",
+)
+@click.option(
+    "--world",
+    metavar="MODULE:FUNCTION",
+    help="A function that builds the state of the stubs before each run.",
 )
 @click.option(
     "--answer",
@@ -235,7 +241,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
     from agentraft_ray.evaluation import EvaluationReport  # noqa: PLC0415 - slow import
     from agentraft_ray.evaluation._faults.engine import Campaign, new_name, run_campaign  # noqa: PLC0415
 
-    if not (options["tasks"] or options["run_ids"] or options["recent"] or options["batch"]):
+    if not any(options[key] for key in ("tasks", "run_ids", "recent", "batch", "errors")):
         raise click.UsageError("No tasks were given. Pass --tasks, --batch, --run or --recent.")
     _check_reports(options["reports"])
     check_outputs(options["reports"], [Path(options["tasks"])] if options["tasks"] else [])
@@ -262,6 +268,7 @@ def eval_command(printer: Printer, deployment: ClusterSettings, **options: Any) 
             columns={key: options[key] for key in ("id_column", "answer_column", "goal")},
             runs=runs,
             batch=options["batch"],
+            errors=options["errors"] or (),
             name=name,
             confirm=options["yes"] or partial(_confirm, printer),
             budget=budget_of(dict(map(pair, options["budget"]))),
@@ -337,7 +344,9 @@ def _experiment(
         answer=None if options["answer"] is None else partial(_constant, options["answer"]),
         independent_reads=frozenset(options["independent_read"]),
         safety=Safety(
-            frozenset((*options["read_only"], *options["independent_read"])), dict(stubs)
+            frozenset((*options["read_only"], *options["independent_read"])),
+            dict(stubs),
+            None if options["world"] is None else import_object(options["world"]),
         ),
         command=command,
         path=path,

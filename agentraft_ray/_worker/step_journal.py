@@ -50,6 +50,7 @@ from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray._worker.effects.identity import EffectSpec
+from agentraft_ray._worker.effects.injected_calls import FollowedEffect, OmittedEffect
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._worker.journal.call import CallOutcome, CallSpec, StepCall
@@ -408,12 +409,20 @@ class StepJournal:
     def _start_effect(self, scope: Scope, spec: CallSpec, effect: EffectSpec) -> Any:
         action, interceptor = f"perform the effect {spec.public_name!r}", self.execution.interceptor
         self._check_unrestricted(scope, action)
+        kind: Callable[..., StepCall] = EffectCall
         if interceptor is None:
             reject_in_evaluation(action)
         elif (changed := interceptor.arguments(self._ctx, scope, effect.arguments)) is not None:
-            spec, effect = _with_arguments(spec, effect, changed)
+            if changed.action == "omit":
+                return self._start(OmittedEffect, scope, dataclasses.replace(spec, fn=_no_function))
+            if changed.action == "add":
+                kind = functools.partial(
+                    FollowedEffect, extra=_with_arguments(spec, effect, changed)
+                )
+            else:
+                spec, effect = _with_arguments(spec, effect, changed)
         self._effects[scope] = effect
-        kind = functools.partial(EffectCall, effect=effect, history=self.history, gate=self.gate)
+        kind = functools.partial(kind, effect=effect, history=self.history, gate=self.gate)
         return self._start(kind, scope, spec)
 
     def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any:

@@ -599,6 +599,8 @@ class RunningStep:
             )
         except Exception as error:  # noqa: BLE001 - user-defined types may raise anything
             return self._raised(FailureCause.NOT_ENCODABLE, described(error), error=error)
+        if self._interceptor is not None:
+            data = self._interceptor.returned(self._ctx, data, self._function.output_type)
         if len(data) > max_bytes:
             message = (
                 f"PayloadTooLarge: the output must be at most {max_bytes:,} bytes, got "

@@ -158,6 +158,7 @@ class StepCall:
         self.covers_effect = False  # Whether the recorded call is an effect or contains an effect.
         self.details: CallDetails | None = None  # set unless the call is replayed or internal
         self._finished = finished
+        self._source: CallRecorded | None = None  # The earlier record that supplies the outcome.
         self._began = time.perf_counter()
 
     async def result(self) -> Any:
@@ -170,6 +171,8 @@ class StepCall:
                 outcome = (
                     siblings.get(scope.path) or await self._replayed() or await self._produced()
                 )
+                if self._source is not None and execution.interceptor is not None:
+                    await execution.interceptor.replayed(self, self._source)
         finally:
             self._finished.pop(scope, None)
         if outcome.outage is None:
@@ -233,6 +236,7 @@ class StepCall:
             )
         if record.is_generated:
             self.scope.mark_generated()
+        self._source = record
         return CallOutcome.of(record)
 
     def cancellation(self) -> CallEvent:
@@ -400,6 +404,7 @@ class StepCall:
             self.scope.mark_generated()
         if self.covers_effect:
             execution.pin_open_calls()
+        self._source = record
         return CallOutcome.of(record)
 
     def _unwrap(self, outcome: CallOutcome) -> Any:

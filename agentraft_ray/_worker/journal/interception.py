@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import Any, Literal, NamedTuple, NoReturn, Protocol
 
-from agentraft_ray._protocol.records import CallDetails, GuardCheck, Payload
+from agentraft_ray._protocol.records import CallDetails, CallRecorded, GuardCheck, Payload
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.recording import TraceSpec
@@ -52,10 +52,13 @@ class ChangedArguments(NamedTuple):
     Attributes:
         given: The arguments as the caller passes them.
         received: The same arguments as the effect's guard receives them.
+        action: "add" requests the changed effect after the original. "omit" requests no effect, and
+            leaves no trace of the call.
     """
 
     given: Mapping[str, Any]
     received: Mapping[str, Any]
+    action: Literal["replace", "add", "omit"] = "replace"
 
 
 class _InterceptedSpec(Protocol):
@@ -72,6 +75,7 @@ class _InterceptedSpec(Protocol):
 class InterceptedCall(Protocol):
     """The members of `StepCall` that an interceptor may use."""
 
+    id: bytes
     bridge: Bridge
     scope: Scope
     details: CallDetails | None
@@ -108,6 +112,12 @@ class Interceptor(Protocol):
 
         This may also raise an exception, which counts as an error of the step.
         """
+
+    def returned(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
+        """Return the encoded output of a step that has run, or a replacement."""
+
+    async def replayed(self, call: InterceptedCall, record: CallRecorded) -> None:
+        """Note that a call receives a recorded outcome, so that `result` was not called for it."""
 
     def arguments(
         self, ctx: StepContext, scope: Scope, checked: Mapping[str, Any]

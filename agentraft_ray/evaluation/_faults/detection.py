@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -18,10 +19,10 @@ from agentraft_ray.evaluation._faults.recording import Recording
 from agentraft_ray.evaluation._faults.sandbox import SandboxRun
 from agentraft_ray.evaluation._faults.scoring import MAX_REASON_CHARS, Stability
 from agentraft_ray.evaluation._faults.trials import Catch, TrialRun
-from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import FREE, Cost, CostView, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import VerifyInput
 
-__all__ = ["Detector", "guard_objections"]
+__all__ = ["Detector", "guard_objections", "outcome_of", "verdict_on"]
 
 
 class Detector:
@@ -31,11 +32,7 @@ class Detector:
         self.plan = compiled.plan
         self._compiled = compiled
         self._clean = clean
-        job = current_limits.get()
-        self._limits = (
-            None if job is None else LimitScope(compiled.rate_limits, job.permits, job.is_batch)
-        )
-        self._checked = HostedPipeline(compiled).checked
+        self._hosted = HostedPipeline(compiled)
 
     def value(self, step: int) -> Any:
         """Return the decoded output that a step committed in the fault-free run."""
@@ -52,16 +49,7 @@ class Detector:
         began = time.perf_counter()
         verdict = await self._verdict(injection.site.step, injection.data)
         spent = replace(verdict.cost.view(), seconds=time.perf_counter() - began)
-        if verdict.passed:
-            return TrialRun(outcome="missed", spent=spent), verdict.cost
-        catch = _catch(verdict, injection.step)
-        if verdict.kind is VerdictKind.FAULT:
-            return TrialRun(
-                outcome="inconclusive",
-                detail=f"The verifier {catch.by} failed: {catch.reason}",
-                spent=spent,
-            ), verdict.cost
-        return TrialRun(outcome="detected", caught=catch, spent=spent), verdict.cost
+        return outcome_of(verdict, injection.step, spent), verdict.cost
 
     async def _is_outvoted(self, injection: Injection) -> bool:
         """Return True if a changed output needs the agreement of voters who had another answer."""
@@ -140,23 +128,46 @@ class Detector:
                 calls=clean.trace(step),
             )
 
-        try:
-            async with asyncio.timeout(timeout_s):
-                verdict = await verify_output(
-                    compiled,
-                    step,
-                    request,
-                    "",
-                    self._checked,
-                    limits=self._limits,
-                )
-        except TimeoutError:
-            return VerificationResult.fault(
-                f"there was no verdict within {timeout_s:g} s",
-                verifier=compiled.verifier_of(step).name,
+        return await verdict_on(compiled, step, request, self._hosted)
+
+
+async def verdict_on(
+    compiled: CompiledPipeline,
+    step: int,
+    request: Callable[[], VerifyInput],
+    hosted: HostedPipeline,
+) -> VerificationResult:
+    """Return the verdict of a step's verifier outside a run, within the row's rate limits."""
+    row, timeout_s = current_limits.get(), compiled.limits.verifier_timeout_s
+    limits = None if row is None else LimitScope(compiled.rate_limits, row.permits, row.is_batch)
+    try:
+        async with asyncio.timeout(timeout_s):
+            verdict = await verify_output(
+                compiled,
+                step,
+                request,
+                "",
+                hosted.checked,
+                limits=limits,
             )
-        assert verdict is not None
-        return verdict
+    except TimeoutError:
+        return VerificationResult.fault(
+            f"there was no verdict within {timeout_s:g} s",
+            verifier=compiled.verifier_of(step).name,
+        )
+    assert verdict is not None
+    return verdict
+
+
+def outcome_of(verdict: VerificationResult, step: str, spent: CostView) -> TrialRun:
+    """Return the outcome for a verdict on a wrong output."""
+    if verdict.passed:
+        return TrialRun(outcome="missed", spent=spent)
+    catch = _catch(verdict, step)
+    if verdict.kind is VerdictKind.FAULT:
+        detail = f"The verifier {catch.by} failed: {catch.reason}"
+        return TrialRun(outcome="inconclusive", detail=detail, spent=spent)
+    return TrialRun(outcome="detected", caught=catch, spent=spent)
 
 
 def guard_objections(run: SandboxRun) -> list[Catch]:

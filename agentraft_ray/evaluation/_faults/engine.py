@@ -49,6 +49,7 @@ from agentraft_ray.checkpoint._batches.table import (
 )
 from agentraft_ray.checkpoint._holds import expire_copies
 from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
@@ -63,6 +64,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.evaluation._faults.fault import Fault
 from agentraft_ray.evaluation._faults.injection import Safety
 from agentraft_ray.evaluation._faults.library import FAULTS, OPTIONAL_FAULTS
+from agentraft_ray.evaluation._faults.real_errors import WrongOutput
 from agentraft_ray.evaluation._faults.report import EvaluationReport
 from agentraft_ray.evaluation._faults.results import Results
 from agentraft_ray.evaluation._faults.rows import (
@@ -87,6 +89,7 @@ from agentraft_ray.limits import Budget, Limits, OnUndecided, Price, RateLimit
 from agentraft_ray.pipeline import Pipeline, Step, Task
 from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.pipeline._pipeline import as_pipeline
+from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
 
 __all__ = ["Campaign", "Confirm", "evaluate", "faults_named", "new_name", "run_campaign"]
 
@@ -130,6 +133,7 @@ async def evaluate(
     runs: Iterable[str] = (),
     source: Client | None = None,
     faults: Iterable[Fault | str] | None = None,
+    errors: Iterable[LabelledCase] | str | Path = (),
     steps: Collection[str] | None = None,
     mode: Mode = "full",
     scorer: Scorer | None = None,
@@ -145,6 +149,7 @@ async def evaluate(
     independent_reads: Collection[str | Callable[..., Any]] = (),
     confirm: bool | Confirm = False,
     stubs: Mapping[str, Any] | None = None,
+    world: Callable[[], object] | None = None,
     answer: Answer | None = None,
     budget: Budget | None = None,
     run_budget: Budget | None = None,
@@ -176,6 +181,8 @@ async def evaluate(
         source: The client of the store that has `runs`. Defaults to that of `store` or `cluster`,
             and else to that of the configured store.
         faults: The faults, or the names of built-in ones. Defaults to `FAULTS`.
+        errors: Labelled outputs or their JSONL file. The wrong ones are replayed through the
+            checks, as are those of a finished batch, and reported apart from injected faults.
         steps: The names of the steps in which to inject faults. Defaults to all steps.
         mode: "full", or "detect" to check only whether the verifiers and guards detect each fault.
             That mode makes no model call for the agent after the clean run.
@@ -200,8 +207,11 @@ async def evaluate(
         confirm: Whether tools that are declared neither as effects nor as read-only may run, or a
             function that takes their names and decides. It is called before anything runs, even
             with no names, and again for each tool that is found later.
-        stubs: The results of effects by name. A function receives the effect's arguments as
-            keywords. A tool that is named here never runs either.
+        stubs: The results of effects by name. A function is a simulator: it receives the arguments
+            as keywords for every effect of every run, also in the replayed part. A tool that is
+            named here never runs either.
+        world: A sync or async function that builds the simulators' state before each run, and
+            stores it in a `ContextVar`. Steps, stubs and the scorer see that variable.
         answer: A function that answers the text of a question, or returns None. Questions that were
             answered in the clean run get the same answers without calling it.
         budget: The limit on the tokens and dollars of the whole evaluation. A task that has
@@ -247,7 +257,7 @@ async def evaluate(
         scorer=scorer,
         answer=answer,
         independent_reads=independent,
-        safety=Safety(_names("read_only", read_only) | independent, dict(stubs or {})),
+        safety=Safety(_names("read_only", read_only) | independent, dict(stubs or {}), world),
         path=path,
     )
     run_ids = sorted(_names("runs", runs))
@@ -265,6 +275,7 @@ async def evaluate(
         columns={"id_column": id_column, "answer_column": answer_column, "goal": goal},
         runs=run_ids,
         batch=batch,
+        errors=errors,
         name=name or new_name(),
         confirm=confirm,
         budget=budget,
@@ -330,6 +341,7 @@ class Campaign:
     columns: Mapping[str, str | None]
     runs: Sequence[str]
     batch: str
+    errors: Iterable[LabelledCase] | str | Path
     name: str
     confirm: bool | Confirm
     budget: Budget | None
@@ -352,7 +364,7 @@ async def run_campaign(
         "already exist. If a step passes work to them, their effects really run in every trial."
     )
     functions = experiment.scorer, experiment.answer, experiment.faults, experiment.safety.stubs
-    code = code_digests(compiled.pipeline, compiled.verifier, *functions)
+    code = code_digests(compiled.pipeline, compiled.verifier, *functions, experiment.safety.world)
     code |= running_digests([experiment.path.partition(":")[0]], ())
     experiment = dataclasses.replace(
         experiment,
@@ -435,7 +447,8 @@ class _Driver:
         cases, results = Spooled(Case, cipher), Results(experiment, self._compiled, cipher)
         async for case in self._cases(stored):
             cases.extend([case])
-        if not cases:
+        errors = await self._errors(stored)
+        if not cases and not errors:
             raise InvalidConfig(
                 "an evaluation requires tasks or stored runs. Pass tasks= or runs=."
             )
@@ -455,14 +468,22 @@ class _Driver:
             lent = [first[at].values for at in sorted(first) if at != index and first[at].values]
             others = Random(case.task_id).sample(lent, min(len(lent), _OTHER_TASKS))
             runs = sorted({*lending_runs, *([case.task_id] if case.recording else [])})
-            case = case if own is None else Case(case.task_id, answer=case.answer, assessed=own)
-            return replace(case, others=others, runs=[] if self._campaign.batch else runs)
+            if own is not None and (own.recording or own.clean.skipped):
+                case = Case(case.task_id, answer=case.answer)
+            return replace(
+                case,
+                assessed=own or case.assessed,
+                others=others,
+                runs=[] if self._campaign.batch else runs,
+            )
 
         wanted: Sequence[int] = few if experiment.dry_run else range(len(cases))
         if experiment.trial:
             wanted = [at for at in wanted if experiment.trial.startswith(f"{cases[at].task_id}/")]
         async for _, result in self._run(wanted, with_loans):
             results.add(result)
+        async for index, result in self._run(range(len(errors)), errors.__getitem__):
+            results.add_replay(result, errors[index])
         await stored.check_erased(self._campaign.name)
         evaluation = results.evaluation(len(cases), self._incomplete, notes)
         if not self._incomplete:
@@ -492,6 +513,28 @@ class _Driver:
                     yield Case.unusable(f"row {number}", row.reason or "A run has the same id.")
                 else:
                     yield Case(row.task.id, row.task, answer=row.answer)
+
+    async def _errors(self, stored: StoredRuns) -> list[Case]:
+        """Return a case for each labelled wrong output. Those of one task are adjacent."""
+        given, batch, compiled = self._campaign.errors, self._campaign.batch, self._compiled
+        if self._experiment.trial or self._experiment.dry_run:
+            return []
+        origin = "the given cases"
+        if isinstance(given, str | Path):
+            origin, given = Path(given).name, await user_threads.run(read_cases, given)
+        found = [(origin, case) for case in given if not case.is_right]
+        if batch:
+            origin = f"the labelled rows of batch {batch}"
+            found += [(origin, case) async for case in stored.wrong_outputs(batch)]
+        cases = (
+            Case(
+                case.request.task.id or case.group or f"case {number}",
+                task_record(case.request.task, compiled.limits),
+                error=WrongOutput.of(case, number, population, compiled.plan),
+            )
+            for number, (population, case) in enumerate(found, 1)
+        )
+        return sorted(cases, key=lambda case: case.task_id)
 
     async def _run(
         self, indexes: Sequence[int], case_at: Callable[[int], Case], number: int = 0
@@ -637,7 +680,7 @@ def _identity_of(experiment: Experiment, compiled: CompiledPipeline) -> bytes:
         experiment.path,
         compiled.version,
         experiment.code,
-        *map(_label, (experiment.scorer, experiment.answer, *steps)),
+        *map(_label, (experiment.scorer, experiment.answer, experiment.safety.world, *steps)),
     ]
     numbers = [
         experiment.mode,

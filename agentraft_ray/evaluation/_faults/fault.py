@@ -20,15 +20,19 @@ FaultSite = Literal[
     "model_response",
     "tool_result",
     "effect_arguments",
+    "effect",
     "infrastructure",
     "all_voters",
 ]
 """A place where a fault can be injected.
 
+At an "effect", the changed arguments are those of an extra call that follows the right one.
 In a vote, "step_output" is the first voter's output, and "all_voters" is that of every voter.
 """
 
-Disruption = Literal["tool_error", "tool_timeout", "rate_limit", "outage", "killed_worker"]
+Disruption = Literal[
+    "tool_error", "tool_timeout", "rate_limit", "outage", "killed_worker", "omission"
+]
 """A failure that the engine causes instead of changing a value."""
 
 
@@ -61,6 +65,7 @@ class FaultContext:
             this run, oldest first.
         argument: For an effect, the argument or field to change, such as "payee.account". A
             result that leaves it unchanged is discarded.
+        seen: The goal, the inputs, and the tool results that precede the value in this run.
     """
 
     random: Random = field(default_factory=lambda: Random(0))
@@ -69,6 +74,7 @@ class FaultContext:
     others: Sequence[Any] = ()
     earlier: Sequence[Any] = ()
     argument: str = ""
+    seen: Sequence[Any] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +125,8 @@ class Fault:
                 f"fault {self.name!r} must not combine change= with the site 'infrastructure', "
                 "which has no value to change. Use disruption= instead."
             )
+        if self.disruption == "omission" and set(self.sites) != {"effect"}:
+            raise ValueError(f"the sites of an omission must be ['effect'], got {self.sites!r}.")
         object.__setattr__(self, "sites", tuple(self.sites))
 
     def apply(self, value: Any, context: FaultContext) -> Any:

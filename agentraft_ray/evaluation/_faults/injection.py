@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import dataclasses
 import errno
-import functools
 import inspect
 import json
 import os
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from agentraft_ray._protocol.records import CallRecorded, GuardCheck
+from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.in_evaluation import note_unseen_effect, reject_in_evaluation
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.output_type import OutputType
@@ -30,7 +32,12 @@ from agentraft_ray._worker.journal.recording import encode_view
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.checkpoint._log.traces import traced_call
-from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputMismatch
+from agentraft_ray.errors import (
+    AgentRaftError,
+    NonRetryableError,
+    OutputMismatch,
+    OutputNotEncodable,
+)
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Disruption
 from agentraft_ray.evaluation._faults.recording import (
     BUILT_IN_READS,
@@ -38,7 +45,9 @@ from agentraft_ray.evaluation._faults.recording import (
     Site,
     is_same_effect,
 )
+from agentraft_ray.evaluation._faults.simulation import SimulatedCall
 from agentraft_ray.guard import RuleVerdict
+from agentraft_ray.guard._tools import snapshot
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Vote
 from agentraft_ray.taxonomy import FREE, Cost
 
@@ -56,11 +65,13 @@ class Safety:
 
     Attributes:
         allowed: The tools that were declared read-only or confirmed, or None for all tools.
-        stubs: The results of effects by name, or functions of their arguments.
+        stubs: The results of effects by name, or functions of their arguments (simulators).
+        world: Builds the state of the simulators before each run, or None if the steps do.
     """
 
     allowed: frozenset[str] | None = frozenset()
     stubs: Mapping[str, Any] = field(default_factory=dict)
+    world: Callable[[], object] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,6 +129,8 @@ class TrialInterceptor:
         skipped_cost: The recorded cost of the step whose output is replaced.
         pid: The process in which the run is in progress, or None once it has ended.
         run_id: The id of the run, once it has started.
+        simulated: The calls of simulators in this run, including its replayed part.
+        first_outputs: The first output of each step that has run, or of its first voter.
         rejoined_at: The step at which the run was ended because it equals the clean run, or "".
     """
 
@@ -150,7 +163,14 @@ class TrialInterceptor:
         self.rejoined_at = ""
         self._started: set[str] = set()
         self._effects = Counter[tuple[str, bytes]]()
-        self._safety = safety
+        self.simulated: list[SimulatedCall] = []
+        self.first_outputs: dict[str, bytes] = {}
+        self._parents: dict[str, tuple[str, ...]] = {}
+        # A trial starts the child that has its site again, together with the child's siblings.
+        is_in_child = injection is not None and injection.site.child is not None
+        self._child_calls = dict(clean.child_calls) if clean and is_in_child else {}
+        self._data = b""
+        self.safety = safety
         self._stops_at_guard = stops_at_guard
         self._is_stopped = False
         # The attempt whose output is replaced.
@@ -158,9 +178,48 @@ class TrialInterceptor:
         self._refusals = 0
         self._children: dict[int, tuple[Pipeline, Pipeline]] = {}
 
+    def simulates(self, name: str) -> bool:
+        """Return True if a simulator performs an effect. Stored runs keep their receipts."""
+        return callable(self.safety.stubs.get(name)) and (not self.clean or self.clean.is_simulated)
+
+    async def prepare_world(self, cut: int) -> None:
+        """Build the run's world, and apply the effects in the first `cut` records to it.
+
+        Without `Safety.world`, the step that continues builds its world, and `replayed` fills it.
+        """
+        world, clean = self.safety.world, self.clean
+        if world is not None and inspect.isawaitable(built := world()):
+            await built
+        if clean is None or not clean.simulated:
+            return
+        self.simulated = clean.simulated_before(cut)
+        site = self.injection.site if self.injection else None
+        is_skipped = site is not None and site.call is None and site.child is None
+        for done in self.simulated:
+            is_open = self.injection and (done.step == self.injection.step or done.runs[1:])
+            if world is None and is_open and not is_skipped:
+                continue
+            # The world that an earlier step has built for itself may not exist in this run.
+            with suppress(*([] if world and done.has_returned else [Exception])):
+                await (done.bound()() if is_async(done.function) else in_thread(done.bound()))
+
+    async def replayed(self, call: InterceptedCall, record: CallRecorded) -> None:
+        """Repeat the simulated effects of a recorded call in a world that the step has built."""
+        ctx = call.ctx
+        for done in () if self.safety.world else tuple(self.simulated):
+            if done.seen_by is ctx or not done.is_part_of(ctx.run_id, ctx.step_name, record):
+                continue
+            done.seen_by = ctx
+            try:
+                await call.bridge.call(done.bound(), None)
+            except Exception as error:  # noqa: BLE001 - a simulator may raise anything
+                if done.has_returned:
+                    await self._reject_stub(call, f"a stub raised {brief(error)} only in a replay.")
+
     def output(self, ctx: StepContext) -> bytes | None:
         """Return a replacement for an attempt's encoded output, or None to run the step."""
         injection = self.injection
+        self._parents[ctx.run_id] = (ctx.run_id, *self._parents.get(ctx.task.parent, ()))
         if ctx.run_id == self.run_id and ctx.step_name not in self._started:
             self._started.add(ctx.step_name)
             if self._has_rejoined(ctx):
@@ -169,7 +228,8 @@ class TrialInterceptor:
             raise NonRetryableError("the evaluation has ended this run")
         if injection is None or injection.site.call is not None or not self._is_at_step(ctx):
             return None
-        if ctx.sample and injection.site.kind == "step_output":
+        is_other_voter = ctx.sample and injection.site.kind == "step_output"
+        if is_other_voter or (injection.site.child and not injection.disruption):
             return None
         if not self.is_injected:
             self.is_injected = True
@@ -179,10 +239,35 @@ class TrialInterceptor:
             ctx.add_cost(self.skipped_cost, is_extra=True)
         return injection.data if self._attempt == (ctx.lineage, ctx.attempt) else None
 
+    def returned(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
+        """Return a step's output. In a child run, the fault changes it after the step's effects."""
+        if ctx.run_id == self.run_id and not ctx.sample:
+            self.first_outputs.setdefault(ctx.step_name, data)
+        injection = self.injection
+        if (
+            not injection
+            or not injection.change
+            or injection.site.call
+            or not self._is_at_step(ctx)
+        ):
+            return data
+        if ctx.sample and injection.site.kind == "step_output":
+            return data
+        if not self.is_injected:
+            self.is_injected, self._attempt, self._data = True, (ctx.lineage, ctx.attempt), data
+            with suppress(OutputMismatch, OutputNotEncodable):
+                if (changed := injection.change(output_type.decode(data))) is not NOT_APPLICABLE:
+                    self._data = output_type.encode(changed, "typed")
+            if self._data == data:
+                self.is_applicable, self._is_stopped = False, True
+        return self._data if self._attempt == (ctx.lineage, ctx.attempt) else data
+
     def _has_rejoined(self, ctx: StepContext) -> bool:
         """Return True if a step starts after the fault with the clean outputs and effects."""
         clean, injection = self.clean, self.injection
         if clean is None or injection is None or not self.is_injected:
+            return False
+        if any(map(self.simulates, self.safety.stubs)):
             return False
         site, position = injection.site, clean.junctions.get(ctx.step_name, 0)
         if position <= site.step or any(
@@ -209,6 +294,8 @@ class TrialInterceptor:
         if family_of(ctx.run_id) != family_of(self.run_id):
             note_unseen_effect()
         injection = self._due(ctx, scope)
+        if injection is not None and injection.disruption == "omission":
+            return ChangedArguments({}, {}, "omit")
         if injection is None or injection.disruption is not None:
             return None
         changed = {
@@ -223,7 +310,9 @@ class TrialInterceptor:
             self.is_applicable, self._is_stopped = False, True
             return None
         self.is_injected = True
-        return ChangedArguments(changed, received)
+        return ChangedArguments(
+            changed, received, "add" if injection.site.kind == "effect" else "replace"
+        )
 
     async def check(
         self,
@@ -232,7 +321,7 @@ class TrialInterceptor:
         run_rules: Callable[[], Awaitable[list[RuleVerdict]]],
     ) -> list[RuleVerdict]:
         """Return the verdicts of a guard's rules on an effect."""
-        if not self.verifies:
+        if not self.verifies or self._precedes_guard(call):
             return [RuleVerdict(rule, "pass") for rule in guard.rules]
         verdicts = await run_rules()
         if self._stops_at_guard and self.is_injected:
@@ -244,13 +333,20 @@ class TrialInterceptor:
         """Return a substitute result for a call, or None to run its function."""
         trace, is_effect = call.spec.trace, call.is_effect
         if self._is_stopped or (
-            self._stops_at_guard and trace is not None and not call.scope.is_in_guard
+            self._stops_at_guard
+            and trace is not None
+            and not call.scope.is_in_guard
+            and not self._precedes_guard(call)
         ):
             # The effect has no guard rules, so there are no verdicts.
             if is_effect and self.is_injected and not self._is_stopped:
                 self.verdicts = []
             await self._stop(call)
         injection = self._due(call.ctx, call.scope)
+        if injection is not None and injection.disruption == "omission":
+            self.is_injected = True
+            assert injection.site.call is not None
+            return Substitute(CallOutcome.of(injection.site.call).data)
         if injection is not None and injection.disruption is not None:
             self._refusals += 1
             self.is_injected = injection.disruption != "outage" or self._refusals >= _OUTAGE_TRIES
@@ -259,14 +355,37 @@ class TrialInterceptor:
             return await self._changed_result(call, injection)
         if is_effect:
             self._effects[trace.name if trace else "", call.spec.arguments] += 1
-        if is_effect or (trace is not None and trace.name in self._safety.stubs):
-            return self._receipt(call) or await self._stub(call)
+        if is_effect or (trace is not None and trace.name in self.safety.stubs):
+            receipt = None if trace and self.simulates(trace.name) else self._receipt(call)
+            return receipt or await self._stub(call)
+        if recorded := self._child_result(call):
+            return recorded
         if trace is not None and trace.kind == "tool" and trace.name not in BUILT_IN_READS:
-            if self._safety.allowed is not None and trace.name not in self._safety.allowed:
+            if self.safety.allowed is not None and trace.name not in self.safety.allowed:
                 self.undeclared.add(trace.name)
                 await self._stop(call)
             self.tools.add(trace.name)
         return None
+
+    def _precedes_guard(self, call: InterceptedCall) -> bool:
+        """Return True for the right effect before an extra one at whose guard the run stops."""
+        site = self.injection.site if self.injection and self._stops_at_guard else None
+        return bool(
+            site and site.kind == "effect" and site.call and site.call.path == call.scope.path
+        )
+
+    def _child_result(self, call: InterceptedCall) -> Substitute | None:
+        """Return the clean result of a child's call that the fault cannot have influenced."""
+        ctx, child = call.ctx, self.injection.site.child if self.injection else None
+        key = ctx.run_id, ctx.step_name, call.scope.path, call.spec.arguments
+        record = self._child_calls.pop(key, None)
+        if child is None or record is None or record.details is None or call.scope.is_in_guard:
+            return None
+        is_sibling = ctx.run_id not in self._parents.get(child[0].run_id, ())
+        if self.has_had_effect and not (is_sibling and record.details.kind == "model"):
+            return None
+        self._charge(call, record)
+        return Substitute(CallOutcome.of(record).data, record.details.view)
 
     def child(self, pipeline: Pipeline) -> Pipeline:
         """Return the pipeline to use for a child run in this trial."""
@@ -283,10 +402,12 @@ class TrialInterceptor:
 
     def _is_at_step(self, ctx: StepContext) -> bool:
         clean, injection = self.clean, self.injection
-        return (
-            clean is not None
-            and injection is not None
-            and (ctx.run_id, ctx.step_name) == (clean.run_id, injection.step)
+        if clean is None or injection is None:
+            return False
+        run = clean if injection.site.child is None else injection.site.child[0]
+        return (ctx.run_id, ctx.step_name) == (
+            run.run_id,
+            injection.site.child_step or injection.step,
         )
 
     def _due(self, ctx: StepContext, scope: Scope) -> Injection | None:
@@ -360,11 +481,11 @@ class TrialInterceptor:
 
     async def _stub(self, call: InterceptedCall) -> Substitute:
         trace, output_type = call.spec.trace, call.spec.output_type
-        if trace is None or trace.name not in self._safety.stubs:
+        if trace is None or trace.name not in self.safety.stubs:
             return Substitute(
                 call.encode(_STUB_TEXT if output_type is None else _empty(output_type.annotation))
             )
-        value = self._safety.stubs[trace.name]
+        value = self.safety.stubs[trace.name]
         if callable(value):
             arguments = trace.arguments()
             if not _accepts(value, arguments):
@@ -373,7 +494,19 @@ class TrialInterceptor:
                     f"the stub of {trace.name!r} must accept the arguments {', '.join(arguments)} "
                     "as keywords.",
                 )
-            value = await call.bridge.call(functools.partial(value, **arguments), None)
+            ctx = call.ctx
+            done = SimulatedCall(
+                function=value,
+                arguments=snapshot(arguments, {}),
+                runs=self._parents[ctx.run_id],
+                step=ctx.step_name,
+                path=call.scope.path,
+                effect_id=call.id,
+                seen_by=ctx,
+            )
+            self.simulated += [done] if self.simulates(trace.name) else []
+            value = await call.bridge.call(done.bound(), None)
+            done.has_returned = True
         try:
             return Substitute(
                 call.encode(value if output_type is not None else _as_recorded(value, ""))
@@ -386,7 +519,7 @@ class TrialInterceptor:
             await self._reject_stub(call, message)
 
     async def _reject_stub(self, call: InterceptedCall, message: str) -> NoReturn:
-        """Record that a stub is invalid and stop the run, which ends the evaluation.
+        """Record that a stub is invalid and stop the run, which fails its task.
 
         If the error were raised in the step instead, it would count as a detected fault.
         """

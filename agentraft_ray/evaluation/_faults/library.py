@@ -15,13 +15,14 @@ import re
 import typing
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from types import MappingProxyType, NoneType
 from typing import Any
 
 from agentraft_ray._values.instances import TypeMismatch
 from agentraft_ray.evaluation._faults import prose
+from agentraft_ray.evaluation._faults.confusion import Confusion
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Fault, FaultContext, FaultSite
 from agentraft_ray.evaluation._faults.parts import (
     Part,
@@ -397,6 +398,19 @@ def _wrong_argument(value: Any, context: FaultContext) -> Any:
     return _Anywhere((_other_text,))(value, context) if found is NOT_APPLICABLE else found
 
 
+def _confused_value(value: Any, context: FaultContext) -> Any:
+    return _Anywhere((Confusion(context),))(value, context)
+
+
+def _undue_action(value: Any, context: FaultContext) -> Any:
+    """Return the arguments of an action on another known entity, or else any other arguments."""
+    for name in value:
+        found = _confused_value(value, replace(context, argument=name))
+        if found is not NOT_APPLICABLE:
+            return found
+    return _wrong_argument(value, context)
+
+
 def _fault(
     name: str,
     error_type: ErrorType,
@@ -433,6 +447,14 @@ _BUILT_IN = (
         error_type=ErrorType.HALLUCINATION,
         sites=("effect_arguments",),
     ),
+    Fault(
+        "confused_value",
+        _confused_value,
+        error_type=ErrorType.CONTRADICTION,
+        sites=("step_output", "model_response", "effect_arguments"),
+    ),
+    Fault("undue_action", _undue_action, error_type=ErrorType.SCOPE_CREEP, sites=("effect",)),
+    Fault("omitted_action", disruption="omission", sites=("effect",)),
     Fault("empty_result", _empty_result, error_type=ErrorType.INCOMPLETE, sites=("tool_result",)),
     Fault(
         "stale_result", _stale_result, error_type=ErrorType.CONTRADICTION, sites=("tool_result",)

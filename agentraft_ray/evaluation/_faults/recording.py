@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -26,6 +27,7 @@ from agentraft_ray._protocol.records import (
     Record,
     RolledBack,
     RunAdmitted,
+    RunFinished,
     SampleKept,
     SampleRecorded,
     StepCommitted,
@@ -40,6 +42,7 @@ from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
 from agentraft_ray.checkpoint._run_store import AppendEntry, NewRun
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults.fault import FaultSite
+from agentraft_ray.evaluation._faults.simulation import SimulatedCall
 from agentraft_ray.taxonomy import FREE
 from agentraft_ray.trace import TracedCall
 
@@ -87,6 +90,9 @@ class Site:
         cut: The number of log records that a trial copies from the recorded run.
         call: The call's outcome, including its blobs, or None for the step's output.
         began: For an effect, the position of the record of its start.
+        child: For a site in a child run, that run and the site in it. `step` and `cut` then refer
+            to the start of the outermost child.
+        child_name: The name by which a check blames that outermost child.
     """
 
     kind: FaultSite
@@ -95,6 +101,13 @@ class Site:
     cut: int
     call: CallRecorded | None = None
     began: int = -1
+    child: tuple[Recording, Site] | None = None
+    child_name: str = ""
+
+    @property
+    def child_step(self) -> str:
+        """The name of the child run's step that contains the site, or an empty string."""
+        return "" if self.child is None else self.child[0].state.plan.name(self.child[1].step)
 
     @property
     def name(self) -> str:
@@ -149,6 +162,7 @@ class Recording:
         is_simulated: Whether an evaluation executed the run, so that none of its effects really
             happened.
         reverified: The steps whose verifiers have changed since the run.
+        simulated: The calls of simulators in a clean run of this process.
     """
 
     def __init__(self, logs: _Logs) -> None:
@@ -157,6 +171,7 @@ class Recording:
         self.records = logs.records[logs.run_id]
         self.is_simulated = logs.is_simulated
         self.reverified = logs.reverified
+        self.simulated: list[SimulatedCall] = []
         self._states: dict[int, RunState] = {}
         self._traces: dict[int, tuple[TracedCall, ...]] = {}
 
@@ -230,6 +245,12 @@ class Recording:
         The restored run looks as if its owner had crashed, and continues under `plan`.
         """
         admitted, shared = self.records[0], self.records[1:cut]
+        # Blame or a hint forks a child that has finished.
+        for name in {it.name for it in shared if isinstance(it, CallRecorded) and it.kind == "run"}:
+            if child := self.children.get(name):
+                end = len(child.records) - isinstance(child.records[-1], RunFinished)
+                if await logs.store.meta(name) is None:
+                    await child.restore(logs, end, child.state.plan)
         assert isinstance(admitted, RunAdmitted)
         # The attempt at the cut starts again with all its samples, and must not be charged twice.
         at_cut = self.state_at(cut)
@@ -276,6 +297,45 @@ class Recording:
         return state
 
     # --- reading ---
+
+    @cached_property
+    def children(self) -> dict[str, Recording]:
+        """The run's own child runs, by id."""
+        names = (
+            it.name for it in self.records if isinstance(it, CallRecorded) and it.kind == "run"
+        )
+        return {
+            name: Recording(replace(self._logs, run_id=name))
+            for name in names
+            if name in self._logs.records
+        }
+
+    @cached_property
+    def child_calls(self) -> dict[tuple[str, str, bytes, bytes], CallRecorded]:
+        """The first results of descendants' innermost calls, by run, step, path and arguments."""
+        found: dict[tuple[str, str, bytes, bytes], CallRecorded] = {}
+        for run_id, child in self.children.items():
+            calls = [it for it in reversed(child.records) if isinstance(it, CallRecorded)]
+            enclosing = {outer for call in calls for outer in enclosing_paths(call.path)}
+            found |= child.child_calls | {
+                (run_id, child.state.plan.name(it.step), it.path, it.arguments): self._with_blobs(
+                    it
+                )
+                for it in calls
+                if (it.kind, it.stage, it.error) == ("call", "ended", None)
+                and it.details is not None
+                and it.path not in enclosing
+            }
+        return found
+
+    def simulated_before(self, cut: int) -> list[SimulatedCall]:
+        """Return copies of the simulators' calls that have ended in the first `cut` records."""
+        ended = [it for it in self.records[:cut] if isinstance(it, CallRecorded) and it.output]
+        return [
+            dataclasses.replace(call)
+            for call in self.simulated
+            if any(call.is_part_of(self.run_id, self.state.plan.name(it.step), it) for it in ended)
+        ]
 
     def commit(self, step: int) -> StepCommitted:
         """Return the commit of a step."""
@@ -429,10 +489,12 @@ class Recording:
 
     def value(self, site: Site) -> bytes:
         """Return the encoded value that a fault changes at a site."""
+        if site.child is not None:
+            return site.child[0].value(site.child[1])
         if site.call is None:
             return self.output(site.step)
         call = traced_call(site.call, 0, is_repeat=False)
-        if site.kind == "effect_arguments":
+        if site.kind in ("effect_arguments", "effect"):
             return encode_output(dict(call.arguments))
         assert site.call.details is not None
         if site.call.details.view is None:
@@ -450,18 +512,41 @@ class Recording:
             check is not None and bool(check.rules) and not check.is_shadow
         )
 
-    def uncovered(self, step: int) -> Iterator[str]:
+    def uncovered(self, step: int, *, enters_children: bool) -> Iterator[str]:
         """Describe the parts of a step in which no fault can be injected."""
         calls, commit = [call for _, call in self._calls(step)], self.commit(step)
         enclosing = {outer for call in calls for outer in enclosing_paths(call.path)}
         for call in calls:
             assert call.details is not None
-            if call.details.kind == "child_run":
+            if enters_children and (child := self._child_of(call)):
+                for inner in range(child.state.plan.size):
+                    yield from child.uncovered(inner, enters_children=True)
+            elif call.details.kind == "child_run":
                 yield f"the child run {call.details.name}"
             elif call.kind == "call" and call.path in enclosing:
                 yield f"the results of {call.details.name}, which contains other calls"
         if not calls and commit.cost.less(commit.certificate.cost or FREE).tokens:
             yield f"the unrecorded calls of step {self.state.plan.name(step)}"
+
+    def _child_of(self, call: CallRecorded) -> Recording | None:
+        """Return the child run of a call, unless it has failed or continues an earlier child."""
+        child = self.children.get(call.name) if call.kind == "run" and not call.error else None
+        return None if child is None or getattr(child.records[0], "forked_from", None) else child
+
+    def seen_before(self, site: Site) -> list[Any]:
+        """Return the goal, the inputs and the tool results that precede a site."""
+        if site.child is not None:
+            return site.child[0].seen_before(site.child[1])
+        results = (
+            traced_call(record, 0, is_repeat=False).result
+            for position, _, record in self.entries
+            if position < site.cut
+            and isinstance(record, CallRecorded)
+            and record.details
+            and record.details.kind == "tool"
+            and record.details.name not in BUILT_IN_READS
+        )
+        return [self.state.task.goal, decode_output(self.state.task.inputs), *results]
 
     def earlier_results(self, site: Site) -> list[Any]:
         """Return the earlier results of a site's tool for the same arguments."""
@@ -487,6 +572,18 @@ class Recording:
         enclosing = {outer for _, call in calls for outer in enclosing_paths(call.path)}
         for position, call in calls:
             assert call.details is not None
+            if (child := self._child_of(call)) and effects.isdisjoint(enclosing_paths(call.path)):
+                counts[call.details.name] += 1
+                for site in child.sites:
+                    yield Site(
+                        kind=site.kind,
+                        step=step,
+                        label=f"{name}/{call.details.name}.{counts[call.details.name]}/{site.label}",
+                        cut=self._cuts[self._start_of(call, position)],
+                        call=site.call,
+                        child=site.child or (child, site),
+                        child_name=call.details.name,
+                    )
             kind = _SITE_KINDS.get(call.details.kind)
             if (
                 kind is None
@@ -506,11 +603,12 @@ class Recording:
                 f"{name}/{call.details.name}.{counts[call.details.name]}",
                 self._cuts[position if began < 0 else began],
             )
+            site = Site(kind=kind, step=step, label=label, cut=cut, call=call, began=began)
             if not self._is_final_answer(step, call):
-                yield Site(kind=kind, step=step, label=label, cut=cut, call=call, began=began)
-            yield Site(
-                kind="infrastructure", step=step, label=label, cut=cut, call=call, began=began
-            )
+                yield site
+            if call.kind == "effect":
+                yield dataclasses.replace(site, kind="effect")
+            yield dataclasses.replace(site, kind="infrastructure")
         cut = self._cuts[self._first_record_of_output(step)]
         yield Site(kind="step_output", step=step, label=name, cut=cut)
         if self.state.plan.step(step).votes:

@@ -72,8 +72,7 @@ def gaps_of(evaluation: Evaluation) -> Iterator[str]:
     elif evaluation.untested:
         yield (
             f"No trial tested {abbreviated('; '.join(evaluation.untested), 1_000)}. Add faults "
-            "that apply, or select other steps with steps= (--step). Evaluate child pipelines "
-            "separately."
+            "that apply, or select other steps with steps= (--step)."
         )
 
 
@@ -193,6 +192,29 @@ def false_alarms(summary: EvaluationSummary) -> str:
     )
 
 
+def real_errors(evaluation: Evaluation, summary: EvaluationSummary) -> Iterator[str]:
+    """Describe the share of each population's labelled wrong outputs that the checks stop."""
+    for population, found in summary.real_errors.items():
+        stopped, missed, unknown = found.counts.values()
+        yield (
+            f"Real errors in {population}: the checks stop {stopped:,} of {stopped + missed:,}, "
+            f"or {found.rates['detected']}."
+        )
+        if unknown:
+            runs = (it.run for it in evaluation.real_errors if it.population == population)
+            detail = next(run.detail for run in runs if run.outcome == "inconclusive")
+            yield f"Another {unknown:,} are inconclusive. {detail}"
+
+
+def blame(summary: EvaluationSummary) -> str:
+    """Describe how often blame found the step of a fault."""
+    right, wrong, none = (summary.blame.get(name, 0) for name in ("right", "wrong", "none"))
+    return (
+        f"Blame found the faulty step for {right:,} of {right + wrong + none:,} faults that were "
+        f"caught later or blamed. It named another step for {wrong:,}, and no step for {none:,}."
+    )
+
+
 def pass_k(summary: EvaluationSummary) -> str:
     """Describe how often several runs of a task are all right."""
     rates = ", ".join(f"pass^{k} {percent(rate)} %" for k, rate in summary.pass_k.items())
@@ -225,7 +247,7 @@ def site_text(trial: Trial) -> str:
     """Return where a fault was injected."""
     return (
         f"{trial.site.replace('_', ' ')}{f' of {trial.call}' if trial.call else ''} in step "
-        f"{trial.step}, task {trial.task_id}"
+        f"{trial.step}{trial.child and f'/{trial.child}'}, task {trial.task_id}"
     )
 
 
@@ -302,6 +324,8 @@ def render_text(
         _paragraph(f"Evaluation of {evaluation.pipeline}: {scope(evaluation)}"),
         table_text(category_table(evaluation, summary)),
         *map(_paragraph, alerts(evaluation, summary)),
+        *map(_paragraph, real_errors(evaluation, summary)),
+        *([_paragraph(blame(summary))] if summary.blame else []),
         *_weak_places(summary, word),
         *_matrix(summary, word),
         *(

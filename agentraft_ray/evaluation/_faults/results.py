@@ -12,6 +12,7 @@ from collections.abc import (
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.evaluation._faults.rows import (
+    Case,
     Coverage,
     Experiment,
     TaskResult,
@@ -21,7 +22,9 @@ from agentraft_ray.evaluation._faults.trials import (
     CleanRun,
     Evaluation,
     Forecast,
+    RealError,
     Trial,
+    TrialRun,
 )
 
 __all__ = ["Results"]
@@ -35,11 +38,20 @@ class Results:
     def __init__(self, experiment: Experiment, compiled: CompiledPipeline, cipher: Cipher) -> None:
         self._experiment, self._compiled = experiment, compiled
         self._trials, self._clean_runs = Spooled(Trial, cipher), Spooled(CleanRun, cipher)
+        self._real_errors = Spooled(RealError, cipher)
         self._coverage = Coverage()
         self._stale_reads = Counter[str]()
         self._planned_trials = self._planned_calls = 0
 
+    def add_replay(self, result: TaskResult, case: Case) -> None:
+        assert case.error is not None
+        failure = TrialRun(
+            outcome="inconclusive", detail=result.clean.skipped, spent=result.clean.spent
+        )
+        self._real_errors.extend([result.real_error or case.error.result(case.task_id, failure)])
+
     def add(self, result: TaskResult) -> None:
+        self._real_errors.extend([result.real_error] if result.real_error else [])
         self._clean_runs.extend([result.clean])
         self._trials.extend(result.trials)
         self._coverage.update(result.coverage)
@@ -69,6 +81,7 @@ class Results:
             untested=tuple(sorted(self._coverage.parts - self._coverage.tested)),
             warnings=(*self._warnings(), *notes, *(self._unused() if is_whole else ())),
             forecast=forecast,
+            real_errors=self._real_errors,
         )
 
     def _warnings(self) -> Iterator[str]:

@@ -37,16 +37,18 @@ from agentraft_ray.errors import (
     OutputNotEncodable,
 )
 from agentraft_ray.evaluation._faults.detection import Detector, guard_objections
-from agentraft_ray.evaluation._faults.excerpts import excerpts
+from agentraft_ray.evaluation._faults.excerpts import excerpt, excerpts
 from agentraft_ray.evaluation._faults.fault import NOT_APPLICABLE, Fault, FaultContext
 from agentraft_ray.evaluation._faults.injection import Injection, Safety, TrialInterceptor, grafted
 from agentraft_ray.evaluation._faults.parts import leaves_of
+from agentraft_ray.evaluation._faults.real_errors import ErrorReplay, WrongOutput
 from agentraft_ray.evaluation._faults.recording import Recording, Site
 from agentraft_ray.evaluation._faults.sandbox import Answer, Sandbox, SandboxRun
 from agentraft_ray.evaluation._faults.scoring import Control, Judge, Scorer, Stability, objections
 from agentraft_ray.evaluation._faults.trials import (
     CleanRun,
     Mode,
+    RealError,
     Trial,
     TrialRun,
     category_of,
@@ -155,6 +157,7 @@ class TaskResult(msgspec.Struct, omit_defaults=True):
 
     clean: CleanRun
     trials: list[Trial] = []
+    real_error: RealError | None = None
     coverage: Coverage = msgspec.field(default_factory=Coverage)
     stability: Stability = Stability()
     undeclared: set[str] = set()
@@ -173,6 +176,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
 
     Attributes:
         answer: The encoded known answer.
+        error: A wrong output for the task, which the row replays instead of injecting faults.
         is_lender: Whether the row ends after its clean run, whose values other tasks borrow.
         others: The `TaskResult.values` of some lenders.
         runs: The ids of the stored runs that are needed to reproduce a trial.
@@ -183,6 +187,7 @@ class Case(msgspec.Struct, frozen=True, omit_defaults=True):
     recording: bytes = b""
     assessed: TaskResult | None = None
     answer: bytes | None = None
+    error: WrongOutput | None = None
     is_lender: bool = False
     others: list[dict[str, bytes]] = []
     runs: list[str] = []
@@ -272,7 +277,7 @@ class _Work:
         self._ctx = ctx
         self._case = case
         self._spent = self._result.clean.spent.to_cost()
-        self._values: dict[str, tuple[Any, list[Any], list[Any]]] = {}
+        self._values: dict[str, tuple[Any, list[Any], list[Any], list[Any]]] = {}
 
     async def run(self) -> TaskResult:
         result = self._result
@@ -291,15 +296,46 @@ class _Work:
 
     async def _evaluate(self) -> None:
         case, result = self._case, self._result
-        clean = await self._assess() if case.assessed is None else None
+        if case.error is not None:
+            result.real_error = case.error.result(case.task_id, await self._replay(case.error))
+            return
+        clean = await self._assess() if case.task or case.recording else None
         if result.clean.skipped:
             return
         clean = clean or Recording.decode(result.recording)
         if case.is_lender:
-            result.recording, result.values = clean.encode(), _lent_values(clean)
+            # The calls of simulators cannot be stored, so such a task makes its clean run again.
+            result.recording = b"" if clean.simulated else clean.encode()
+            result.values = _lent_values(clean)
         else:
             result.recording, result.values = b"", {}
             await self._inject(clean)
+
+    async def _replay(self, error: WrongOutput) -> TrialRun:
+        assert self._case.task is not None
+        experiment, replay = (
+            self._experiment,
+            ErrorReplay(self._compiled, task_copy(self._case.task), error),
+        )
+        found = await replay.verify()
+        self._charge(found.spent.to_cost())
+        if found.outcome == "missed" and replay.has_more_checks:
+            if experiment.mode == "detect":
+                found = TrialRun(
+                    outcome="inconclusive",
+                    detail="The mode 'detect' runs no other voter or later step.",
+                )
+            else:
+                found = replay.outcome(
+                    self._note(await replay.run(self._run_id, experiment.safety, experiment.answer))
+                )
+        return dataclasses.replace(found, spent=self._spent.view())
+
+    @property
+    def _run_id(self) -> str:
+        """An id whose idempotency keys differ from those of a real run of the task."""
+        parts = self._experiment.name.encode(), self._case.task_id.encode(errors="replace")
+        return f"eval-{digest_of_parts(*parts).hex()[:16]}"
 
     def _note(self, run: SandboxRun) -> SandboxRun:
         self._charge(run.spent)
@@ -335,6 +371,7 @@ class _Work:
             for site in sites
             for fault in experiment.faults
             if experiment.injects(fault, site.kind)
+            if not site.child or (experiment.mode == "full" and fault.disruption != "killed_worker")
             for argument in (
                 leaves_of(decode_output(recording.value(site)))
                 if site.kind == "effect_arguments" and not fault.disruption
@@ -356,11 +393,9 @@ class _Work:
                 "The current verifiers do not pass the run's recorded outputs." if alarms else ""
             )
         else:
-            # The idempotency keys must differ from those of a real run of the task.
-            key = digest_of_parts(experiment.name.encode(), case.task_id.encode(errors="replace"))
             interceptor = TrialInterceptor(experiment.safety)
             run = self._note(
-                await self._sandbox.run(task_copy(case.task), f"eval-{key.hex()[:16]}", interceptor)
+                await self._sandbox.run(task_copy(case.task), self._run_id, interceptor)
             )
             clean, status, alarms, skipped = (
                 run.recording,
@@ -370,6 +405,8 @@ class _Work:
             )
         judge = await self._judge(clean)
         is_correct = await judge.accepts(clean) if judge.grades and status == "succeeded" else None
+        if case.task is not None:
+            result.real_error = await self._real_error(run, judge)
         if is_correct is False:
             skipped = "The scorer or the known answer rejects the clean run."
         # pass^k must also count the repetitions of a task whose first run was wrong.
@@ -405,6 +442,7 @@ class _Work:
             controls=len(controls),
             controls_differing=0 if skipped else sum(not it.is_right for it in controls),
             passes=bool(is_correct) + sum(it.passes for it in controls) if counts_passes else None,
+            has_real_error=result.real_error is not None,
             unprotected=unprotected,
         )
         result.stability = Stability(
@@ -415,6 +453,30 @@ class _Work:
         result.coverage.stale_rules = {rule for _, rule in stale_rules}
         return clean
 
+    async def _real_error(self, run: SandboxRun, judge: Judge) -> RealError | None:
+        """Return what became of the last step's first output, if the known answer rejects it."""
+        last = self._compiled.plan.size - 1
+        first = run.interceptor.first_outputs.get(step := self._compiled.plan.name(last))
+        if first is None or await judge.matches(first) is not False:
+            return None
+        caught = next(
+            (it.catch for it in objections(run.recording.entries) if it.catch.step == step), None
+        )
+        if run.result.success and not await judge.matches(run.recording.output(last)):
+            found = TrialRun(outcome="missed")
+        else:
+            found = TrialRun(
+                outcome="detected" if caught or run.result.success else "inconclusive",
+                caught=caught,
+            )
+        return RealError(
+            task_id=self._case.task_id,
+            step=step,
+            population="first outputs of the tasks with known answers",
+            output=excerpt(decode_output(first)),
+            run=found,
+        )
+
     def _parts(self, clean: Recording, candidates: list[_Candidate]) -> Iterator[str]:
         for site, fault, _, argument in candidates:
             category = category_of(site.kind, is_disruption=bool(fault.disruption))
@@ -423,7 +485,7 @@ class _Work:
             yield from parts_at(category, self._compiled.plan.name(site.step), site.name, required)
         names, faults = self._experiment.steps, self._experiment.faults
         if any(fault.change and "effect_arguments" in fault.sites for fault in faults):
-            # Some effects have no site, such as those of child runs.
+            # Some effects have no site, such as those of child runs in the mode "detect".
             steps = {entry.position: entry.step for entry in clean.entries}
             for position, record in clean.effects:
                 call = traced_call(record, 0, is_repeat=False)
@@ -434,7 +496,7 @@ class _Work:
         names, plan = self._experiment.steps, self._compiled.plan
         steps = [step for step in range(plan.size) if names is None or plan.name(step) in names]
         for step in steps:
-            yield from clean.uncovered(step)
+            yield from clean.uncovered(step, enters_children=self._experiment.mode == "full")
         for site in clean.sites if self._experiment.mode == "full" else ():
             if site.step in steps and site.kind in ("model_response", "tool_result"):
                 value = decode_output(clean.value(site))
@@ -450,12 +512,14 @@ class _Work:
         A rule may object, for example, because the effect has already happened.
         """
         if self._experiment.mode == "detect" and all(
-            candidate.site.kind != "effect_arguments" for candidate in self._candidates(clean)
+            candidate.site.began < 0 for candidate in self._candidates(clean)
         ):
             return ()
         found = []
         for site in (
-            clean_site for clean_site in clean.sites if clean_site.kind == "effect_arguments"
+            clean_site
+            for clean_site in clean.sites
+            if clean_site.kind == "effect_arguments" and not clean_site.child
         ):
             unchanged = Injection(site, self._compiled.plan.name(site.step), before={}, after={})
             found += [
@@ -534,6 +598,8 @@ class _Work:
     def _plan(self, clean: Recording, injection: Injection) -> None:
         """Count a trial as one retry of its step. A changed value also reaches the later steps."""
         own, *later = clean.model_calls[injection.site.step :]
+        if child := injection.site.child:
+            own = sum(child[0].model_calls)
         self._result.planned_trials += 1
         if self._experiment.mode == "full":
             rejoins = injection.disruption and self._result.stability.output
@@ -580,7 +646,7 @@ class _Work:
         step, trial_id = self._compiled.plan.name(site.step), candidate.trial_id(self._case.task_id)
         if fault.disruption is not None:
             return Injection(site, step, fault.disruption)
-        before, others, earlier = self._values_at(clean, site)
+        before, others, earlier, seen = self._values_at(clean, site)
 
         def change(value: Any, draw: int = 0) -> Any:
             random = Random(f"{trial_id}/{draw}" if draw else trial_id)
@@ -589,9 +655,10 @@ class _Work:
                 FaultContext(
                     random=random,
                     site=site.kind,
-                    name=site.name or step,
+                    name=site.name or site.child_step or step,
                     others=others,
                     earlier=earlier,
+                    seen=seen,
                     argument=argument,
                 ),
             )
@@ -610,7 +677,7 @@ class _Work:
         after = change(before)
         if after is NOT_APPLICABLE or not _can_occur(site, before, after):
             return None
-        if site.call is not None:
+        if site.call is not None or site.child is not None:
             return Injection(site, step, None, before, after, change=change)
         try:
             data = self._compiled.output_types[site.step % self._compiled.plan.width].encode(
@@ -624,12 +691,14 @@ class _Work:
             else Injection(site, step, None, before, after, data)
         )
 
-    def _values_at(self, clean: Recording, site: Site) -> tuple[Any, list[Any], list[Any]]:
+    def _values_at(
+        self, clean: Recording, site: Site
+    ) -> tuple[Any, list[Any], list[Any], list[Any]]:
         key = _key(site)
         if key not in self._values:
             kind = (
                 self._compiled.output_types[site.step % self._compiled.plan.width]
-                if site.call is None
+                if site.call is None and site.child is None
                 else None
             )
             try:
@@ -642,7 +711,7 @@ class _Work:
                 )
             except OutputMismatch:  # a stored run has an output of an older type
                 before, others = decode_output(clean.value(site)), []
-            self._values[key] = before, others, clean.earlier_results(site)
+            self._values[key] = before, others, clean.earlier_results(site), clean.seen_before(site)
         return self._values[key]
 
     def _add(
@@ -666,6 +735,7 @@ class _Work:
             id=trial_id,
             task_id=self._case.task_id,
             step=injection.step,
+            child=site.child_step,
             site=site.kind,
             call=site.name,
             argument=argument,
@@ -700,7 +770,7 @@ def _can_occur(site: Site, before: Any, after: Any) -> bool:
     """Return False if the changed value cannot be injected at this site."""
     call = site.call
     # A call with other parameters fails before it has any effect.
-    if site.kind == "effect_arguments":
+    if site.kind in ("effect_arguments", "effect"):
         return isinstance(after, Mapping) and after.keys() == before.keys()
     if call is None or call.details is None or call.details.view is None:
         return True

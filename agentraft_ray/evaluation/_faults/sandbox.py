@@ -139,7 +139,7 @@ class Sandbox:
         assert clean is not None
         async with self._coordinator(interceptor) as coordinator:
             state = await clean.restore(coordinator.client.logs, cut, coordinator.compiled.plan)
-            if injection is not None and injection.site.kind in ("step_output", "all_voters"):
+            if injection is not None and injection.data:
                 commit = clean.commit(injection.site.step)
                 interceptor.skipped_cost = commit.cost.less(commit.certificate.cost or FREE).less(
                     state.of(injection.site.step).booked
@@ -170,6 +170,7 @@ class Sandbox:
         interceptor.run_id = run_id
         token, deadline = current_interceptor.set(interceptor), None
         try:
+            await interceptor.prepare_world(cut)
             result = await (
                 coordinator.resume(run_id) if task is None else coordinator.run(task, run_id=run_id)
             )
@@ -190,6 +191,7 @@ class Sandbox:
             interceptor.pid = None
             current_interceptor.reset(token)
         recording = await read_recording(coordinator.client.logs, run_id, is_simulated=True)
+        recording.simulated = interceptor.simulated
         return SandboxRun(
             result,
             recording,

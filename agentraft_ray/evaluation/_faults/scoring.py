@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from agentraft_ray._protocol import legacy_text
 from agentraft_ray._protocol.records import (
@@ -313,8 +313,23 @@ class Judge:
             extra=cost.less(usual.cost).view(),
             spent=run.spent.view(),
             has_wrong_action=outcome == "silent" and bool(found.unexpected),
+            blame=self._blame(run, caught),
             stale_read=self._read_after_stub(run, found)[1] if outcome == "inconclusive" else "",
         )
+
+    def _blame(
+        self, run: SandboxRun, caught: Catch | None
+    ) -> Literal["right", "wrong", "none"] | None:
+        injection = run.interceptor.injection
+        assert injection is not None
+        if caught is None or caught.by == "runtime" or not run.interceptor.verifies:
+            return None
+        for record in run.recording.records[run.cut :]:
+            if isinstance(record, AttemptRejected) and (record.goes_back or record.child):
+                site = injection.site
+                is_right = record.blame == site.step and record.child in ("", site.child_name)
+                return "right" if is_right else "wrong"
+        return None if caught.step == injection.step else "none"
 
     async def _wrong_action(self, run: SandboxRun, found: _Comparison, stability: Stability) -> str:
         """Describe a wrong effect that no later doubt can excuse, or return ""."""
@@ -440,7 +455,7 @@ class Judge:
     def _ships_changed_effect(self, run: SandboxRun, found: _Comparison) -> bool:
         injection = run.interceptor.injection
         assert injection is not None
-        changed = injection.after if injection.site.kind == "effect_arguments" else None
+        changed = injection.after if injection.site.kind in ("effect_arguments", "effect") else None
         return any(
             traced_call(record, 0, is_repeat=False).arguments == changed
             for record in found.unexpected
@@ -481,30 +496,35 @@ class Judge:
         Without such a read, return the length of the log and "".
         """
         stubbed = found.effects if self._clean.is_simulated else found.unexpected
-        copied = (record for position, record in self._clean.effects if position < run.cut)
-        write = next((record for record in copied if record in stubbed), None)
+        writes = [
+            (step, record)
+            for position, step, record in self._clean.entries
+            if position < run.cut and isinstance(record, CallRecorded) and record in stubbed
+        ]
         injection = run.interceptor.injection
         replaced = (
             injection.site.call
             if injection is not None and injection.site.kind == "tool_result"
             else None
         )
-        for position, _, record in run.recording.entries:
+        for position, step, record in run.recording.entries:
             if position < run.cut or not isinstance(record, CallRecorded) or record.details is None:
                 continue
             if replaced is not None and record.path == replaced.path:
                 replaced = None
-            elif write is None:
-                write = record if record in stubbed else None
+            elif record in stubbed:
+                writes.append((step, record))
             elif (
                 record.details.kind == "tool"
                 and not record.is_generated
                 and record.details.name not in self._independent
             ):
-                return position, (
-                    f"The tool {record.details.name} ran after the effect {write.public_name}, "
-                    "which has not really happened."
-                )
+                for writer, write in writes:
+                    if reason := _why_unseen(run, write, is_same_step=writer == step):
+                        return position, (
+                            f"The tool {record.details.name} ran after the effect "
+                            f"{write.public_name}, {reason}."
+                        )
         return len(run.recording.records), ""
 
     def _first_catch(self, run: SandboxRun, live: list[RunRecord]) -> Catch | None:
@@ -533,6 +553,15 @@ class Judge:
         return PastType(self._compiled.output_types[step % self._compiled.plan.width]).decode(
             run.output(step)
         )
+
+
+def _why_unseen(run: SandboxRun, effect: CallRecorded, *, is_same_step: bool) -> str:
+    """Return why a later read may not reflect an effect, or "" if it does."""
+    if effect.details is None or not run.interceptor.simulates(effect.details.name):
+        return "which has not really happened"
+    if is_same_step or run.interceptor.safety.world is not None:
+        return ""
+    return "whose simulator needs world= to reach another step"
 
 
 def _live(run: SandboxRun) -> list[RunRecord]:

@@ -11,6 +11,8 @@ from collections.abc import (
 from typing import Any
 
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.records import SampleRecorded
+from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.table import (
     BatchTable,
@@ -25,10 +27,12 @@ from agentraft_ray.errors import (
     RunExpired,
     RunNotFound,
 )
+from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._faults.recording import read_recording
 from agentraft_ray.evaluation._faults.rows import (
     Case,
 )
+from agentraft_ray.verifier.calibration._cases import LabelledCase
 
 __all__ = ["StoredRuns"]
 
@@ -96,6 +100,26 @@ class StoredRuns:
                 yield await self.case(run_id, plan, answer)
             except (RunNotFound, RunExpired):
                 yield Case.unusable(run_id, "The row is invalid, or its log has expired.")
+
+    async def wrong_outputs(self, batch: str) -> AsyncIterator[LabelledCase]:
+        """Yield the outputs that a batch's audit or known answers have labelled wrong.
+
+        A replay replaces the first voter, so the outputs of other voters are left out.
+        """
+        for case in await self.call(Audit(self.client, batch).cases()):
+            if case.is_right:
+                continue
+            request = case.request
+            run = await self.call(
+                read_recording(self.client.logs, request.task.id, is_simulated=False)
+            )
+            step = run.state.plan.index_of(request.step.name)
+            samples = (it for it in run.records if isinstance(it, SampleRecorded))
+            first = next((it for it in samples if (it.step, it.sample) == (step, 0)), None)
+            if first is None or (
+                first.output and decode_output(run.data(first.output)) == request.output
+            ):
+                yield case
 
     async def check_erased(self, evaluation: str) -> None:
         """Reject runs that were erased after being read. An erasure finds only stored rows."""

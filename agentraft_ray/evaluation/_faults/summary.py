@@ -128,6 +128,8 @@ class EvaluationSummary:
         wrong_actions: The number of faults of any category that led to a changed or extra effect.
         verified: The outcomes with verifiers and guards, for each category that has trials.
         unverified: The outcomes without them, unless those runs were skipped.
+        real_errors: The outcomes of labelled wrong outputs, by their population.
+        blame: The number of trials with each value of `TrialRun.blame`.
         places: The results at each place, by category and then worst first.
         matrix: The results of each kind of fault in each step.
         false_alarm_rate: The share of fault-free (clean) runs in which a verifier or guard
@@ -150,6 +152,8 @@ class EvaluationSummary:
     wrong_actions: int
     verified: dict[Category, Outcomes]
     unverified: dict[Category, Outcomes]
+    real_errors: dict[str, Outcomes]
+    blame: dict[str, int]
     places: tuple[Place, ...]
     matrix: tuple[Cell, ...]
     false_alarm_rate: Estimate
@@ -215,12 +219,13 @@ class _Tallies:
         self.cells = defaultdict[tuple[str, str], _Tally](_Tally)
         self.examples: dict[tuple[str, str, str], Trial] = {}
         self.spent = self.recovery = CostView()
-        self.wrong_actions = 0
+        self.wrong_actions, self.blame = 0, Counter[str]()
         for trial in trials:
             self._add(trial)
 
     def _add(self, trial: Trial) -> None:
         run, category, place = trial.verified, trial.category, _place_name(trial)
+        place += trial.child and f" in the child {trial.child}"
         cell = self.cells[trial.step, trial.fault]
         for tally in (self.verified[category], self.places[category, trial.step, place], cell):
             tally.add(trial.task_id, run.outcome)
@@ -228,6 +233,8 @@ class _Tallies:
         if trial.unverified:
             self.unverified[category].add(trial.task_id, trial.unverified.outcome)
             self.spent += trial.unverified.spent
+        if run.blame and run.outcome != "inconclusive":
+            self.blame[run.blame] += 1
         if run.outcome == "recovered":
             self.recovery += run.extra
         if is_silent(run):
@@ -256,6 +263,11 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
     # Exclude the stored runs that could not be used.
     measured = sum(bool(run.verdicts) or run.cost != CostView() for run in clean)
 
+    real = defaultdict[str, _Tally](_Tally)
+    for error in evaluation.real_errors:
+        real[error.population].add(error.task_id, error.run.outcome)
+        found.spent += error.run.spent
+
     def urgency(trial: Trial) -> tuple[bool, bool, int]:
         count = found.cells[trial.step, trial.fault].counts[silent]
         return trial.category != "actions", not trial.is_wrong_action, -count
@@ -269,6 +281,8 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
         wrong_actions=found.wrong_actions,
         verified=verified,
         unverified=unverified,
+        real_errors={name: it.outcomes(OUTCOMES["detect"]) for name, it in real.items()},
+        blame=dict(found.blame),
         places=_places(found, clean, silent),
         matrix=tuple(
             Cell(
@@ -300,7 +314,9 @@ def summarize(evaluation: Evaluation) -> EvaluationSummary:
 
 def _may_be_right(run: CleanRun) -> bool:
     """Return True if a run was checked, and is not known to contain an error."""
-    return bool(run.verdicts or run.alarms) and run.unprotected != "wrong"
+    return (
+        bool(run.verdicts or run.alarms) and run.unprotected != "wrong" and not run.has_real_error
+    )
 
 
 def _pass_k(clean: Iterable[CleanRun]) -> dict[int, float]:
@@ -326,6 +342,8 @@ def _natural(run: CleanRun) -> str:
 
 
 def _place_name(trial: Trial) -> str:
+    if trial.site == "effect":
+        return f"{'omitted' if trial.is_disruption else 'extra'} {trial.call}"
     if trial.category == "actions":
         return f"{trial.call}({trial.argument})"
     if trial.category == "infrastructure":

@@ -14,7 +14,7 @@ from agentraft_ray.evaluation._faults.trials import Trial
 __all__ = ["tables_of", "write_parquet"]
 
 _CHUNK_ROWS = 10_000
-_TEXTS = "id task_id step category site call argument fault error_type before after".split()
+_TEXTS = "id task_id step child category site call argument fault error_type before after".split()
 # The type of each column, and the path of its attribute in a `Trial`.
 _COLUMNS = {name: ("text", name) for name in _TEXTS} | {
     "seed": ("int", "seed"),
@@ -22,6 +22,7 @@ _COLUMNS = {name: ("text", name) for name in _TEXTS} | {
     "is_wrong_action": ("bool", "is_wrong_action"),
     "caught_by": ("text", "verified.caught.by"),
     "caught_in": ("text", "verified.caught.step"),
+    "blame": ("text", "verified.blame"),
     "detail": ("text", "verified.detail"),
     "output": ("text", "verified.output"),
     "extra_tokens": ("int", "verified.extra.tokens"),

@@ -16,6 +16,7 @@ __all__ = [
     "Evaluation",
     "Forecast",
     "Mode",
+    "RealError",
     "Trial",
     "TrialOutcome",
     "TrialRun",
@@ -36,6 +37,8 @@ Category = Literal["actions", "outputs", "infrastructure", "all voters"]
 
 def category_of(site: FaultSite, *, is_disruption: bool) -> Category:
     """Return the category of a fault at a site."""
+    if site == "effect":
+        return "actions"
     if is_disruption or site == "infrastructure":
         return "infrastructure"
     if site == "all_voters":
@@ -81,6 +84,8 @@ class TrialRun:
         spent: The cost of the work that ran live. It counts against the evaluation's budget.
         has_wrong_action: Whether the fault was silent and caused a changed or extra effect.
         stale_read: In an inconclusive run, a description of a read after a stubbed effect, or "".
+        blame: For a changed value that passed its own step and was caught later, whether the first
+            blame named that step ("right"), another one ("wrong"), or "none". Otherwise None.
     """
 
     outcome: TrialOutcome
@@ -91,6 +96,7 @@ class TrialRun:
     spent: CostView = CostView()
     has_wrong_action: bool = False
     stale_read: str = ""
+    blame: Literal["right", "wrong", "none"] | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,6 +108,7 @@ class Trial:
             equal ids.
         task_id: The task. Trials of one task are not independent.
         step: The step in which the fault was injected.
+        child: The step of a child run in which the fault was injected, or "".
         site: The kind of place where the fault was injected.
         call: The name of the tool, effect or model call, or "" for a step's output.
         argument: The name of the effect's changed argument or field, or "".
@@ -121,6 +128,7 @@ class Trial:
     id: str
     task_id: str
     step: str
+    child: str = ""
     site: FaultSite
     call: str = ""
     argument: str = ""
@@ -163,6 +171,7 @@ class CleanRun:
         spent: The cost of the work that ran live, including the controls.
         controls: The number of fault-free repetitions.
         controls_differing: The repetitions whose output or effects were not correct.
+        has_real_error: Whether the known answer shows that the first output was wrong.
         passes: The number of right results among this run and its controls, or None for a stored
             run or an ungraded task.
         unprotected: How a run without verifiers and guards ended, or None if that run was skipped.
@@ -181,6 +190,26 @@ class CleanRun:
     controls_differing: int = 0
     unprotected: Literal["right", "wrong", "stopped"] | None = None
     passes: int | None = None
+    has_real_error: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RealError:
+    """A wrong output of a model, and the response of the checks.
+
+    Attributes:
+        task_id: The task or run that has produced the output.
+        step: The step.
+        population: The outputs from which the error was selected. A rate holds only for them.
+        output: An excerpt of the output.
+        run: The outcome: "detected", "missed" or "inconclusive".
+    """
+
+    task_id: str
+    step: str
+    population: str
+    output: str
+    run: TrialRun
 
 
 @dataclass(frozen=True, slots=True)
@@ -214,6 +243,7 @@ class Evaluation:
         clean_runs: One record for each task.
         trials: One record for each injected fault, task by task. Many records are kept in a
             temporary file.
+        real_errors: One record for each labelled wrong output.
         forecast: The result of a dry run, or None.
         incomplete: Why the evaluation ended early, such as an exhausted budget, or "".
         untested: The selected steps, effects, arguments and categories that have no trial.
@@ -231,3 +261,4 @@ class Evaluation:
     warnings: tuple[str, ...] = ()
     untested: tuple[str, ...] = ()
     forecast: Forecast | None = None
+    real_errors: Sequence[RealError] = ()

@@ -279,9 +279,7 @@ async def test_report_lists_the_places_and_faults_that_were_not_covered() -> Non
         read_only=["outer", total],
     )
     places, faults = report.evaluation.warnings
-    assert all(
-        text in places for text in ("child run inner", "results of outer", "calls of step agent")
-    )
+    assert all(text in places for text in ("results of outer", "calls of step agent"))
     assert faults.endswith(": negation.")
 
 
@@ -366,12 +364,12 @@ async def test_step_without_a_trial_fails_unless_it_is_deselected() -> None:
     )
 
 
-async def test_effect_of_a_child_run_counts_as_untested() -> None:
+async def test_effect_of_a_child_run_counts_as_untested_in_detect_mode() -> None:
     child = Pipeline(
         [Step("send", lambda ctx: ctx.once("send", lambda amount: 0, 5) or 1)], "child"
     )
     parent = Pipeline([Step("act", lambda ctx: ctx.run(child, Task("Send")))])
-    report = await evaluate(parent, TASKS[:1], faults=[OUTPUT, ARGUMENTS], verifier=MockVerifier())
+    report = await evaluate(parent, TASKS[:1], faults=[OUTPUT, ARGUMENTS], mode="detect")
     assert "the effect send in step act" in (report.violation(1) or "")
 
 
@@ -487,7 +485,7 @@ async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
 
     trials = await trials_of([ten, act], [OUTPUT, ARGUMENTS], independent_reads=["tool"])
     assert ran == []
-    assert [trial.verified.outcome for trial in trials] == ["silent"] * 3
+    assert [trial.verified.outcome for trial in trials] == ["silent"] * 4
 
 
 async def test_effects_never_run_in_a_coordinator_that_a_step_creates() -> None:
@@ -845,9 +843,9 @@ async def test_results_of_changed_code_are_not_reused(
 
     assert (await evaluated(1, budget=Budget(tokens=25))).incomplete
     changed = await evaluated(22)
-    assert (changed.trials[0].before, changed.warnings) == ("22", ())
-    assert (await evaluated(1, "eval_main:b")).warnings == ()
-    assert "earlier evaluation" in (await evaluated(1)).warnings[0]
+    assert (changed.trials[0].before, "reused" in str(changed.warnings)) == ("22", False)
+    assert "reused" not in str((await evaluated(1, "eval_main:b")).warnings)
+    assert "earlier evaluation" in (await evaluated(1)).warnings[-1]
 
 
 async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
