@@ -146,7 +146,7 @@ class Limits:
             One more fails the step.
         max_step_threads: The maximum number of concurrent sync steps of the pipeline in each
             process or worker.
-        max_rollbacks: The maximum number of rollbacks to an earlier step in one run.
+        max_rollbacks: The number of rollbacks in one run after which blame needs a human.
         max_worker_losses: How often an attempt may lose its worker before the loss counts as an
             error of the step.
         max_claims: How often a run may be taken over without progress before it waits for an

@@ -1,7 +1,23 @@
 """The protocol: the state machine of one run, without clocks, randomness, logging or I/O.
 
 Events go in, and records and commands come out. The host appends the records to the run's log and
-then executes the commands. The modules, in reading order:
+then executes the commands. The loop::
+
+    machine._open_attempts            for each step whose parents are committed:
+      dispatch.open_attempt             fail the run if no retry is left
+      dispatch.request_permit           wait while the breaker is open
+      dispatch._send                    RUN the step with its hint (several times in a vote)
+      dispatch.returned                 (after an exception: dispatch.raised, then RETRY)
+      verification.verify               VERIFY the output
+      verification.verdict_returned
+        verification.commit             COMMIT: the next steps become ready
+        verification.pass_to_human      WAIT for commands.take_command
+        verification.reject             the step stays ready, and then either
+          RunState._discard_output        RETRY: it has one retry less, and the hint
+          blame.resolve                   ROLL BACK: the blamed step loses its commit
+                                          and one retry, and gets the hint
+
+The modules, in reading order:
 
 - `plan`: the steps of a run and its policies.
 - `records`: the entries of the log.
@@ -14,10 +30,11 @@ then executes the commands. The modules, in reading order:
 - `transitions`: the table that maps an event and an attempt's phase to a rule.
 - `dispatch`: the rules that send a ready step to a worker and handle the reply.
 - `verification`: the rules that commit an output, reject it or pass it to a human.
+- `blame_targets`, `blame`: the step that a verdict blames, and the rules that go back to it.
 - `commands`: the rules for approve, deny, answer, wake and cancel.
 - `budget`, `calls`, `outage`: rules that the other rules share.
 - `run`, `attempt`: the in-memory objects that the rules modify.
-- `history`: the failed attempts of each step.
+- `progress`, `history`: a step's state until its commit, and for the whole run.
 - `announce`: the events for observers.
 """
 

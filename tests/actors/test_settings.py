@@ -435,8 +435,8 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
     },
     "Step": {
         "goal": ShownBy(
-            "engine/test_fork_resume.py",
-            "test_fork_after_rollback_requires_compatible_pipeline",
+            "engine/test_blame.py",
+            "test_fork_cannot_keep_a_repaired_step_with_another_goal",
         ),
         "criticality": ShownBy("verifier/test_tiered.py", "test_criticality_selects_the_tier"),
         "max_retries": Runs(attempts_with_a_step_limit, {}, 1, None),

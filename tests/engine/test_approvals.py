@@ -374,11 +374,7 @@ async def test_rollback_requires_new_approval() -> None:
         verified.append(request.step.name)
         if request.step.name == "last" and verified.count("last") == 1:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="asked")
-        return (
-            ErrorType.HALLUCINATION
-            if request.step.name == "asked" and verified.count("asked") == 2
-            else ErrorType.NONE
-        )
+        return ErrorType.NONE
 
     pipeline = Pipeline(
         [
@@ -389,10 +385,11 @@ async def test_rollback_requires_new_approval() -> None:
     coordinator = wrap(pipeline, store=store, verifier=MockVerifier(fn=judge), limits=QUICK)
     await coordinator.run(Task("t", id="r"))
     await coordinator.accept("r", "asked")
-    again = await coordinator.resume("r")
-    assert again.waiting_for == ("approval:asked (a reviewer has accepted an earlier output)",)
+    assert "blamed by last" in (await coordinator.resume("r")).waiting_for[0]
+    await coordinator.reject("r", "asked")
+    assert (await coordinator.resume("r")).waiting_for == ("approval:asked",)
     await coordinator.accept("r", "asked")
-    assert (await coordinator.resume("r")).output == "try 1"
+    assert (await coordinator.resume("r")).output == "try 2"
 
 
 async def test_denials_count_against_max_retries() -> None:

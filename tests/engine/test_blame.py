@@ -26,7 +26,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.client import Client, WaitView
-from agentraft_ray.errors import CORRECTION_HINTS
+from agentraft_ray.errors import CORRECTION_HINTS, FingerprintMismatch
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -302,3 +302,10 @@ async def test_fork_with_changed_dependents_keeps_the_repair(
     async with ledger.coordinator() as coordinator:
         assert (await coordinator.resume(await coordinator.fork("r", name))).success
     assert ledger.hints["read"] == [None, HINT]
+
+
+async def test_fork_cannot_keep_a_repaired_step_with_another_goal(ledger: Ledger) -> None:
+    await ledger.run(ledger.step("read", "wrong", "right"), ledger.total())
+    ledger.steps = ledger.step("read", goal="Edited"), ledger.total()
+    with pytest.raises(FingerprintMismatch, match="Fork at 'read' or before it"):
+        await ledger.decide("fork", "total")

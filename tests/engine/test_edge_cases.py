@@ -643,10 +643,10 @@ async def test_uncached_outputs_are_read_without_blocking_event_loop(
     coordinator = wrap(Pipeline(steps), store=store, verifier=Async(), limits=limits)
     result = await coordinator.run(Task("t", id="r"))
     assert result.success, result.error
-    assert (await coordinator.result("r")).output == "1" + "b" * size
+    assert (await coordinator.result("r")).output == "2" + "b" * size
     assert (
         await wrap(Pipeline(steps), store=store, verifier=Async()).resume("r")
-    ).output == "1" + "b" * size
+    ).output == "2" + "b" * size
 
 
 async def test_hanging_custom_store_does_not_block_run(

@@ -22,6 +22,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from tests.checkpoint.servers import binaries, running
 from tests.operations.batch_machine import BatchOperations
+from tests.operations.blame_machine import BlameOperations
 from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS
 from tests.operations.refusal_machine import RefusalOperations
@@ -37,6 +38,7 @@ MACHINES = {
     "reviews": ReviewOperations,
     "refusals": RefusalOperations,
     "renames": RenameOperations,
+    "blame": BlameOperations,
 }
 _SEQUENCES_PER_SEED = 50
 
@@ -113,7 +115,7 @@ def search(
     "--seed", default=0, help=f"The first seed. Each gives {_SEQUENCES_PER_SEED} sequences."
 )
 @click.option(
-    "--store", type=click.Choice(STORES), help="By default, every fourth seed uses Valkey."
+    "--store", type=click.Choice(STORES), help="By default, every fifth seed uses Valkey."
 )
 @click.option("--subject", type=click.Choice(list(MACHINES)), help="By default, seeds alternate.")
 @click.option("--bug", type=click.Choice(list(BUGS)), help="Plant this bug.")
@@ -137,7 +139,7 @@ def main(
     gc.set_threshold(10_000)
     sizes = [min(left, _SEQUENCES_PER_SEED) for left in range(sequences, 0, -_SEQUENCES_PER_SEED)]
     seeds = range(seed, seed + len(sizes))
-    stores = [store or STORES[number % 4 == 3] for number in seeds]
+    stores = [store or STORES[number % 5 == 3] for number in seeds]
     subjects = [subject or list(MACHINES)[number % len(MACHINES)] for number in seeds]
     reports: list[Report] = []
     with ProcessPoolExecutor(jobs) as pool:

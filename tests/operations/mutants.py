@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine import forking, recovery
 from agentraft_ray._engine.entities import table
+from agentraft_ray._protocol import blame
 from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.state import RunState
@@ -442,6 +443,12 @@ BUGS |= {
     "refused_action_forgotten": Mutant("refused", NO_REFUSALS, call("start"), "refusals"),
     "refused_start_forgotten": Mutant(
         "refused", NO_REFUSALS, call("start", approve_before=True), "refusals"
+    ),
+    "rollback_ignores_effects": Mutant(
+        "blame",
+        planted((blame, "started_effects", always({}))),
+        call("start", "step", "book", 1, None),
+        "blame",
     ),
     "label_not_sent": in_review(
         "decision", (_corrections, "deliver", returns_later(0)), call("label", None)

@@ -31,6 +31,7 @@ RULES = {
     "plan": "A dry run predicts the plan, and a rejected plan changes nothing.",
     "export": "An export has each row once, with the input of its result and without formulas.",
     "erased": "An erased lineage or row has no data, and never runs again.",
+    "blame": "Blame reaches only its step, and ships or passes an effect only through a human.",
     "decision": "No decision is lost: its value ships, or the next output waits beside it.",
     "rejected": "No rejected value ships without a human.",
     "refused": "No refused action or start runs without a human.",

@@ -40,7 +40,7 @@ async def test_pass_and_rejection_are_returned_unchanged(
         ErrorType.GOAL_DRIFT,
         0.8,
         "keep to Rome",
-        "extract",
+        None,
     )
     asked = server.requests[0]
     assert asked.mechanism == "schema"

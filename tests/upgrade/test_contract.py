@@ -18,11 +18,19 @@ from tests.upgrade.v0_4 import shop
 
 RELEASED = Path(shop.__file__).parent
 
+# These fields are stored by name, so the decoder skips them.
+REMOVED = {
+    "Policies": {"max_rollback_depth=0", "rollback_on_exhaustion=False"},
+    "RunSettings": {"max_rollback_depth=", "rollback_on_exhaustion="},
+}
+
 
 def test_stored_types_only_gain_fields_with_defaults() -> None:
     present = contract.layouts()
     for name, fields in json.loads((RELEASED / "layouts.json").read_text()).items():
-        assert not {*fields} - {*present[name]}, f"a field of {name} was moved or changed"
+        assert {*fields} - {*present[name]} == REMOVED.get(name, set()), (
+            f"a field of {name} was moved or changed"
+        )
         assert all("=" in field for field in {*present[name]} - {*fields}), name
 
 

@@ -387,9 +387,7 @@ class LLMVerifier(ThresholdVerifier):
                     # A calibrated threshold must not pass windows that were never read.
                     facts["score"] = 1.0
                 facts["evidence"] = notes + where + _quoted_in(judgement, part)
-                return self._with_allowed_blame(
-                    self._not_passed(judgement, facts), request.step.name
-                )
+                return self._with_allowed_blame(self._not_passed(judgement, facts), request)
             lowest = min(lowest, judgement.confidence)
             reasons.append(judgement.reasoning)
         return VerificationResult.ok(
@@ -513,9 +511,13 @@ class LLMVerifier(ThresholdVerifier):
     def _rejects(self, judgement: Judgement) -> bool:
         return judgement.error_type is not ErrorType.NONE or judgement.confidence < self._threshold
 
-    def _with_allowed_blame(self, verdict: VerificationResult, step: str) -> VerificationResult:
-        if self._may_blame or verdict.blame in (None, step):
+    def _with_allowed_blame(
+        self, verdict: VerificationResult, request: VerifyInput
+    ) -> VerificationResult:
+        if self._may_blame or verdict.blame is None:
             return verdict
+        if verdict.blame == request.step.name or not len(vars(request)["history"]):
+            return replace(verdict, blame=None)  # The hint cannot be meant for another step.
         hint, reasoning = CORRECTION_HINTS[verdict.error_type], verdict.reasoning or verdict.hint
         return replace(verdict, blame=None, hint=hint, reasoning=reasoning or "")
 

@@ -73,7 +73,8 @@ async def test_rejection_has_error_type_hint_and_blame():
     verdict = await LLMVerifier(
         complete_fn=Model(
             verdict_json("HALLUCINATION", 0.8, hint="see the inputs", blame="extract")
-        )
+        ),
+        blame=True,
     ).verify(request())
     assert (verdict.kind, verdict.error_type, verdict.hint, verdict.blame) == (
         VerdictKind.REJECT,
