@@ -386,7 +386,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 step.vote.max_samples if step.vote and not stages else 0,
                 step.version,
                 output.schema,
-                step.may_be_empty or step.is_typed,
+                step.may_be_empty or step.is_typed or step.may_have_no_result,
                 stages,
                 output.keys_digest,
                 is_typed=step.is_typed,

@@ -80,8 +80,9 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.guard._tools import ToolInfo, bind_arguments, bind_to, snapshot
-from agentraft_ray.pipeline import CallOptions, Pipeline, StepContext, Task
-from agentraft_ray.pipeline._operations import ChildPipeline
+from agentraft_ray.pipeline import CallOptions, StepContext, Task
+from agentraft_ray.pipeline._operations import Child, ChildInputs
+from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.trace import TraceKind
 from agentraft_ray.verifier.base import Verifier
 
@@ -416,13 +417,14 @@ class StepJournal:
         kind = functools.partial(EffectCall, effect=effect, history=self.history, gate=self.gate)
         return self._start(kind, scope, spec)
 
-    def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any:
-        """Run a pipeline as a child run. This implements `StepContext.run`."""
-        if not isinstance(pipeline, Pipeline) or not isinstance(task, Task):
-            raise TypeError(
-                f"ctx.run expects a Pipeline and a Task, got {type(pipeline).__name__} and "
-                f"{type(task).__name__}"
-            )
+    def run(
+        self, child: Child, inputs: ChildInputs, name: str | None, hint: str | None, returns: object
+    ) -> Any:
+        """Run a step or pipeline as a child run. This implements `StepContext.run`."""
+        pipeline = child_pipeline(child)
+        task = (
+            inputs if isinstance(inputs, Task) else Task("Process the inputs.", {**(inputs or {})})
+        )
         self._check_unrestricted(self.scope, f"run pipeline {pipeline.name!r}")
         arguments = digest_of_arguments((task.goal, task.inputs), pipeline.name)
         scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
@@ -430,7 +432,7 @@ class StepJournal:
         run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
         self._children.check(run_id, pipeline)
         trace = TraceSpec(
-            "child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
+            "child_run", name or pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
         )
         spec = CallSpec(
             name=run_id,

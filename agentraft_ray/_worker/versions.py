@@ -30,6 +30,7 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
 
@@ -172,7 +173,7 @@ class _Survey:
             self._verifier(verifier, _MAX_DEPTH)
         for code in output.validating_code:
             self._note(code)
-        return {
+        settings = {
             "prompt or model settings": short_digest(declared),
             "output type": short_digest(output.schema, output.field_names, step.may_be_empty),
             "key": short_digest(self.describe(step.vote and step.vote.key)),
@@ -180,6 +181,28 @@ class _Survey:
                 callable(step.needs_approval) and self.describe(step.needs_approval)
             ),
         }
+        if children := [self._child(child_pipeline(child)) for child in step.children]:
+            settings["children"] = short_digest(sorted(children))
+        return settings
+
+    def _child(self, pipeline: Pipeline) -> str:
+        """Note the code of a declared child, and return a digest of its settings."""
+        homes = {_module_of(layer) for step in pipeline.block for layer in _layers(step.fn)}
+        self._packages |= {name.partition(".")[0] for name in homes}
+        steps = [self.declaration(pipeline, index) for index in range(len(pipeline.block))]
+        return short_digest(pipeline.name, steps)
+
+    def declaration(self, pipeline: Pipeline, index: int) -> str:
+        """Return a digest of all that a child's step declares, except for its limits."""
+        step = pipeline.block[index]
+        return short_digest(
+            self.settings(step, output_types(pipeline)[index], None),
+            (step.name, [*map(pipeline.step_name, pipeline.parents(index))], pipeline.repeats),
+            (step.goal, step.version, step.criticality.value),
+            (bool(step.needs_approval), step.approve_before, step.bound and step.bound.threshold),
+            step.vote and (step.vote.stages, step.vote.margin, step.vote.max_samples),
+            step.verifier and as_verifier(step.verifier).identity,
+        )
 
     def describe(self, value: Any, depth: int = _MAX_DEPTH) -> object:
         """Return a setting as plain data. A function is described by its name and parameters."""

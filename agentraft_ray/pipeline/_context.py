@@ -22,10 +22,12 @@ from agentraft_ray.pipeline._operations import (
     AskOptions,
     AttemptHost,
     CallOptions,
-    ChildPipeline,
+    Child,
+    ChildInputs,
     EffectDeclaration,
     EffectGuard,
     KeyedEffect,
+    RunOptions,
 )
 from agentraft_ray.pipeline._rejection import Rejection
 from agentraft_ray.pipeline._task import Task
@@ -418,27 +420,54 @@ class StepContext(BaseContext):
 
     @overload
     def run(
-        self, pipeline: ChildPipeline, task: Task, *, returns: type[T]
+        self,
+        child: Child,
+        inputs: ChildInputs = None,
+        *,
+        returns: type[T],
+        **options: Unpack[RunOptions],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def run(
-        self, pipeline: ChildPipeline, task: Task, *, returns: object = Any
+        self,
+        child: Child,
+        inputs: ChildInputs = None,
+        *,
+        returns: object = Any,
+        **options: Unpack[RunOptions],
     ) -> Coroutine[Any, Any, Any]: ...
-    def run(self, pipeline: ChildPipeline, task: Task, *, returns: object = Any) -> Any:
-        """Run another pipeline as a child run and return its output.
+    def run(
+        self,
+        child: Child,
+        inputs: ChildInputs = None,
+        *,
+        name: str | None = None,
+        hint: str | None = None,
+        returns: object = Any,
+    ) -> Any:
+        """Run a step or a pipeline as a child run, and return its verified output.
 
-        A finished child never runs again, and a failed child is retried with its parent's step.
-        While the child waits for a human, the parent is suspended. The child uses the parent's
-        verifier and remaining budget, and is cancelled when the parent ends.
+        Use this to branch, map and loop, and list the child in `Step.children`. A child is
+        identified by its name, its inputs and its order among equal calls. It keeps its result
+        until it is edited, blamed or given a hint. It then runs as a fork of the earlier child,
+        with that child's effects and decisions.
+
+        A failed child is retried with its parent's step. While the child waits for a human, the
+        parent is suspended. The child uses the parent's verifier and remaining budget, and is
+        cancelled when the parent ends.
 
         Args:
-            pipeline: The child's pipeline.
-            task: The child's task. Its id is ignored: the child's id is derived from the parent's.
-            returns: The type of the output. The output is validated against it like a step's return
-                annotation.
+            child: The step or pipeline.
+            inputs: The child's inputs. Pass a `Task` to give the child a goal of its own.
+            name: The name with which a check blames this child, as in ``blame="read/3"``. Defaults
+                to the name of `child`.
+            hint: Feedback for the child's last step, usually `ctx.hint`. A finished child runs
+                again with it if it has a retry or stage left, no effect and no human's value. An
+                only child receives the step's feedback by default.
+            returns: The static type of the output, against which the output is also validated.
 
         Returns:
-            The output of the child's last step. Its static type is `returns`, or `Any` by default.
+            The output of the child's last step, as an instance of the type that it declares.
 
         Raises:
             CallFailed: The child failed.
@@ -447,9 +476,9 @@ class StepContext(BaseContext):
         """
         if self.host is None:
             raise AgentRaftError(
-                f"ctx.run() must be called inside a run. The child pipeline was {pipeline.name!r}."
+                f"ctx.run() must be called inside a run. The child was {child.name!r}."
             )
-        return self.host.journal.run(pipeline, task, returns)
+        return self.host.journal.run(child, inputs, name, hint, returns)
 
     def now(self) -> Coroutine[Any, Any, float]:
         """Return the time in seconds since the epoch, recorded so that a replay returns it too."""

@@ -71,6 +71,24 @@ class ChildPipeline(Protocol):
     def step_name(self, index: int) -> str: ...
 
 
+class ChildStep(Protocol):
+    """A `Step`, which cannot be imported here for the same reason."""
+
+    name: str
+    max_retries: int | None
+
+
+Child = ChildStep | ChildPipeline
+ChildInputs = Mapping[str, Any] | Task | None
+
+
+class RunOptions(TypedDict, total=False):
+    """The keyword arguments that all forms of `StepContext.run` share."""
+
+    name: str | None
+    hint: str | None
+
+
 class KeyedEffect(Protocol[*Ts, T_co]):
     """An effect function that accepts an `idempotency_key` argument."""
 
@@ -131,7 +149,9 @@ class JournalOperations(Protocol):
         key: str | None,
     ) -> Any: ...
 
-    def run(self, pipeline: ChildPipeline, task: Task, returns: object) -> Any: ...
+    def run(
+        self, child: Child, inputs: ChildInputs, name: str | None, hint: str | None, returns: object
+    ) -> Any: ...
 
 
 class AttemptHost(Protocol):

@@ -225,3 +225,18 @@ def as_pipeline(declared: Pipeline | Step) -> Pipeline:
 def as_declared(pipeline: Pipeline) -> Pipeline | Step:
     """Return the argument of `as_pipeline`, which may have an import path."""
     return pipeline.block[0] if isinstance(pipeline, _SingleStep) else pipeline
+
+
+def child_pipeline(child: object) -> Pipeline:
+    """Return the pipeline of a child run. A step always yields the same one, with its own name."""
+    if isinstance(child, Pipeline):
+        return child
+    if not isinstance(child, Step):
+        raise TypeError(
+            f"a child must be a Step or a Pipeline, got {type(child).__name__}. Write "
+            "Step(name, function)."
+        )
+    if "as_child" not in vars(child):
+        vars(child)["as_child"] = _SingleStep([child], child.name)
+    pipeline: Pipeline = vars(child)["as_child"]
+    return pipeline

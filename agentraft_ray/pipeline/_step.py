@@ -6,7 +6,7 @@ import inspect
 import json
 import os
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from enum import Enum
 from functools import cached_property, lru_cache
@@ -18,7 +18,7 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
-from agentraft_ray.pipeline._operations import VerifierLike
+from agentraft_ray.pipeline._operations import Child, VerifierLike
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]
@@ -28,6 +28,7 @@ AnyStepFunction = StepFunction | Callable[[SyncStepContext], Any]
 
 _MAX_STEP_NAME_CHARS = 200
 _RAY_OPTIONS = ("accelerator_type", "label_selector", "memory", "runtime_env")
+_CACHED = ("is_typed", "may_have_no_result", "as_child")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f\ud800-\udfff]")
 
 
@@ -186,6 +187,9 @@ class Step:
             `label_selector` and `runtime_env`. Requires a cluster.
         calibration: The `ErrorBound` of a step without voters, or the path of its file. An output
             that passes with a score above the certified threshold then waits for a human.
+        children: The steps and pipelines that `fn` passes to `StepContext.run`. Their versions are
+            part of this step's, so an edit of a child makes a batch's rows stale. The step may
+            then return None or an empty list if its return annotation allows that.
 
     Raises:
         InvalidPipeline: A field is invalid.
@@ -212,6 +216,7 @@ class Step:
     may_be_empty: bool = False
     ray_options: Mapping[str, Any] | None = None
     calibration: ErrorBound | str | os.PathLike[str] | None = None
+    children: Sequence[Child] = ()
 
     def __post_init__(self) -> None:
         if callable(self.name):
@@ -265,6 +270,14 @@ class Step:
         if isinstance(self.after, str):
             self.after = (self.after,)
         _check_ray_options(self.name, self.ray_options or {})
+        if not isinstance(self.children, Collection) or not all(
+            isinstance(child, Step) or hasattr(child, "block") for child in self.children
+        ):
+            raise InvalidPipeline(
+                f"step {self.name!r}: children must be a list of steps and pipelines, got "
+                f"{self.children!r:.100}."
+            )
+        self.children = tuple(self.children)
 
     def _check_limits(self) -> None:
         for name in ("max_retries", "max_errors", "timeout_s"):
@@ -301,9 +314,18 @@ class Step:
             return vars(self.fn)["prompt_output"] is not str
         return bool(self.vote) and bare(OutputType(self.fn).annotation) not in (str, Any, object)
 
+    @cached_property
+    def may_have_no_result(self) -> bool:
+        """Whether the step has `children`, and an annotation that decides about None and `[]`."""
+        return bool(self.children) and bare(OutputType(self.fn).annotation) not in (
+            str,
+            Any,
+            object,
+        )
+
     def __getstate__(self) -> dict[str, Any]:
-        """Omit the cached property, because a cluster identifies a pipeline by its pickled form."""
-        return {name: value for name, value in vars(self).items() if name != "is_typed"}
+        """Omit cached values, because a cluster identifies a pipeline by its pickled form."""
+        return {name: value for name, value in vars(self).items() if name not in _CACHED}
 
     def __call__(self, ctx: StepContext | SyncStepContext) -> Any:
         """Call the step's function directly, without verifying its output."""
@@ -361,6 +383,7 @@ class StepOptions(TypedDict, total=False):
     may_be_empty: bool
     ray_options: Mapping[str, Any] | None
     calibration: ErrorBound | str | os.PathLike[str] | None
+    children: Sequence[Child]
 
 
 @overload

@@ -10,11 +10,12 @@ from agentraft_ray.pipeline._context import BaseContext, StepContext
 from agentraft_ray.pipeline._operations import (
     AskOptions,
     CallOptions,
-    ChildPipeline,
+    Child,
+    ChildInputs,
     EffectGuard,
     KeyedEffect,
+    RunOptions,
 )
-from agentraft_ray.pipeline._task import Task
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -154,11 +155,25 @@ if TYPE_CHECKING:
             ...
 
         @overload
-        def run(self, pipeline: ChildPipeline, task: Task, *, returns: type[T]) -> T: ...
+        def run(
+            self,
+            child: Child,
+            inputs: ChildInputs = None,
+            *,
+            returns: type[T],
+            **options: Unpack[RunOptions],
+        ) -> T: ...
         @overload
-        def run(self, pipeline: ChildPipeline, task: Task, *, returns: object = Any) -> Any: ...
+        def run(
+            self,
+            child: Child,
+            inputs: ChildInputs = None,
+            *,
+            returns: object = Any,
+            **options: Unpack[RunOptions],
+        ) -> Any: ...
         def run(self, *_: Any, **__: Any) -> Any:
-            """Run a child pipeline and return its output. See `StepContext.run`."""
+            """Run a step or pipeline and return its output. See `StepContext.run`."""
             ...
 
         def now(self) -> float:

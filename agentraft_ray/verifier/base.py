@@ -333,7 +333,9 @@ class VerifyInput:
 
     @property
     def is_unexpectedly_empty(self) -> bool:
-        """Whether the output is empty and the step is neither typed nor `may_be_empty`."""
+        """Whether the output is empty and the step does not allow that."""
+        if self.step.may_have_no_result and not isinstance(self.output, str):
+            return False
         return is_empty(self.output) and not (self.step.may_be_empty or self.step.is_typed)
 
 
