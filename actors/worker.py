@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any
 
+from agentraft_ray._engine.child_forks import fork_child
 from agentraft_ray._protocol.messages import (
     Call,
     CallAcknowledged,
@@ -27,13 +28,12 @@ from agentraft_ray._protocol.messages import (
     StepReturned,
     UsageReport,
 )
-from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import CallRecorded, TaskRecord
 from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.retries import retry
-from agentraft_ray._worker.child_runs import ChildDefinitions, ChildMode, ChildRuns
+from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray._worker.lending import lenders
@@ -63,8 +63,6 @@ from agentraft_ray.checkpoint._log.sanitize import described, traceback_of
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.errors import AgentRaftError, InvalidPipeline, StoreUnavailable
-from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import Cost, FailureCause
 from agentraft_ray.telemetry import semantics
 
@@ -145,20 +143,6 @@ class CoordinatorRecorder:
         )
         return record
 
-    async def run(
-        self,
-        pipeline: Pipeline,
-        task: Task,
-        run_id: str,
-        budget: BudgetSpec | None,
-        mode: ChildMode,
-        replaced: tuple[str, ...],
-    ) -> RunResult:
-        """Run a pipeline as a child run and return its result."""
-        return await self._children().run(
-            pipeline, task, run_id, budget, self._run_id, mode, replaced
-        )
-
     async def find_effect(self, request: FindEffect) -> EffectStatus | None:
         """Return the status of an effect, or None if the attempt is over."""
         reply = await self._request("find_effect", encode((self._call, request)))
@@ -184,9 +168,10 @@ class CoordinatorRecorder:
         )
         return reply
 
-    async def child_result(self, run_id: str) -> RunResult:
-        """Return the result of an existing child run."""
-        return await self._children().result(run_id)
+    @property
+    def children(self) -> ChildRuns:
+        """The runner of the step's child runs."""
+        return self._children()
 
     async def _request(self, method: str, key: bytes | int) -> bytes:
         return await retry(
@@ -275,7 +260,6 @@ class WorkerActor(RequestActor):
             forget_secrets(config.keeps)
         self._wrap = config.wrap
         self._child_runs: dict[bytes, ChildRuns] = {}
-        self._child_definitions = ChildDefinitions()
         # One runner per definition, because each has its own limits.
         self._runners: dict[bytes, StepRunner] = {}
         self._ends_after_s = config.ends_after_s
@@ -345,7 +329,6 @@ class WorkerActor(RequestActor):
             runner = self._runners[compiled.identity] = StepRunner(
                 threads,
                 compiled.limits.max_payload_bytes,
-                self._child_definitions,
                 self._permits,
                 is_worker=True,
             )
@@ -392,7 +375,7 @@ class WorkerActor(RequestActor):
             deployment = request.client_queue.client.partition(":")[0].rpartition("/")[0]
             wrap = import_object(self._wrap)
             known = self._child_runs[compiled.identity] = ChildRuns(
-                lambda pipeline: wrap(deployment, pipeline, compiled), compiled.pipeline
+                lambda pipeline: wrap(deployment, pipeline, compiled), compiled.pipeline, fork_child
             )
         return known
 

@@ -29,12 +29,11 @@ from agentraft_ray._protocol.messages import (
     VerdictReturned,
     Verify,
 )
-from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import (
     CallRecorded,
 )
 from agentraft_ray._providers.process_permits import process_permits, warn_unused
-from agentraft_ray._worker.child_runs import ChildMode, ChildRuns
+from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray._worker.journal.interception import current_interceptor
@@ -44,8 +43,6 @@ from agentraft_ray.checkpoint._log.lineage import view_ledger
 from agentraft_ray.errors import (
     AgentRaftError,
 )
-from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
 __all__ = ["LocalExecutor", "LocalPipeline", "LocalRun"]
@@ -127,20 +124,6 @@ class LocalRecorder:
         """Return the call record at a log position, or None if the attempt is over."""
         return await self._run.outputs.fetch_call(position)
 
-    async def run(
-        self,
-        pipeline: Pipeline,
-        task: Task,
-        run_id: str,
-        budget: BudgetSpec | None,
-        mode: ChildMode,
-        replaced: tuple[str, ...],
-    ) -> RunResult:
-        """Run a child run until it finishes or waits."""
-        return await self._run.hosted.children.run(
-            pipeline, task, run_id, budget, self._run.run_id, mode, replaced
-        )
-
     async def find_effect(self, request: FindEffect) -> EffectStatus | None:
         """Return the status of an effect, or None if the attempt is over."""
         return self._run.find_effect(self._call, request)
@@ -157,9 +140,10 @@ class LocalRecorder:
         """Perform an operation on the entity leases of a call."""
         return await self._manager.leases.handle(self._run.run_id, self._call, request)
 
-    async def child_result(self, run_id: str) -> RunResult:
-        """Return the current result of an earlier child run."""
-        return await self._run.hosted.children.result(run_id)
+    @property
+    def children(self) -> ChildRuns:
+        """The runner of the step's child runs."""
+        return self._run.hosted.children
 
 
 class LocalExecutor:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -23,6 +23,7 @@ from agentraft_ray._protocol.records import (
     CostReported,
     DecisionApplied,
     FieldsCounted,
+    HumanDecision,
     OutputProposed,
     OwnerClaimed,
     Record,
@@ -82,6 +83,9 @@ __all__ = ["fork", "replace_expired", "step_identity"]
 NOTHING = CostBooked(FREE, 0.0)
 """The record that a fork stores in place of a record that it omits from the original run."""
 
+_Decisions = tuple[HumanDecision, ...]
+_Recall = Callable[[RunState], list[Record]]
+
 _OF_A_STEP = (
     AttemptStarted
     | SampleRecorded
@@ -139,6 +143,11 @@ class Sharing:
         if last >= self._cut:
             yield [*self._before(), *self._of_other_branches(last + 1)]
         yield list(self._before())
+
+    def everything(self) -> list[Record]:
+        """Return all records, for a fork that continues where a successful run has ended."""
+        self._cut, self._undone = len(self._records), set()
+        return list(self._before())
 
     def _first_record_of(self, at: int) -> int:
         """Return the log position where the step first ran on its current inputs.
@@ -346,6 +355,8 @@ async def fork(
     changed: Collection[str] = (),
     may_skip_effects: bool = False,
     discard: Discard = (),
+    amend: Callable[[_Decisions], Awaitable[_Decisions]] | None = None,
+    recall: _Recall | None = None,
 ) -> RunState:
     """Create a run that copies the log of `run_id` up to the point where `step` started.
 
@@ -365,6 +376,9 @@ async def fork(
         changed: Steps whose outputs must not be kept, although `plan` shows no difference.
         may_skip_effects: See `RunAdmitted`.
         discard: See `Coordinator.retry`.
+        amend: A function that changes the decisions that the fork inherits.
+        recall: If given, the fork copies the whole log of a successful run. This function then
+            returns the records that remove the commit of `step`.
 
     Raises:
         RunNotFound: The original run does not exist.
@@ -407,11 +421,15 @@ async def fork(
         step,
         plain_text(by, MAX_BY_CHARS),
         may_skip_effects,
-        decisions,
+        await amend(decisions) if amend else decisions,
         discards,
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
-    admitted, shared = await runtime_threads.run(_shared, origin, records, admitted, index, changed)
+    admitted, shared = await (
+        runtime_threads.run(_recalled, origin, records, admitted, recall)
+        if recall
+        else runtime_threads.run(_shared, origin, records, admitted, index, changed)
+    )
     state, (created, meta) = await _admit(logs, admitted)
     if not created:
         state = await _interrupted_fork(logs, state, meta)
@@ -621,6 +639,15 @@ def _shared(
     ) from problem
 
 
+def _recalled(
+    origin: RunState, records: list[Record], admitted: RunAdmitted, recall: _Recall
+) -> tuple[RunAdmitted, list[Record]]:
+    """Return a fork's first record, and the whole log of its origin followed by a rollback."""
+    shared = Sharing(origin, records, origin.plan, origin.plan.size - 1, ()).everything()
+    shared += recall(_folded(replace(admitted, forked_from=(origin.run_id, len(records))), shared))
+    return replace(admitted, forked_from=(origin.run_id, 1 + len(shared))), shared
+
+
 def _with_decisions(admitted: RunAdmitted, fork: RunState, origin: str) -> RunAdmitted:
     """Apply `discard` to a fork's decisions, and check that its copied commits obey them."""
     kept = set(filter(fork.is_committed, fork.decisions.by_step))
@@ -658,7 +685,9 @@ def _later_effects(
     missing = [
         record
         for record in last
-        if (one := known.get(record.id)) is None or not (_has_succeeded(one) or one == record)
+        if (one := known.get(record.id)) is None
+        or record.generation > one.generation
+        or not (_has_succeeded(one) or one == record)
     ]
     return [inherited(record, origin.plan, plan, at) for record in missing]
 

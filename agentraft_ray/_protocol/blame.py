@@ -8,13 +8,17 @@ from __future__ import annotations
 
 from typing import Literal
 
+from msgspec.structs import replace
+
 from agentraft_ray._protocol import calls, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.messages import CommitRead, Finding, ReadCommit
 from agentraft_ray._protocol.records import (
     CallRecorded,
+    OutputProposed,
     Payload,
     Question,
+    Record,
     RolledBack,
 )
 from agentraft_ray._protocol.run import Run
@@ -22,7 +26,15 @@ from agentraft_ray._protocol.state import Effect, RunState
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.taxonomy import FREE
 
-__all__ = ["commit_read", "is_held", "may_run_again", "resolve", "roll_back", "started_effects"]
+__all__ = [
+    "commit_read",
+    "is_held",
+    "may_run_again",
+    "recall",
+    "resolve",
+    "roll_back",
+    "started_effects",
+]
 
 _MAX_LISTED_EFFECTS = 50
 
@@ -115,14 +127,37 @@ def roll_back(
         verification.pass_to_human(run, attempt, verdict)
 
 
-def _question(state: RunState, step: int, finding: Finding, effects: list[Effect]) -> Question:
+def recall(state: RunState, finding: Finding, output: Payload | None, now: float) -> list[Record]:
+    """Apply and return the records that send the last step of a child run back for its parent.
+
+    `output` is that step's output if the finding is a blame, and None if it is only a hint.
+    """
+    run, last = Run(state, listening=False), state.plan.size - 1
+    run.now, effects = now, list(started_effects(state, last).values())
+    if effects:
+        finding = replace(finding, reasoning=f"{finding.text} {_warning(effects)}")
+    if output is None:
+        roll_back(run, last, -1, finding, "revise")
+    else:
+        roll_back(
+            run, last, -1, finding, output if effects or not may_run_again(state, last) else "retry"
+        )
+    # The run's first owner decides whether it may wait.
+    return [it for it in run._decided if isinstance(it, RolledBack | OutputProposed)]
+
+
+def _warning(effects: list[Effect]) -> str:
     names = ["the effects of the child run " * it.is_child + it.name for it in effects]
     if (more := len(names) - _MAX_LISTED_EFFECTS) > 0:
         names[_MAX_LISTED_EFFECTS:] = [f"and {more} more"]
+    return f"A rollback does not undo the effects that have started: {'; '.join(names)}."
+
+
+def _question(state: RunState, step: int, finding: Finding, effects: list[Effect]) -> Question:
     blamed = "/".join(filter(None, [state.plan.name(step), finding.child]))
     text = (
         f"A check blames step {blamed!r}: {finding.text}\n"
-        f"A rollback does not undo the effects that have started: {'; '.join(names)}.\n"
+        f"{_warning(effects)}\n"
         "Roll back this step and the steps that depend on it?"
     )
     return Question(text, ("yes", "no"))

@@ -46,7 +46,7 @@ def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> Tar
     if step is None or not (step == accuser or plan.depends_on(accuser, step)):
         return _invalid(name, "an earlier step", [plan.name(step) for step in steps[1:]])
     if (child := name[end + 1 :]) and child not in (children := state.children_of(step)):
-        return _invalid(name, "a child run", [f"{name[:end]}/{it}" for it in children])
+        return _invalid(name, "exactly one child run", [f"{name[:end]}/{it}" for it in children])
     if step == accuser and not child:
         return Target()
     if verdict.kind is not VerdictKind.REJECT or not plan.policies.rollback_on_failure:

@@ -86,6 +86,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         history.rejected_calls,
         tuple(_refusals(state, step)) if state.decisions.by_step else (),
         blamed_child=state.of(step).blamed_child,
+        only_child=history.only_child,
     )
 
 
@@ -248,6 +249,9 @@ def effect_status(run: Run, step: int, call: int, request: FindEffect) -> Effect
 def _child_status(run: Run, attempt: Attempt, event: CallEvent) -> ChildStatus:
     state = run.state
     child, holder = state.effects.get(event.id), state.holders.get(event.id, attempt.step)
+    info = event.details.child if event.details else None
+    if child and info and info.generation > child.generation:  # A fork replaces the child.
+        child = None
     return ChildStatus(
         -1 if child is None else child.position,
         child is not None and child.is_over,
@@ -286,8 +290,9 @@ def _exhausted(run: Run, attempt: Attempt, event: StepCalled) -> tuple[str, floa
 def _inherit(run: Run, attempt: Attempt, record: CallRecorded) -> None:
     """Log an effect or child run of another run, unless this run's own record takes precedence."""
     state = run.state
-    known = state.effects.get(record.id)
-    if (
+    known, child = state.effects.get(record.id), state.started_children.get(record.id)
+    is_newer = child and record.generation > child.generation and record.id not in state.holders
+    if not is_newer and (
         (known is not None and known.is_over and not known.has_failed)
         or record.id in run.running_effects
         or record.id in state.started_children

@@ -37,6 +37,7 @@ class StepHistory:
             `Trace.evidence`). The evidence is None for a human's rejection.
         rejected_by: The verifier of the latest rejection.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
+        only_child: The id of the only child run behind that rejection, or b"".
         outage: The service that was unavailable when the last attempt failed.
         entries: The number of decisions on the step while it had failed without an output.
         free_since: The time of the first rejection that used no retry, or 0. A rollback or
@@ -60,6 +61,7 @@ class StepHistory:
     cause: str = ""
     rejected_by: str = ""
     rejected_calls: tuple[int, ...] = ()
+    only_child: bytes = b""
     last_rejection: LastRejection | None = None
     message: str = ""
     evidence: tuple[str, ...] = ()
@@ -88,13 +90,16 @@ class StepHistory:
         self.rejections = self.errors = 0
         self.hint = self.feedback = self.last_rejection = None
 
-    def add_rejection(self, record: AttemptRejected | RolledBack, trace: Trace) -> None:
+    def add_rejection(
+        self, record: AttemptRejected | RolledBack, trace: Trace, children: list[bytes]
+    ) -> None:
         """Remember a rejected output, so that it is recognized if the step returns it again.
 
         A verifier's rejection applies only if the evidence from the step's calls (`trace`) is the
         same too. A human's rejection applies regardless of the calls.
         """
         certificate = record.certificate
+        self.only_child = children[0] if len(children) == 1 else b""
         self.rejected_calls, self.hint = trace.positions, record.hint
         self.feedback = (certificate.attempt, record.hint) if record.hint else None
         self.rejected_by, self.error_type = certificate.verifier, certificate.error_type

@@ -665,6 +665,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         may_act: False if several samples share the journal, and therefore cannot have effects.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
         blamed_child: The blame of one child run, which must run again with the hint.
+        only_child: See `StepHistory`.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -682,6 +683,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     batch_budget: tuple[BudgetSpec, Cost] | None = None
     is_batch: bool = False
     blamed_child: Finding | None = None
+    only_child: bytes = b""
 
 
 class RunStep(_Event, frozen=True):

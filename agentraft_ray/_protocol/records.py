@@ -41,6 +41,7 @@ __all__ = [
     "CallsForgotten",
     "Certificate",
     "ChildCharged",
+    "ChildInfo",
     "CommandTaken",
     "CostBooked",
     "CostReported",
@@ -278,6 +279,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
 
     If `is_graded` is set, the first reply of the last step is stored even if it is rejected.
     If the inputs refer to files, `identity` is a digest of the inputs without their `locations`.
+    `hint` is a parent's feedback for the first attempt of the last step.
     """
 
     goal: str
@@ -287,6 +289,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
     is_graded: bool = False
     locations: tuple[str, ...] = ()
     identity: bytes = b""
+    hint: str = ""
 
 
 class ErrorInfo(_Value, frozen=True):
@@ -616,6 +619,32 @@ class Question(_Value, frozen=True):
     action: ActionKey | None = None
 
 
+class ChildInfo(_Value, frozen=True):
+    """The description of a child run in the log of its parent.
+
+    Attributes:
+        name: The name with which checks blame the child.
+        parent: The run that has created it.
+        attempt: The number of the attempt that has created it.
+        versions: The result of `child_versions`.
+        verifier: A digest of the pipeline's verifier.
+        feedback: A digest of the hint or blame that it was created with, or "".
+        is_declared: Whether `Step.children` lists its step or pipeline.
+        generation: The number of forks between the first run of this child and this run.
+        has_acted: False once it has ended without an effect, also in its descendants.
+    """
+
+    name: str
+    parent: str
+    attempt: int
+    versions: dict[str, tuple[str, str]]
+    verifier: str
+    feedback: str
+    is_declared: bool
+    generation: int = 0
+    has_acted: bool = True
+
+
 class CallDetails(_Value, frozen=True):
     """The name, arguments and result of a step's call, as the step's verifier receives them.
 
@@ -637,6 +666,7 @@ class CallDetails(_Value, frozen=True):
         digest_key: The key of those digests.
         entities: The keys of the entities that an effect names, or () if they are not known.
         accepted: The `Impact.accepted` of a child run that has succeeded, or "".
+        child: The description of a child run. Release 0.4 has recorded none.
     """
 
     kind: TraceKind
@@ -651,6 +681,7 @@ class CallDetails(_Value, frozen=True):
     digest_key: bytes = b""
     entities: tuple[bytes, ...] = ()
     accepted: str = ""
+    child: ChildInfo | None = None
 
 
 class GuardVerdict(_Value, frozen=True):
@@ -776,6 +807,15 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     outer: bytes = b""
     is_inherited: bool = False
     elapsed_s: float | None = None
+
+    @property
+    def child(self) -> ChildInfo | None:
+        return self.details.child if self.details else None
+
+    @property
+    def generation(self) -> int:
+        """See `ChildInfo`. All generations of a child run have the same `id`."""
+        return self.child.generation if self.child else 0
 
     @property
     def is_performed(self) -> bool:

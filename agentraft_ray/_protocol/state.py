@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import struct
 from array import array
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Set
 from itertools import islice, takewhile
 from typing import Any, NamedTuple, TypeVar
@@ -158,8 +159,8 @@ class Effect(NamedTuple):
     """The status of an effect or child run, as of its latest record at `position`.
 
     `step` is the step that has last held it, or None if a fork has removed that step. See
-    `CallRecorded` for `key`, `outer` and `path`. `has_acted` is False for a child run that is known
-    to have started no effect. `result` is the digest of the result, or b"".
+    `CallRecorded` for `key`, `outer`, `path` and `generation`. `has_acted` is False for a child run
+    that is known to have started no effect. `result` is the digest of the result, or b"".
     """
 
     position: int
@@ -173,6 +174,7 @@ class Effect(NamedTuple):
     name: str
     has_acted: bool
     result: bytes
+    generation: int
 
 
 class RunState:
@@ -661,9 +663,13 @@ class RunState:
         return tuple((step, self._positions[step]) for step in steps)
 
     def children_of(self, step: int) -> dict[str, Effect]:
-        """Return the latest child run of each name that a step has started."""
-        children = sorted(self.started_children.values(), key=lambda child: child.position)
-        return {child.name: child for child in children if child.step == step}
+        """Return the child runs of a step's latest attempt that have a unique name."""
+        children = [self.started_children[key] for key in self._held_children(step)]
+        counts = Counter(child.name for child in children)
+        return {child.name: child for child in children if counts[child.name] == 1}
+
+    def _held_children(self, step: int) -> list[bytes]:
+        return [key for key in self.started_children if self.holders.get(key) == step]
 
     def check_name(self, accuser: int, verifier: str) -> str:
         """Return the `Finding.check` of a step's verifier."""
@@ -745,6 +751,8 @@ class RunState:
         self._positions = array("Q", bytes(8 * size))
         self._digests = bytearray(32 * size)
         self.ready = set(self.plan.roots)
+        if hint := record.task.hint:
+            self.histories[size - 1] = StepHistory(hint=hint, feedback=(-1, hint))
 
     def _inherit(self, record: RunAdmitted | RunReopened) -> None:
         if record.decisions is not None:
@@ -948,7 +956,9 @@ class RunState:
         if record.blame >= 0:  # A model would meet another step's hint by inventing a value.
             generic = CORRECTION_HINTS.get(ErrorType(record.certificate.error_type), "")
             record = replace(record, hint=generic, reasoning=finding)
-        history.add_rejection(record, self.trace_of(step, record.certificate.sample))
+        history.add_rejection(
+            record, self.trace_of(step, record.certificate.sample), self._held_children(step)
+        )
         self._note_finding(record.certificate, finding)
         self._open(step).blamed_child = None
         journal = self.of(step).journal
@@ -1136,7 +1146,12 @@ class RunState:
         self, record: CallRecorded, entry: TraceEntry | None, *, is_copied: bool
     ) -> None:
         known = self.effects.get(record.id)
-        if known is not None and known.is_over and not known.has_failed:
+        if (
+            known
+            and known.is_over
+            and not known.has_failed
+            and record.generation <= known.generation
+        ):
             self._reject_record(f"the effect {record.name!r} has already completed")
         if known is None and record.stage != "began" and not is_copied:
             self._reject_record(f"the effect {record.name!r} has an outcome but never started")
@@ -1144,7 +1159,7 @@ class RunState:
             self.not_performed += (known.position,)
         elif record.kind == "effect" and record.stage == "void" and record.output is not None:
             self.not_performed += (self.index,)
-        is_over, is_child = record.stage == "ended", record.kind == "run"
+        is_over, is_child, child = record.stage == "ended", record.kind == "run", record.child
         effect = Effect(
             self.index,
             is_over,
@@ -1154,11 +1169,14 @@ class RunState:
             record.key,
             record.outer,
             record.path,
-            name=record.details.name if is_child and record.details else record.name,
-            has_acted=not is_child
+            name=child.name if child else record.public_name if is_child else record.name,
+            has_acted=child.has_acted
+            if child
+            else not is_child
             or record.stage not in ("ended", "void")
             or bool(record.details and record.details.actions),
             result=record.output.digest if record.output else b"",
+            generation=record.generation,
         )
         if is_child:
             self.started_children[record.id] = effect
@@ -1205,7 +1223,7 @@ class RunState:
         elif record.then != "revise":
             self._note_accusation(blamed, finding)
         if not record.child:
-            history.add_rejection(record, self.trace_of(blamed))
+            history.add_rejection(record, self.trace_of(blamed), self._held_children(blamed))
             history.rejections += record.then in ("retry", "revise")
             if record.then != "revise":
                 history.blamed[self.context_digest(blamed), self.output_digest(blamed)] = finding
@@ -1214,6 +1232,8 @@ class RunState:
             self._remove_work(step)
             if step != blamed:
                 self.histories[step].forget_failures()
+        if record.then == "revise":  # As after a rejection, the idempotency key stays the same.
+            history.lineage -= 1
         for step in (released := cone[1:] if is_review else cone):
             self.committed_traces.pop(step, None)
         self._release(set(released))

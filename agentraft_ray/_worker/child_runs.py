@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
-from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, Literal, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from agentraft_ray._protocol.budget import batch_stop
-from agentraft_ray._protocol.plan import BudgetSpec
+from agentraft_ray._protocol.messages import Finding
+from agentraft_ray._protocol.plan import BudgetSpec, Plan
+from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
@@ -23,16 +25,17 @@ from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
 from agentraft_ray.checkpoint._log.commands import add_parent, budget_spec, cancel_if_abandoned
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
-from agentraft_ray.errors import AgentRaftError, NonRetryableError, RunNotFound
-from agentraft_ray.limits import Budget
+from agentraft_ray.errors import AgentRaftError, RunNotFound
+from agentraft_ray.limits import Budget, Limits
 from agentraft_ray.pipeline import Pipeline, Task
 from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = [
-    "ChildDefinitions",
     "ChildMode",
+    "ChildRequest",
     "ChildRuns",
+    "Revision",
     "child_id",
     "child_record_id",
     "family_of",
@@ -44,7 +47,6 @@ T = TypeVar("T")
 _MAX_DEPTH = 5  # Each level of nesting multiplies the retries of the levels below it.
 _MAX_ORIGIN_CHARS = 100
 _POLL_S = 0.1
-_MAX_DEFINITIONS = 10_000
 # The cache is limited, because a step that builds its child's pipeline needs a new coordinator each
 # time.
 _MAX_IDLE_COORDINATORS = 16
@@ -58,6 +60,46 @@ ChildMode = Literal["start", "resume", "retry"]
 
 In the last two modes, a child that was cancelled together with its parent is retried.
 """
+
+
+@dataclass(frozen=True, slots=True)
+class ChildRequest:
+    """A child run that a step wants to start or continue.
+
+    Attributes:
+        task: The child's task, which names its parent.
+        budget: The limits on further spending, if the child is started or retried.
+        replaced: See `decisions_for_child`.
+        hint: The feedback for a run that does not exist yet, or "".
+    """
+
+    pipeline: Pipeline
+    task: Task
+    run_id: str
+    budget: BudgetSpec | None
+    replaced: tuple[str, ...]
+    hint: str
+
+    def record(self, limits: Limits) -> TaskRecord:
+        """Return the stored form of the task and the hint."""
+        return replace(task_record(self.task, limits), hint=self.hint)
+
+    def limited(self, plan: Plan, spent: Cost) -> Plan:
+        """Return a plan that allows the budget on top of the cost already `spent`."""
+        limits = _limits(self.budget, spent)
+        return plan if limits is None else plan.within(budget_spec(limits))
+
+
+@dataclass(frozen=True, slots=True)
+class Revision:
+    """The reason why the child run `origin` runs again: edited steps, a blame, or else a hint."""
+
+    origin: str
+    changed: frozenset[str]
+    blame: Finding | None
+
+
+_Fork = Callable[[RunLogs, CompiledPipeline, ChildRequest, Revision], Coroutine[Any, Any, bool]]
 
 
 class _Connection(Protocol):
@@ -92,6 +134,8 @@ class _Coordinator(Protocol):
     async def result(self, run_id: str) -> RunResult: ...
 
     async def reopen(self, run_id: str, *, budget: Budget | None = None) -> None: ...
+
+    async def cancel(self, run_id: str, *, by_parent: bool = False) -> None: ...
 
     async def close(self) -> None: ...
 
@@ -130,9 +174,13 @@ class ChildRuns:
     """A runner that starts and follows the child runs of one process's steps.
 
     `wrap` creates a coordinator for a pipeline, and may block. `parent` contains those steps.
+    `fork` is `fork_child`, which belongs to a higher layer.
     """
 
-    def __init__(self, wrap: Callable[[Pipeline], _Coordinator], parent: Pipeline) -> None:
+    def __init__(
+        self, wrap: Callable[[Pipeline], _Coordinator], parent: Pipeline, fork: _Fork
+    ) -> None:
+        self._fork = fork
         self._wrap = wrap
         self._parent = parent
         # Keyed by the id of the pipeline, least recently used first.
@@ -140,43 +188,35 @@ class ChildRuns:
         self._running: dict[str, asyncio.Future[RunResult]] = {}
         self._leaving: set[asyncio.Future[None]] = set()
 
-    async def run(
-        self,
-        pipeline: Pipeline,
-        task: Task,
-        run_id: str,
-        budget: BudgetSpec | None,
-        parent: str,
-        mode: ChildMode,
-        replaced: tuple[str, ...],
-    ) -> RunResult:
+    async def fork(self, child: ChildRequest, revision: Revision) -> bool:
+        """Create `child` as a fork, or return False if the earlier child keeps its result.
+
+        Raises:
+            RunNotFound: The earlier child was never created.
+        """
+        with self._wrapped(child.pipeline).in_use() as wrapped:
+            coordinator = await asyncio.shield(wrapped.coordinator)
+            logs, call = coordinator.client.logs, coordinator.connection.call
+            if revision.changed:  # Reviewers must not decide in a run that is replaced.
+                await coordinator.cancel(revision.origin, by_parent=True)
+            return await call(self._fork(logs, coordinator.compiled, child, revision))
+
+    async def run(self, child: ChildRequest, mode: ChildMode) -> RunResult:
         """Start or resume a child run, and return its result when it finishes or waits.
 
         If this call is cancelled, the child continues unless its parent has ended.
-
-        Args:
-            pipeline: The child's pipeline.
-            task: The child's task.
-            run_id: The child's id.
-            budget: The limits on further spending, if the child is started or retried.
-            parent: The id of the parent run.
-            mode: See `ChildMode`.
-            replaced: See `decisions_for_child`.
         """
-        task = replace(task, parent=parent)
-        with self._wrapped(pipeline).in_use() as wrapped:
+        with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
-            if replaced:
-                await coordinator.connection.call(
-                    _admit_with_decisions(coordinator, task, run_id, budget, replaced)
-                )
-            result = await self._follow(wrapped, task, run_id, budget, mode)
+            if child.replaced or child.hint:
+                await coordinator.connection.call(_admit(coordinator, child))
+            result = await self._follow(wrapped, child, mode)
             if result.is_parked and await coordinator.connection.call(
-                add_parent(coordinator.client.logs, run_id, parent)
+                add_parent(coordinator.client.logs, child.run_id, child.task.parent)
             ):
                 # Check the child again. A decision that arrived before this parent was registered
                 # did not wake the parent.
-                return await self._follow(wrapped, task, run_id, budget, "resume")
+                return await self._follow(wrapped, child, "resume")
             return result
 
     async def result(self, run_id: str) -> RunResult:
@@ -190,14 +230,11 @@ class ChildRuns:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(coordinator.client.result(run_id))
 
-    async def _follow(
-        self, wrapped: _Wrapped, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode
-    ) -> RunResult:
+    async def _follow(self, wrapped: _Wrapped, child: ChildRequest, mode: ChildMode) -> RunResult:
+        run_id = child.run_id
         coordinator, work = wrapped.coordinator.result(), self._running.get(run_id)
         if work is None or work.done():
-            work = self._running[run_id] = asyncio.ensure_future(
-                _drive(coordinator, task, run_id, budget, mode)
-            )
+            work = self._running[run_id] = asyncio.ensure_future(_drive(coordinator, child, mode))
             work.add_done_callback(lambda done: self._forget(run_id, done))
         wrapped.use_for(work)
         with waits_for_run():
@@ -243,26 +280,20 @@ class ChildRuns:
             work.exception()
 
 
-async def _admit_with_decisions(
-    coordinator: _Coordinator,
-    task: Task,
-    run_id: str,
-    budget: BudgetSpec | None,
-    replaced: tuple[str, ...],
-) -> None:
-    """Create a child that does not exist yet, if the children that it replaces have decisions."""
-    logs, compiled, limits = coordinator.client.logs, coordinator.compiled, _limits(budget, FREE)
-    if await logs.store.meta(run_id) is not None:
+async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
+    """Create a child that does not exist yet, if it starts with decisions or a hint."""
+    logs, compiled = coordinator.client.logs, coordinator.compiled
+    if await logs.store.meta(child.run_id) is not None:
         return
-    plan = compiled.plan if limits is None else compiled.plan.within(budget_spec(limits))
-    if decisions := await decisions_for_child(logs, task.parent, replaced, plan):
-        await logs.admit(run_id, task_record(task, compiled.limits), plan, decisions=decisions)
+    plan = child.limited(compiled.plan, FREE)
+    decisions = await decisions_for_child(logs, child.task.parent, child.replaced, plan)
+    if decisions or child.hint:
+        await logs.admit(child.run_id, child.record(compiled.limits), plan, decisions=decisions)
 
 
-async def _drive(
-    coordinator: _Coordinator, task: Task, run_id: str, budget: BudgetSpec | None, mode: ChildMode
-) -> RunResult:
+async def _drive(coordinator: _Coordinator, child: ChildRequest, mode: ChildMode) -> RunResult:
     """Run a child until it finishes or waits, retrying if its store or coordinator is lost."""
+    task, run_id, budget = child.task, child.run_id, child.budget
     while True:
         result = None if mode == "start" else await _result_if_exists(coordinator, run_id)
         if result is None:
@@ -328,47 +359,6 @@ def fingerprint_of_child(pipeline: Pipeline) -> bytes:
         )
     ]
     return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())
-
-
-class ChildDefinitions:
-    """A registry that detects when one child run id is requested with different step functions.
-
-    Code is compared only within one process, because a new deployment may change the code without
-    changing its meaning.
-    """
-
-    def __init__(self) -> None:
-        self._seen: OrderedDict[str, int] = OrderedDict()
-
-    def check(self, run_id: str, pipeline: Pipeline) -> None:
-        """Raise NonRetryableError if this child was requested with other step functions before."""
-        code = hash(tuple(_code_of(step.fn) for step in pipeline.block))
-        if self._seen.setdefault(run_id, code) != code:
-            raise NonRetryableError(
-                f"two different pipelines named {pipeline.name!r} have the same step names, so "
-                "the second would return the output of the first. Give each pipeline its own name."
-            )
-        if len(self._seen) > _MAX_DEFINITIONS:
-            self._seen.popitem(last=False)
-
-
-def _code_of(fn: Any) -> tuple[Any, ...]:
-    """Return a step function's code and the strings bound to it, such as a model name."""
-    if isinstance(fn, functools.partial):
-        return _code_of(fn.func), *(
-            value for value in (*fn.args, *fn.keywords.values()) if isinstance(value, str)
-        )
-    if (inner := getattr(fn, "recorded_function", None)) is not None:
-        return _code_of(inner)
-    bound = list(getattr(fn, "__defaults__", None) or ())
-    for cell in getattr(fn, "__closure__", None) or ():
-        with contextlib.suppress(ValueError):  # The closure variable has no value yet.
-            bound.append(cell.cell_contents)
-    return (
-        getattr(fn, "__code__", None),
-        getattr(fn, "defined_at", None),
-        *(value for value in bound if isinstance(value, str)),
-    )
 
 
 def child_record_id(run_id: str) -> bytes:

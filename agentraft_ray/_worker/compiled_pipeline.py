@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
@@ -48,9 +48,10 @@ from agentraft_ray.limits import (
     RetryPolicy,
 )
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, Task
+from agentraft_ray.pipeline._pipeline import reads_goal
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
-from agentraft_ray.verifier._checks import FunctionCheck, as_verifier, checks_in
+from agentraft_ray.verifier._checks import as_verifier, checks_in
 from agentraft_ray.verifier._combined import may_call_model
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
@@ -70,6 +71,7 @@ __all__ = [
 _MAX_INLINE_BYTES = 64 * 1024
 # If a verifier is unavailable for less than this, the step waits without writing a record.
 _VERIFIER_HOLD_S = 5.0
+_MAX_INPUT_SETS = 1_000
 _NO_VERDICT = VerificationResult.fault("no verdict has been given yet")
 _warned: set[str] = set()
 
@@ -205,23 +207,38 @@ class CompiledPipeline:
         return self.verifiers[step % len(self.verifiers)]
 
     @cached_property
-    def _checks(self) -> list[tuple[str, FunctionCheck, Collection[str]]]:
-        """Each distinct use of a check, with the names of its step and of the earlier steps."""
-        found: dict[object, tuple[str, FunctionCheck, Collection[str]]] = {}
-        for position, verifier in enumerate(self.verifiers):
-            for check in checks_in(verifier):
-                steps = dict.fromkeys(map(self.plan.name, self.plan.ancestors(position)))
-                use = check.parameters, *check.parameters.select(steps)
-                found.setdefault(use, (self.plan.name(position), check, steps))
-        return list(found.values())
+    def _valid_inputs(self) -> set[frozenset[str]]:
+        """The sets of input names that `check_parameters` has accepted."""
+        return set()
 
     def check_parameters(self, task: Task) -> None:
-        """Raise NonRetryableError if the check of any step cannot be called for this task."""
-        for name, check, steps in self._checks:
+        """Raise NonRetryableError if any step's template or check names a value that is missing."""
+        if (inputs := frozenset(task.inputs)) in self._valid_inputs:
+            return
+        plan, block = self.plan, self.pipeline.block
+        marks = [getattr(step.fn, "__dict__", {}) for step in block]
+        for position, verifier in enumerate(self.verifiers):
+            checks = [check.check_names for check in checks_in(verifier)]
+            checks += filter(None, [marks[position].get("check_names")])
+            earlier = sorted(plan.ancestors(position)) if checks else ()
+            steps = {plan.name(it): marks[it].get("prompt_output") for it in earlier}
             try:
-                check.check_names(steps, task.inputs)
-            except InvalidConfig as error:
-                raise NonRetryableError(f"step {name!r}: {error}") from None
+                for check in checks:
+                    check(steps, task.inputs)
+            except (InvalidConfig, NonRetryableError) as error:
+                raise NonRetryableError(f"step {plan.name(position)!r}: {error}") from None
+        if len(self._valid_inputs) < _MAX_INPUT_SETS:
+            self._valid_inputs.add(inputs)
+
+    @property
+    def needs_goal(self) -> bool:
+        """Whether a step or check reads the task's goal, or a judge would have no other goal."""
+        steps = self.pipeline.block
+        is_stated = any(step.is_prompt or step.children for step in steps)
+        return reads_goal(self.pipeline) or any(
+            not (is_stated or step.goal) and verifier.uses_model(step.criticality)
+            for step, verifier in zip(steps, self.verifiers, strict=True)
+        )
 
     @property
     def own_verifiers(self) -> tuple[Verifier, ...]:

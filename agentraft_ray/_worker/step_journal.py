@@ -18,6 +18,7 @@ from agentraft_ray._protocol.messages import AskQuestion, CallEvent, Replay
 from agentraft_ray._protocol.records import (
     ActionKey,
     CallDetails,
+    ChildInfo,
     GuardCheck,
     GuardVerdict,
     Question,
@@ -34,10 +35,9 @@ from agentraft_ray._values.codec import Codec, encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.result_type import ReceiptType, ResultType
 from agentraft_ray._worker.child_runs import (
-    ChildDefinitions,
     child_id,
-    fingerprint_of_child,
 )
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects.approval import REFUSAL_HINT
 from agentraft_ray._worker.effects.arguments import (
     EffectFunction,
@@ -46,6 +46,7 @@ from agentraft_ray._worker.effects.arguments import (
     without_contexts,
 )
 from agentraft_ray._worker.effects.child_call import ChildCall
+from agentraft_ray._worker.effects.child_spec import ChildSpec, definition_of
 from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import EffectHistory
@@ -67,6 +68,7 @@ from agentraft_ray._worker.journal.recording import (
     is_lasting,
 )
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
+from agentraft_ray._worker.versions import short_digest
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.errors import (
@@ -80,7 +82,7 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.guard._rules import DeclaredEffect
 from agentraft_ray.guard._tools import ToolInfo, bind_arguments, bind_to, snapshot
-from agentraft_ray.pipeline import CallOptions, StepContext, Task
+from agentraft_ray.pipeline import CallOptions, StepContext
 from agentraft_ray.pipeline._operations import Child, ChildInputs
 from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.trace import TraceKind
@@ -124,7 +126,7 @@ class StepJournal:
         execution: The shared state of the calls.
         root: The scope of the step itself.
         replay: The history that the execution starts from.
-        children: The pipelines that steps in this process have run.
+        compiled: The step's pipeline.
 
     Attributes:
         feedback: The attempt number and hint of the step's latest rejection, or None.
@@ -138,14 +140,14 @@ class StepJournal:
         execution: Execution,
         root: Scope,
         replay: Replay,
-        children: ChildDefinitions,
+        compiled: CompiledPipeline,
     ) -> None:
         self.execution = execution
         self.host = execution.host
         self.replay = replay
         self.feedback = replay.feedback
         self._root = root
-        self._children = children
+        self._compiled = compiled
         self._ctx = execution.host.ctx
         self.history = EffectHistory(execution, replay)
         self.gate = Gate(execution, replay)
@@ -421,18 +423,20 @@ class StepJournal:
         self, child: Child, inputs: ChildInputs, name: str | None, hint: str | None, returns: object
     ) -> Any:
         """Run a step or pipeline as a child run. This implements `StepContext.run`."""
-        pipeline = child_pipeline(child)
-        task = (
-            inputs if isinstance(inputs, Task) else Task("Process the inputs.", {**(inputs or {})})
-        )
-        self._check_unrestricted(self.scope, f"run pipeline {pipeline.name!r}")
+        pipeline, ctx, parent = child_pipeline(child), self._ctx, self.scope
+        self._check_unrestricted(parent, f"run pipeline {pipeline.name!r}")
+        if not isinstance(hint, str | None):
+            raise TypeError(f"hint must be a string or None, got {type(hint).__name__}.")
+        definition = definition_of(pipeline)
+        task = definition.task(inputs, ctx)
         arguments = digest_of_arguments((task.goal, task.inputs), pipeline.name)
-        scope = self.scope.child(b"run", fingerprint_of_child(pipeline), arguments)
-        ctx = self._ctx
+        call = (arguments,) if name is None else (arguments, _checked_name(name).encode())
+        # A replay needs the same output type, whereas the identity outlives any edit.
+        scope = parent.child(b"run", definition.fingerprint, *call)
+        identity = parent.child(b"child", definition.name.encode(), *call)
         run_id = child_id(ctx.keys_of or ctx.run_id, ctx.step_name.encode(), scope.path)
-        self._children.check(run_id, pipeline)
         trace = TraceSpec(
-            "child_run", name or pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
+            "child_run", pipeline.name, lambda: {"goal": task.goal, "inputs": task.inputs}
         )
         spec = CallSpec(
             name=run_id,
@@ -447,14 +451,29 @@ class StepJournal:
                 f"returns must be a type that a step can return, got {returns!r:.100}: "
                 f"{expected.unkept}"
             )
-        kind = functools.partial(
-            ChildCall,
+        compiled = self._compiled
+        step = compiled.pipeline.step_at(compiled.plan.require_index(ctx.step_name, ctx.run_id))
+        info = ChildInfo(
+            name=name or pipeline.name,
+            parent=ctx.run_id,
+            attempt=ctx.attempt,
+            versions=definition.versions,
+            verifier=short_digest(compiled.plan.policies.verifier),
+            feedback="",
+            is_declared=any(
+                definition_of(child_pipeline(it)) == definition for it in step.children
+            ),
+        )
+        wanted = ChildSpec(
             pipeline=pipeline,
             task=task,
+            key=digest(identity.path)[:16],
+            info=info,
+            hint=hint and plain_text(hint),
             expected=expected,
-            history=self.history,
-            gate=self.gate,
+            replay=self.replay,
         )
+        kind = functools.partial(ChildCall, child=wanted, history=self.history, gate=self.gate)
         return self._start(kind, scope, spec)
 
     def ask(

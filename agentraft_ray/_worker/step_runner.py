@@ -51,7 +51,6 @@ from agentraft_ray._util.running_step import propagate_to_thread_pools, running_
 from agentraft_ray._util.tracebacks import at_work
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.output_type import OutputType
-from agentraft_ray._worker.child_runs import ChildDefinitions
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.journal.bridges import AttemptOver, HostLoop
 from agentraft_ray._worker.journal.execution import Execution, Recorder
@@ -397,7 +396,7 @@ class RunningStep:
             outage_timeout_s,
             self._interceptor,
         )
-        return StepJournal(execution, root, replay, self._runner.children)
+        return StepJournal(execution, root, replay, compiled)
 
     def rejection(self) -> Rejection | None:
         """Return the step's latest rejection. This implements `StepContext.rejection`."""
@@ -751,7 +750,6 @@ class StepRunner:
         self,
         threads: StepThreads,
         max_bytes: int,
-        children: ChildDefinitions | None = None,
         permits: Permits = process_permits,
         *,
         is_worker: bool = False,
@@ -762,7 +760,6 @@ class StepRunner:
         self.threads = threads
         self.permits = permits
         self.max_bytes = max_bytes
-        self.children = ChildDefinitions() if children is None else children
 
     def prepare(
         self,

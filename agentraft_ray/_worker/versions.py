@@ -6,6 +6,7 @@ Neither is part of the pipeline's fingerprint, which determines whether a run ca
 from __future__ import annotations
 
 import contextlib
+import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from enum import Enum
 from fractions import Fraction
 from functools import cache, partial
 from pathlib import PurePath
+from types import CodeType
 from typing import Any
 
 from agentraft_ray._util.identity import digest
@@ -38,6 +40,7 @@ __all__ = [
     "StepVersion",
     "bound_digests",
     "changed_parts",
+    "child_versions",
     "code_digests",
     "short_digest",
     "step_versions",
@@ -73,6 +76,32 @@ def step_versions(pipeline: Pipeline, general: Verifier | None) -> dict[str, Ste
         step.name: _version(step, output, general, read)
         for step, output in zip(pipeline.block, output_types(pipeline), strict=True)
     }
+
+
+def child_versions(pipeline: Pipeline) -> dict[str, tuple[str, str]]:
+    """Return two digests for each step of a child run.
+
+    The first covers the step's declarations and its own functions. The second is its
+    `StepVersion.code`, which changes with any edit of their modules.
+    """
+    read, versions = cache(running_digests), {}
+    for index, step in enumerate(pipeline.block):
+        survey = _Survey([step.fn])
+        declared = survey.declaration(pipeline, index)
+        own = short_digest(declared, survey.names, [*map(_body_of, survey.code)])
+        versions[step.name] = own, survey.code_digest(read)
+    return versions
+
+
+def _body_of(item: object) -> object:
+    """Return the instructions of a function, and the strings bound to it, such as a model name."""
+    if isinstance(item, CodeType):
+        constants = [it for it in item.co_consts if not isinstance(it, frozenset)]  # unordered
+        inner = [_body_of(it) if isinstance(it, CodeType) else it for it in constants]
+        return item.co_code, item.co_names, inner
+    if not inspect.isfunction(item):
+        return None
+    return _body_of(item.__code__), [it for it in _parameters_of(item) if isinstance(it, str)]
 
 
 def code_digests(pipeline: Pipeline, general: Verifier, *others: object) -> dict[str, str]:

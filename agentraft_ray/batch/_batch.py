@@ -59,7 +59,7 @@ from agentraft_ray.batch._export import Exporter, Origin, check_destination, inp
 from agentraft_ray.batch._given_rows import entries_of_block, entry_of, selected, with_columns
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included, task_of_row
-from agentraft_ray.batch._input import BatchInput, InputRow, RowReader, needs_goal
+from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._limits import pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, decided_rows, read_output, refresh
@@ -415,7 +415,7 @@ class AsyncBatch:
 
     async def _reader(self, source: BatchInput, head: Head) -> RowReader:
         compiled = self._require_runner().compiled
-        reader = functools.partial(RowReader, needs_goal=needs_goal(compiled.pipeline))
+        reader = functools.partial(RowReader, needs_goal=compiled.needs_goal)
         return await user_threads.run(reader, source, self._settings_over(head), compiled.limits)
 
     async def _apply(

@@ -35,9 +35,9 @@ from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.limits import Limits
-from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.pipeline import Task
 
-__all__ = ["BatchInput", "InputRow", "RowReader", "encoded_answer", "needs_goal", "text_of_id"]
+__all__ = ["BatchInput", "InputRow", "RowReader", "encoded_answer", "text_of_id"]
 
 # A chunk is returned after this long, so that a slow source does not hold back the rows that it has
 # already produced.
@@ -132,14 +132,6 @@ def _canonical(value: Any) -> Any:
     if kind is dict:
         return {name: _canonical(item) for name, item in value.items()}
     return kind(map(_canonical, value)) if kind is list or kind is tuple else value
-
-
-def needs_goal(pipeline: Pipeline) -> bool:
-    """Return False if prompts state the task, and no template or agent sends the goal."""
-    marks = [getattr(step.fn, "__dict__", {}) for step in pipeline.block]
-    return not any(step.is_prompt for step in pipeline.block) or any(
-        mark.get("reads_goal", "declared_settings" in mark) for mark in marks
-    )
 
 
 class RowReader:

@@ -282,8 +282,8 @@ class Coordinator(DecisionVerbs):
                 id, and any other row by its content.
             answer_column: The column with the known right output of the last step. It is removed
                 from the task, so steps and verifiers never see it. Cells may be empty.
-            goal: The goal of every row. By default it is read from the column "goal". A pipeline
-                with an `llm` step needs neither, unless a template or an agent sends the goal.
+            goal: The goal of every row. By default it is read from the column "goal". Neither is
+                needed unless a step, a check or a judge reads the goal.
             budget: The `tokens` and `usd` that all rows together may spend, over all restarts and
                 retries. `reserve` is the most that one attempt can cost. `Budget()` removes it.
             max_concurrency: The maximum number of rows in progress in each process that runs the

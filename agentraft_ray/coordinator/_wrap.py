@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
+from agentraft_ray._engine.child_forks import fork_child
 from agentraft_ray._engine.definitions import DefinitionRecorder
 from agentraft_ray._engine.executor import LocalPipeline
 from agentraft_ray._engine.observers import EventHook, Mirror
@@ -362,7 +363,9 @@ def pipeline_factory(
         runner = StepRunner(
             StepThreads(compiled.limits.max_step_threads), compiled.limits.max_payload_bytes
         )
-        return LocalPipeline(compiled, breakers, runner, ChildRuns(child, compiled.pipeline))
+        return LocalPipeline(
+            compiled, breakers, runner, ChildRuns(child, compiled.pipeline, fork_child)
+        )
 
     return make_pipeline
 

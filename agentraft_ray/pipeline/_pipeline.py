@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace as dataclass_replace
+from functools import partial
 from graphlib import CycleError, TopologicalSorter
+from types import CodeType
 from typing import Any, Protocol
 
 from agentraft_ray.errors import InvalidPipeline
@@ -240,3 +242,33 @@ def child_pipeline(child: object) -> Pipeline:
         vars(child)["as_child"] = _SingleStep([child], child.name)
     pipeline: Pipeline = vars(child)["as_child"]
     return pipeline
+
+
+def reads_goal(pipeline: Pipeline) -> bool:
+    """Return True if a template, an agent, or the code of a step or check reads the task's goal.
+
+    Functions that this code calls are not searched.
+    """
+    return any(
+        _names_goal([step.fn, step.verifier])
+        or any(reads_goal(child_pipeline(child)) for child in step.children)
+        for step in pipeline.block
+    )
+
+
+def _names_goal(code: object) -> bool:
+    if isinstance(code, CodeType):
+        return "goal" in code.co_names or _names_goal(code.co_consts)
+    if isinstance(code, list | tuple):
+        return any(map(_names_goal, code))
+    marks = getattr(code, "__dict__", {})
+    if "declared_settings" in marks:  # Agents send the goal, and `llm` may do so.
+        return marks.get("reads_goal", True) or _names_goal(marks["declared_settings"]()["prompt"])
+    if isinstance(code, partial | Step):
+        return _names_goal(code.fn if isinstance(code, Step) else code.func)
+    return callable(code) and _names_goal(
+        [
+            *(getattr(it, "__code__", None) for it in (code, type(code).__call__)),
+            marks.get("recorded_function") or marks.get("__wrapped__"),
+        ]
+    )

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import dataclass
 
 import pytest
 
-from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, llm, wrap
+from agentraft_ray import InMemoryCheckpointStore, LLMVerifier, Pipeline, Step, Task, llm, wrap
 from agentraft_ray._engine.definitions import importable_part
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer, Reply
@@ -38,8 +39,39 @@ async def test_prompt_needs_no_goal(server: ModelServer) -> None:
         assert (await coordinator.batch(ROWS, name="cities").aio.run()).succeeded == 2
 
 
+async def test_plain_function_needs_no_goal() -> None:
+    async with wrap(
+        Step("copy", lambda ctx: ctx.task.inputs["text"]), store="memory"
+    ) as coordinator:
+        assert (await coordinator.batch(ROWS, name="copies").aio.run()).succeeded == 2
+
+
+@dataclass
+class Address:
+    city: str
+
+
+@pytest.mark.parametrize("placeholder", ["{txet}", "{raed}", "{read.ctiy}"])
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_misspelled_placeholder_fails_before_any_model_call(
+    server: ModelServer, placeholder: str, is_child: bool
+) -> None:
+    read = llm("{text}", output=Address, model="openai:a", base_url=server.base_url("openai"))
+    chain = Pipeline([Step("read", read), prompt(server, placeholder)])
+    parent = Step("parent", lambda ctx: ctx.run(chain, ctx.task.inputs))
+    async with wrap(parent if is_child else chain, store="memory") as coordinator:
+        batch = coordinator.batch(ROWS[:1], name="cities").aio
+        await batch.run()
+        [row] = await batch.rows()
+    assert f"got {placeholder}" in str(row.error)
+    assert not server.requests
+
+
 async def test_goal_is_required_where_it_is_read(server: ModelServer) -> None:
-    for step in (GREET, prompt(server, "{goal}: {text}")):
+    parent = Step("parent", lambda ctx: ctx.run(GREET), children=[GREET])
+    checked = Step("checked", lambda _: "Done.", verifier=lambda output, task: output != task.goal)
+    judged = Step("judged", lambda _: "Done.", verifier=LLMVerifier.openai())
+    for step in (GREET, prompt(server, "{goal}: {text}"), parent, checked, judged):
         async with wrap(step, store="memory") as coordinator:
             with pytest.raises(InvalidConfig, match="Pass goal="):
                 await coordinator.batch(ROWS[:1], name="cities").aio.run()

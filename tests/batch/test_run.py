@@ -111,8 +111,6 @@ async def test_misspelled_columns_are_rejected_before_anything_is_stored() -> No
     async with coordinator_of(*Shop().steps()) as coordinator:
         with pytest.raises(InvalidConfig, match="must have a column 'ticket'"):
             await batch_of(coordinator, tickets(2), id_column="ticket").run()
-        with pytest.raises(InvalidConfig, match="Pass goal="):
-            await batch_of(coordinator, tickets(2), goal=None).run()
         assert await list_batches(coordinator.client) == []
         await batch_of(coordinator, tickets(2, other=1)).run()
         with pytest.raises(InvalidConfig, match="id_column must stay 'id'"):

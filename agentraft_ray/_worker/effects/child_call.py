@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from msgspec.structs import replace
@@ -16,11 +18,16 @@ from agentraft_ray._protocol.messages import (
     ReportCost,
     StartChild,
 )
-from agentraft_ray._protocol.records import CallStage
-from agentraft_ray._util.identity import digest
+from agentraft_ray._protocol.records import CallRecorded, CallStage, ChildInfo
 from agentraft_ray._util.running_step import assigned
-from agentraft_ray._values.output_type import OutputType
-from agentraft_ray._worker.child_runs import ChildMode, child_record_id
+from agentraft_ray._worker.child_runs import (
+    ChildMode,
+    ChildRequest,
+    Revision,
+    child_id,
+    child_record_id,
+)
+from agentraft_ray._worker.effects.child_spec import ChildSpec
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.journal.call import CallOutcome, StepCall
@@ -28,8 +35,7 @@ from agentraft_ray._worker.journal.execution import Pause
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.journal.recording import encode_actions
 from agentraft_ray._worker.journal.scopes import agent_step
-from agentraft_ray.errors import AgentRaftError
-from agentraft_ray.pipeline import Pipeline, Task
+from agentraft_ray.errors import AgentRaftError, RunNotFound
 from agentraft_ray.result import RunResult
 
 __all__ = ["ChildCall"]
@@ -41,18 +47,12 @@ class ChildCall(StepCall):
     kind = "run"
 
     def __init__(
-        self,
-        *arguments: Any,
-        pipeline: Pipeline,
-        task: Task,
-        expected: OutputType | None,
-        history: EffectHistory,
-        gate: Gate,
+        self, *arguments: Any, child: ChildSpec, history: EffectHistory, gate: Gate
     ) -> None:
         super().__init__(*arguments)
-        self._pipeline, self._task, self._expected = pipeline, task, expected
+        self._child, self._pipeline, self._expected = child, child.pipeline, child.expected
         self._history, self._gate = history, gate
-        self._key, self._own_id = digest(self.scope.path)[:16], self.spec.name
+        self._own_id = self.spec.name
 
     async def result(self) -> Any:
         """Return the child's output, validated against the type that the caller expects.
@@ -72,9 +72,33 @@ class ChildCall(StepCall):
         """Start, resume or retry the child run, or reuse its result if it has already finished."""
         return await self.bridge.on_host(self._perform())
 
+    async def _replayed(self) -> CallOutcome | None:
+        position = self.execution.inherited_position(self.scope.path)
+        if position is not None:
+            await self.bridge.on_host(self._discard_if_outdated(position))
+        return await super()._replayed()
+
+    async def _discard_if_outdated(self, position: int) -> None:
+        """Discard an earlier attempt's result. Only blame does so if an effect has followed it."""
+        record = await self.execution.read(position)
+        revision = self._revision(record) if record.kind == "run" else None
+        if revision and (revision.blame or not self._history.has_effect_after(position)):
+            self.execution.discard(record)
+
+    def _revision(self, earlier: CallRecorded) -> Revision | None:
+        return self._child.revision(earlier, in_fork=bool(self.ctx.keys_of))
+
+    def _is_resumed(self, earlier: CallRecorded) -> bool:
+        """Return True if this attempt has created the child, which a deployment then continues."""
+        old, new = earlier.child or self._child.info, self._child.info
+        is_open = earlier.stage == "began" and earlier.path == self.scope.path
+        return is_open and (old.parent, old.attempt) == (new.parent, new.attempt)
+
     async def _perform(self) -> CallOutcome:
         execution, ctx = self.execution, self.ctx
-        status = await self._start()
+        status, earlier = await self._start()
+        if earlier and not self._is_resumed(earlier):
+            status = await self._revise(earlier, status) or status
         # A fork shares its children with its origin.
         mode: ChildMode = "retry" if status.was_started or ctx.keys_of else "start"
         if status.position >= 0:
@@ -105,29 +129,88 @@ class ChildCall(StepCall):
             await execution.budget.wait_for_children()
         return outcome
 
-    async def _start(self) -> ChildStatus:
-        """Identify the child, which a removed step may have started, and record its start."""
+    async def _start(self) -> tuple[ChildStatus, CallRecorded | None]:
+        """Record the child's start, and return its status and its previous record."""
         execution, history, scope = self.execution, self._history, self.scope
         await history.ledger()
         while True:
-            self.id = own = child_record_id(self._own_id)
-            if own not in history.known:
-                self.id = history.ids.earlier(self._key, scope.path) or own
-            history.note_request(self.id, scope.path)
-            run_id = self._own_id
-            if self.id not in history.known:
+            self._identify()
+            earlier = None
+            if self.id in history.known:
+                earlier = await execution.read(history.known[self.id].position)
+                self._refer_to(earlier.name, earlier.child)
+            else:
                 while await history.may_repeat(scope):
                     await history.account_for(scope, f"a child run of {self._pipeline.name!r}")
-            elif self.id != own:
-                run_id = (await execution.read(history.known[self.id].position)).name
-            self.spec = dataclasses.replace(self.spec, name=run_id)
+                self._refer_to(self._own_id, self._new_info(None))
             if self.ctx.keys_of:
-                await execution.budget.find_child(run_id)
+                await execution.budget.find_child(self.spec.name)
             status: ChildStatus = await execution.request(StartChild(self.event("began")))
             if not status.is_taken:
-                return status
+                return status, earlier
             await execution.wait_for_others(scope, POLL_S, is_ours=False)
             await history.refresh()
+
+    def _identify(self) -> None:
+        """Find the child's records, which another version or a removed step may have made."""
+        history, path, ctx = self._history, self.scope.path, self.ctx
+        while not history.ids.reserve(own := child_record_id(self._own_id), path):
+            # An equal call with another version has taken over that child.
+            self._own_id = child_id(ctx.keys_of or ctx.run_id, own)
+        self.id = own if own in history.known else history.ids.earlier(self._child.key, path) or own
+        history.note_request(self.id, path)
+
+    def _new_info(self, earlier: CallRecorded | None) -> ChildInfo:
+        return replace(
+            self._child.info,
+            feedback=self._child.feedback(earlier).key,
+            generation=earlier.generation + 1 if earlier else 0,
+        )
+
+    def _refer_to(self, run_id: str, info: ChildInfo | None, *, has_acted: bool = True) -> None:
+        if run_id != self.spec.name:
+            self.spec = dataclasses.replace(self.spec, name=run_id)
+        self.details = self.details and replace(
+            self.details, child=info and replace(info, has_acted=has_acted)
+        )
+
+    async def _revise(self, earlier: CallRecorded, status: ChildStatus) -> ChildStatus | None:
+        """Replace the child with a fork if it must run again, and return the fork's status.
+
+        The fork is created first, so that the parent's log always leads to the child's effects.
+        """
+        if (revision := self._revision(earlier)) is None:
+            return None
+        execution, ctx, info = self.execution, self.ctx, self._new_info(earlier)
+        run_id = child_id(ctx.keys_of or ctx.run_id, earlier.name.encode(), ascii(info).encode())
+        request = self._request(run_id, status, (), self._child.feedback(earlier).hint)
+        try:
+            with self._as_parent():
+                if not await execution.recorder.children.fork(request, revision):
+                    return None
+        except AgentRaftError as error:
+            if status.is_over or not isinstance(error, RunNotFound):
+                await execution.abort_with(error)
+            run_id = earlier.name  # A crash has kept that run from being created.
+        self._refer_to(run_id, info)
+        await execution.budget.find_child(run_id)  # The copied records are already paid for.
+        status = await execution.request(StartChild(self.event("began")))
+        return replace(status, was_started=True)
+
+    def _request(
+        self, run_id: str, status: ChildStatus, replaced: tuple[str, ...], hint: str
+    ) -> ChildRequest:
+        interceptor = self.execution.interceptor
+        pipeline = self._pipeline if interceptor is None else interceptor.child(self._pipeline)
+        if self._gate.refusals:  # They also hold for a new child.
+            replaced += (self.ctx.run_id,)
+        return ChildRequest(pipeline, self._child.task, run_id, status.budget, replaced, hint)
+
+    @contextmanager
+    def _as_parent(self) -> Iterator[None]:
+        """Set the variables that a child inherits, because the calling thread may lack them."""
+        with assigned(agent_step, None), assigned(current_interceptor, self.execution.interceptor):
+            yield
 
     async def _deliver(self, event: CallEvent) -> None:
         self.execution.pin_open_calls()
@@ -135,16 +218,11 @@ class ChildCall(StepCall):
 
     async def _run_child(self, status: ChildStatus, mode: ChildMode) -> RunResult:
         """Return the child's result and report its cost, or suspend the step if the child waits."""
-        execution, run_id, interceptor = self.execution, self.spec.name, self.execution.interceptor
-        pipeline = self._pipeline if interceptor is None else interceptor.child(self._pipeline)
+        execution, run_id = self.execution, self.spec.name
         replaced = await self._history.replaced_children(self.id, self._pipeline.name)
-        if self._gate.refusals:  # They also hold for a new child.
-            replaced += (self.ctx.run_id,)
-        # The calling thread may lack the step's context.
-        with assigned(agent_step, None), assigned(current_interceptor, interceptor):
-            result = await execution.recorder.run(
-                pipeline, self._task, run_id, status.budget, mode, replaced
-            )
+        request = self._request(run_id, status, replaced, self._child.hint or "")
+        with self._as_parent():
+            result = await execution.recorder.children.run(request, mode)
         execution.budget.note_child(result, "waiting" if result.is_parked else "ended")
         if result.is_parked:
             await execution.request(ReportCost())
@@ -167,6 +245,7 @@ class ChildCall(StepCall):
         )
         accepted = result.totals.accepted if result.success else ""
         self.details = self.details and replace(self.details, actions=actions, accepted=accepted)
+        self._refer_to(run_id, self.details and self.details.child, has_acted=bool(result.effects))
         return result
 
     def event(
@@ -174,4 +253,4 @@ class ChildCall(StepCall):
     ) -> CallEvent:
         """Return an event of this child run."""
         outer = self.scope.enclosing_effect()
-        return super().event(stage, outcome, key=self._key, outer=outer, **fields)
+        return super().event(stage, outcome, key=self._child.key, outer=outer, **fields)

@@ -271,14 +271,19 @@ class EffectHistory:
             if view.may_lack_effects:
                 await self.ledger()
         await execution.sleep(0)  # Let the callbacks of `note_replay` run.
-        if not omitted():
-            return
-        await self.refresh()
-        risk = "The step has returned an output that may contradict them."
-        await self._ask_to_skip(Scope(), b"omitted", omitted(), risk)
-        for effect in omitted():
+        if omitted():
+            await self.refresh()
+            risk = "The step has returned an output that may contradict them."
+            await self._ask_to_skip(Scope(), b"omitted", omitted(), risk)
+        excused = self._excused - self._requested
+        unused = [child for child in self._own_children if child.id in excused]
+        for effect in (*omitted(), *unused):
             if effect.is_held:
                 await execution.request(CallEvent(effect.id, "call", "dropped", _UNNAMED))
+
+    def has_effect_after(self, position: int) -> bool:
+        """Return True if an effect in the step's journal may depend on an earlier outcome."""
+        return any(it.path and it.position > position for it in self._of_earlier_attempts)
 
     async def _ask_to_skip(
         self, scope: Scope, topic: bytes, effects: Sequence[KnownEffect], risk: str
@@ -336,7 +341,7 @@ class EffectHistory:
         if child.stage == "ended" and not has_actions:
             return ""
         try:
-            result = await self._execution.recorder.child_result(child.name)
+            result = await self._execution.recorder.children.result(child.name)
         except (RunNotFound, RunExpired) as error:
             was_never_created = isinstance(error, RunNotFound) and not has_actions
             return "" if was_never_created else f"those of the expired child run {child.name}"
@@ -375,7 +380,7 @@ class EffectHistory:
             if effect.id not in self._children:
                 record, result = await self._execution.read(effect.position), None
                 with contextlib.suppress(RunNotFound, RunExpired):
-                    result = await self._execution.recorder.child_result(record.name)
+                    result = await self._execution.recorder.children.result(record.name)
                 self._children[effect.id] = _Child(
                     record.name,
                     record.details.name if record.details else "",

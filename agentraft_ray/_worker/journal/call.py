@@ -230,6 +230,7 @@ class StepCall:
                 error=earlier.error,
                 actions=earlier.actions,
                 accepted=earlier.accepted,
+                child=earlier.child,
             )
         if record.is_generated:
             self.scope.mark_generated()

@@ -31,12 +31,11 @@ from agentraft_ray._protocol.messages import (
     TraceChanges,
     UsageReport,
 )
-from agentraft_ray._protocol.plan import BudgetSpec
 from agentraft_ray._protocol.records import EFFECT_END_STAGES, CallRecorded, Question, Wait
 from agentraft_ray._util.identity import digest, digest_of_parts
 from agentraft_ray._util.outages import OVERLOADS, Outage, outage_of
 from agentraft_ray._util.running_step import has_event_loop
-from agentraft_ray._worker.child_runs import ChildMode
+from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge, HostLoop
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
@@ -49,8 +48,6 @@ from agentraft_ray._worker.journal.step_budget import StepBudget
 from agentraft_ray.checkpoint._log.sanitize import described
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.limits import Limits
-from agentraft_ray.pipeline import Pipeline, Task
-from agentraft_ray.result import RunResult
 from agentraft_ray.taxonomy import Cost
 
 __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
@@ -90,19 +87,9 @@ class Recorder(Protocol):
     async def lease(self, request: LeaseRequest) -> LeaseReply:
         """Perform an operation on the entity leases of a call; see `EntityLeases`."""
 
-    async def run(
-        self,
-        pipeline: Pipeline,
-        task: Task,
-        run_id: str,
-        budget: BudgetSpec | None,
-        mode: ChildMode,
-        replaced: tuple[str, ...],
-    ) -> RunResult:
-        """Run a child until it finishes or waits; see `ChildRuns.run`."""
-
-    async def child_result(self, run_id: str) -> RunResult:
-        """Return the state of an earlier child; see `ChildRuns.result`."""
+    @property
+    def children(self) -> ChildRuns:
+        """The runner of the step's child runs."""
 
 
 class HostedAttempt(Protocol):
@@ -310,6 +297,11 @@ class Execution:
     def is_recorded(self, path: bytes) -> bool:
         """Return True if the outcome at `path` is still to be replayed."""
         return path in self._entries
+
+    def inherited_position(self, path: bytes) -> int | None:
+        """Return the log position of an outcome that is to be replayed from an earlier attempt."""
+        entry = self._entries.get(path)
+        return entry.position if entry and entry.is_inherited else None
 
     def has_result(self, path: bytes) -> bool:
         """Return True if the call at `path` will be replayed instead of run.

@@ -24,6 +24,7 @@ from agentraft_ray._protocol.messages import (
     UsageReport,
 )
 from agentraft_ray._protocol.records import NO_COST, RunCost
+from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.journal.bridges import HostLoop
 from agentraft_ray.errors import RunExpired, RunNotFound
 from agentraft_ray.result import RunResult
@@ -35,7 +36,8 @@ _CHILDREN_GRACE_S = 30.0
 
 
 class _Recorder(Protocol):
-    async def child_result(self, run_id: str) -> RunResult: ...
+    @property
+    def children(self) -> ChildRuns: ...
 
 
 class _Execution(Protocol):
@@ -140,7 +142,7 @@ class StepBudget:
     async def find_child(self, run_id: str) -> None:
         """Note the amount that other runs have already paid for a child run, if it exists."""
         with contextlib.suppress(RunNotFound, RunExpired):
-            self.note_child(await self._execution.recorder.child_result(run_id), "found")
+            self.note_child(await self._execution.recorder.children.result(run_id), "found")
 
     @contextlib.contextmanager
     def child_running(self) -> Iterator[None]:

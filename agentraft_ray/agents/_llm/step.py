@@ -8,7 +8,7 @@ import socket
 import sys
 from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from typing import Any
 
 from agentraft_ray._providers import (
@@ -28,7 +28,7 @@ from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray._worker.step_runner import RunningStep
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
-from agentraft_ray.agents._llm.template import check_template, names_in, render
+from agentraft_ray.agents._llm.template import check_names, check_template, names_in, render
 from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import (
@@ -165,6 +165,7 @@ def llm(
         schema_problem=form.schema_problem, schema_shape=form.shape, prompt_models=models
     )
     vars(step)["reads_goal"] = isinstance(prompt, str) and "goal" in names_in(prompt)
+    vars(step)["check_names"] = partial(check_names, prompt) if isinstance(prompt, str) else None
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import PurePath
 from typing import Any
 
 from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray._values.annotations import bare, field_types, is_data_class
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.file import FILE_TYPES, File, as_file
@@ -75,23 +76,54 @@ def _require_an_input(template: str, ctx: StepContext) -> None:
         raise NonRetryableError(f"the prompt must have an input, got null for {listed}.")
 
 
-def _value_of(placeholder: str, ctx: StepContext) -> Any:
-    inputs = {"goal": ctx.task.goal, **ctx.task.inputs}
-    is_whole = placeholder in inputs or placeholder in ctx.outputs
+def check_names(template: str, steps: Mapping[str, object], inputs: Collection[str]) -> None:
+    """Raise NonRetryableError for a placeholder that cannot be filled in.
+
+    `steps` has the exact output type of each earlier step, or None if it is not known.
+    """
+    for placeholder in sorted(names_in(template)):
+        first, *path = _path_of(placeholder, steps, dict.fromkeys(["goal", *inputs]))
+        kind: Any = steps.get(first)
+        for name in path:
+            if (
+                not (isinstance(kind, type) and is_data_class(kind))
+                or getattr(kind, "model_config", {}).get("extra") == "allow"
+            ):
+                break
+            fields = field_types(kind)
+            if name not in fields and not hasattr(kind, name):
+                raise _unknown(placeholder, fields)
+            kind = bare(fields.get(name))
+
+
+def _path_of(placeholder: str, steps: Collection[str], inputs: Collection[str]) -> list[str]:
+    """Return the name of the input or step that a placeholder reads, followed by its fields."""
+    is_whole = placeholder in inputs or placeholder in steps
     path = [placeholder] if is_whole else placeholder.split(".")
-    if path[0] in inputs and path[0] in ctx.outputs:
+    if path[0] in inputs and path[0] in steps:
         raise NonRetryableError(
             f"the prompt's placeholder {{{placeholder}}} names both an input and a step. Rename "
             "the step."
         )
+    if path[0] not in inputs and path[0] not in steps:
+        raise _unknown(placeholder, [*inputs, *steps])
+    return path
+
+
+def _unknown(placeholder: str, known: Collection[str]) -> NonRetryableError:
+    return NonRetryableError(
+        f"the prompt's placeholder must name one of {list(known)}, got {{{placeholder}}}. For "
+        "literal braces, put a backslash before the first."
+    )
+
+
+def _value_of(placeholder: str, ctx: StepContext) -> Any:
+    inputs = {"goal": ctx.task.goal, **ctx.task.inputs}
+    path = _path_of(placeholder, ctx.outputs, inputs)
     value: Any = ctx.outputs if path[0] in ctx.outputs else inputs
     for name in path:
         fields = value if isinstance(value, Mapping) else fields_of(value) or {}
         if name not in fields:
-            known = [*inputs, *ctx.outputs] if value is inputs else list(fields)
-            raise NonRetryableError(
-                f"the prompt's placeholder must name one of {known}, got {{{placeholder}}}. For "
-                "literal braces, put a backslash before the first."
-            )
+            raise _unknown(placeholder, fields)
         value = fields[name]
     return value

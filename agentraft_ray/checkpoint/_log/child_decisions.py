@@ -17,13 +17,18 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 
 
 async def decisions_for_child(
-    logs: RunLogs, parent: str, replaced: Collection[str], plan: Plan
+    logs: RunLogs,
+    parent: str,
+    replaced: Collection[str],
+    plan: Plan,
+    own: tuple[HumanDecision, ...] = (),
 ) -> tuple[HumanDecision, ...]:
     """Return the decisions of the `replaced` children, for a new child of `parent`.
 
-    If `replaced` includes the parent, the child also receives the parent's refused actions.
+    If `replaced` includes the parent, the child also receives the parent's refused actions. `own`
+    has the decisions that the child inherits as a fork.
     """
-    found = await _decisions_in(logs, [run for run in replaced if run != parent], plan)
+    found = own + await _decisions_in(logs, [run for run in replaced if run != parent], plan)
     if parent in replaced:
         known, state = {item.id for item in found}, await logs.fold(parent)
         refusals = (item for item in state.decisions.refusals("action") if item.id not in known)

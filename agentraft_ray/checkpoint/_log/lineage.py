@@ -163,7 +163,7 @@ async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> Le
 
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     table, run_id = _Table.of(logs, state), state.run_id
-    replaced_by = await _replacing_ancestor(logs, table.root, state.task.parent)
+    replaced_by = await _replacing_ancestor(logs, {table.root, run_id}, state.task.parent)
     ancestors = await logs.ancestors(state.task.parent) if reads_logs else []
     root_task = next((first.task for first in ancestors if not first.task.parent), None)
     for _ in range(_MAX_CONFLICTS):
@@ -212,8 +212,11 @@ async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:
     return run_id
 
 
-async def _replacing_ancestor(logs: RunLogs, child: str, parent: str) -> str:
-    """Return the run that has replaced an ancestor of a child run without requesting the child."""
+async def _replacing_ancestor(logs: RunLogs, child: set[str], parent: str) -> str:
+    """Return the run that has replaced an ancestor of a child run without requesting the child.
+
+    `child` has the ids of that run and of the first run in its lineage.
+    """
     seen = {""}
     while parent not in seen:
         seen.add(parent)
@@ -225,12 +228,12 @@ async def _replacing_ancestor(logs: RunLogs, child: str, parent: str) -> str:
         lineage, grandparent = await table.read(), task.parent if task else ""
         if lineage.origins and (active := await _active_run(logs, lineage)) != parent:
             log = await _read_log(logs, active)
-            if log is None or child not in log.state.children:
+            if log is None or child.isdisjoint(log.state.children):
                 return active
             task = log.state.task
         if task is not None and lineage.excludes(task):
             return CORRECTED
-        child, parent = table.root, grandparent
+        child, parent = {table.root, *lineage.origins}, grandparent
     return ""
 
 

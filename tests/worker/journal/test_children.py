@@ -197,15 +197,13 @@ def counting_with(model: str) -> Pipeline:
         (counting_with("small"), counting_with("large")),
     ],
 )
-async def test_different_child_pipelines_with_same_fingerprint_fail(
-    first: Pipeline, second: Pipeline
-) -> None:
+async def test_child_with_other_code_runs_again(first: Pipeline, second: Pipeline) -> None:
     async def step(ctx: StepContext) -> str:
         count = await ctx.run(second if ctx.hint else first, Task("Count the desks"))
         return count if ctx.hint else f"draft: {count}"
 
     result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()))
-    assert "Give each pipeline its own name" in (result.error or "")
+    assert result.output == second.block[0](StepContext(TASK))
 
 
 @pytest.mark.slow
@@ -352,7 +350,7 @@ def running(*children: Pipeline, name: str = "parent") -> Step:
 
 @pytest.mark.parametrize("ending", ["succeeds", "fails", "waits"])
 @pytest.mark.parametrize("name", ["parent", "renamed"])
-async def test_fork_asks_before_a_changed_child_repeats_an_effect(ending: str, name: str) -> None:
+async def test_changed_child_keeps_its_effects(ending: str, name: str) -> None:
     store, service, first = InMemoryCheckpointStore(), Service(), Step("first", lambda _: "done")
     await run_with_answers(
         coordinator_for(first, running(refunding(service, "1", ending)), store=store)
@@ -362,11 +360,8 @@ async def test_fork_asks_before_a_changed_child_repeats_an_effect(ending: str, n
     ) as coordinator:
         fork = await coordinator.fork(await coordinator.fork(TASK.id, "first"), "first")
         result = await coordinator.resume(fork)
-        assert service.calls == ["order"]
-        assert "'refund'" in result.waiting_for[0]
+        assert result.output == ["refunded"]
         assert [effect.name for effect in result.effects] == ["refund"]
-        await coordinator.answer(fork, "fail")
-        assert (await coordinator.resume(fork)).status == "failed"
     assert service.calls == ["order"]
 
 

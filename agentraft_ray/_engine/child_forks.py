@@ -1,0 +1,61 @@
+"""The fork that replaces a child run after an edit, a hint or a blame. See decision 0133."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from functools import partial
+
+from agentraft_ray._engine.forking import fork
+from agentraft_ray._protocol import blame
+from agentraft_ray._protocol.messages import Finding
+from agentraft_ray._protocol.records import BLAME, StepCommitted
+from agentraft_ray._worker.child_runs import ChildRequest, Revision
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
+from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.errors import RunIdConflict
+from agentraft_ray.taxonomy import ErrorType
+
+
+async def fork_child(
+    logs: RunLogs, compiled: CompiledPipeline, child: ChildRequest, revision: Revision
+) -> bool:
+    """Create `child` as a fork unless it exists. Return False if its origin keeps its result."""
+    origin, plan = await logs.fold(revision.origin), compiled.plan
+    at, recall, changed = plan.size - 1, None, set[int]()
+    if revision.changed:
+        done = {origin.plan.name(it) for it in range(origin.plan.size) if origin.is_committed(it)}
+        changed = {
+            step
+            for step in range(plan.size)
+            if plan.step(step).name in revision.changed or plan.name(step) not in done
+        }
+        at = next((it for it in sorted(changed) if changed.isdisjoint(plan.ancestors(it))), at)
+    elif revision.blame:
+        commit = await logs.record(origin.run_id, origin.position(at))
+        assert isinstance(commit, StepCommitted)
+        recall = partial(
+            blame.recall, finding=revision.blame, output=commit.output, now=time.time()
+        )
+    elif blame.may_run_again(origin, at):
+        finding = Finding(f"{BLAME}the parent run", ErrorType.INCOMPLETE.value, child.hint)
+        recall = partial(blame.recall, finding=finding, output=None, now=time.time())
+    else:
+        return False
+    async with Owner(logs.store, compiled.limits.lease_ttl_s, "client-") as owner:
+        with contextlib.suppress(RunIdConflict):  # An earlier execution has created it.
+            await fork(
+                logs,
+                origin.run_id,
+                plan.name(at),
+                child.run_id,
+                child.limited(plan, origin.cost),
+                owner.id,
+                task=child.record(compiled.limits),
+                changed=set(map(plan.name, changed)),
+                amend=partial(decisions_for_child, logs, child.task.parent, child.replaced, plan),
+                recall=recall,
+            )
+    return True

@@ -1,0 +1,123 @@
+"""The identity and version of a child run, and the rule for running it again."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from agentraft_ray._protocol.messages import Finding, Replay
+from agentraft_ray._protocol.records import CallRecorded, ChildInfo
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._worker.child_runs import Revision, fingerprint_of_child
+from agentraft_ray._worker.versions import child_versions, short_digest
+from agentraft_ray.pipeline import Pipeline, StepContext, Task
+from agentraft_ray.pipeline._operations import ChildInputs
+from agentraft_ray.pipeline._pipeline import reads_goal
+
+_NO_GOAL = "Perform this step on the given inputs."
+
+
+class ChildDefinition(NamedTuple):
+    """The values that all child runs of one pipeline share.
+
+    Attributes:
+        name: The pipeline's name. An unnamed pipeline is known by the names of its steps.
+    """
+
+    name: str
+    fingerprint: bytes
+    versions: dict[str, tuple[str, str]]
+    reads_goal: bool
+
+    def task(self, inputs: ChildInputs, parent: StepContext) -> Task:
+        """Return a child's task. A judge would fail a part for missing the goal of the whole."""
+        if isinstance(inputs, Task):
+            return replace(inputs, parent=parent.run_id)
+        if not isinstance(inputs, Mapping | None):
+            raise TypeError(f"the inputs of a child must be a dict, got {type(inputs).__name__}.")
+        goal = parent.task.goal if self.reads_goal else _NO_GOAL
+        return Task(goal, dict(inputs or {}), parent=parent.run_id)
+
+
+_definitions: WeakKeyDictionary[Pipeline, ChildDefinition] = WeakKeyDictionary()
+
+
+def definition_of(pipeline: Pipeline) -> ChildDefinition:
+    """Return the cached definition of a child's pipeline."""
+    if (known := _definitions.get(pipeline)) is None:
+        versions = child_versions(pipeline)
+        name = ascii([*versions] if pipeline.name == "pipeline" else pipeline.name)
+        known = _definitions[pipeline] = ChildDefinition(
+            name, fingerprint_of_child(pipeline), versions, reads_goal(pipeline)
+        )
+    return known
+
+
+class Feedback(NamedTuple):
+    """The hint for a child run. `key` tells equal hints of different rejections apart."""
+
+    hint: str = ""
+    key: str = ""
+    blame: Finding | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ChildSpec:
+    """The arguments of one call of `StepContext.run`.
+
+    Attributes:
+        key: The digest of the child's names, its inputs and its order among equal calls.
+        info: The description of the child if it is new and has no hint.
+        expected: The type given as `returns`.
+        replay: The history of the calling step.
+    """
+
+    pipeline: Pipeline
+    task: Task
+    key: bytes
+    info: ChildInfo
+    hint: str | None
+    expected: OutputType | None
+    replay: Replay
+
+    def feedback(self, earlier: CallRecorded | None) -> Feedback:
+        """Return the feedback for the child, given its latest record."""
+        blame, rejection, hint = self.replay.blamed_child, self.replay.feedback, self.hint
+        if earlier and blame:
+            if blame.child != self.info.name:
+                return Feedback()
+            key = short_digest(self.task.parent, blame.position)
+            return Feedback(blame.hint, key, msgspec.structs.replace(blame, child=""))
+        if hint is None and rejection and earlier and earlier.id == self.replay.only_child:
+            hint = rejection[1]
+        if not hint:
+            return Feedback()
+        return Feedback(hint, short_digest(hint, rejection and (self.task.parent, rejection)))
+
+    def revision(self, earlier: CallRecorded, *, in_fork: bool) -> Revision | None:
+        """Return the reason to replace the child with this latest record, if there is one."""
+        old, feedback = earlier.child, self.feedback(earlier)
+        changed = self._changed_steps(old, in_fork=in_fork)
+        has_acted = old.has_acted if old else bool(earlier.details and earlier.details.actions)
+        is_due = (
+            earlier.stage in ("ended", "reused")
+            and feedback.key not in ("", old and old.feedback)
+            and (feedback.blame or not has_acted)
+        )
+        return Revision(earlier.name, changed, feedback.blame) if changed or is_due else None
+
+    def _changed_steps(self, old: ChildInfo | None, *, in_fork: bool) -> frozenset[str]:
+        """Return the edited steps. Edits elsewhere in their modules count only for a fork."""
+        new = self.info
+        if old is None or old.verifier != new.verifier:
+            return frozenset(new.versions if old or in_fork else ())
+        parts = 2 if in_fork and old.parent != new.parent else 1
+        return frozenset(
+            name
+            for name in old.versions | new.versions
+            if old.versions.get(name, ())[:parts] != new.versions.get(name, ())[:parts]
+        )
