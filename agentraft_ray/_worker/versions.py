@@ -6,6 +6,7 @@ Neither is part of the pipeline's fingerprint, which determines whether a run ca
 from __future__ import annotations
 
 import contextlib
+import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping, Set
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from enum import Enum
 from fractions import Fraction
 from functools import cache, partial
 from pathlib import PurePath
+from types import CodeType
 from typing import Any
 
 from agentraft_ray._util.identity import digest
@@ -30,6 +32,7 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
+from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
 
@@ -37,6 +40,7 @@ __all__ = [
     "StepVersion",
     "bound_digests",
     "changed_parts",
+    "child_versions",
     "code_digests",
     "short_digest",
     "step_versions",
@@ -72,6 +76,32 @@ def step_versions(pipeline: Pipeline, general: Verifier | None) -> dict[str, Ste
         step.name: _version(step, output, general, read)
         for step, output in zip(pipeline.block, output_types(pipeline), strict=True)
     }
+
+
+def child_versions(pipeline: Pipeline) -> dict[str, tuple[str, str]]:
+    """Return two digests for each step of a child run.
+
+    The first covers the step's declarations and its own functions. The second is its
+    `StepVersion.code`, which changes with any edit of their modules.
+    """
+    read, versions = cache(running_digests), {}
+    for index, step in enumerate(pipeline.block):
+        survey = _Survey([step.fn])
+        declared = survey.declaration(pipeline, index)
+        own = short_digest(declared, survey.names, [*map(_body_of, survey.code)])
+        versions[step.name] = own, survey.code_digest(read)
+    return versions
+
+
+def _body_of(item: object) -> object:
+    """Return the instructions of a function, and the strings bound to it, such as a model name."""
+    if isinstance(item, CodeType):
+        constants = [it for it in item.co_consts if not isinstance(it, frozenset)]  # unordered
+        inner = [_body_of(it) if isinstance(it, CodeType) else it for it in constants]
+        return item.co_code, item.co_names, inner
+    if not inspect.isfunction(item):
+        return None
+    return _body_of(item.__code__), [it for it in _parameters_of(item) if isinstance(it, str)]
 
 
 def code_digests(pipeline: Pipeline, general: Verifier, *others: object) -> dict[str, str]:
@@ -172,7 +202,7 @@ class _Survey:
             self._verifier(verifier, _MAX_DEPTH)
         for code in output.validating_code:
             self._note(code)
-        return {
+        settings = {
             "prompt or model settings": short_digest(declared),
             "output type": short_digest(output.schema, output.field_names, step.may_be_empty),
             "key": short_digest(self.describe(step.vote and step.vote.key)),
@@ -180,6 +210,28 @@ class _Survey:
                 callable(step.needs_approval) and self.describe(step.needs_approval)
             ),
         }
+        if children := [self._child(child_pipeline(child)) for child in step.children]:
+            settings["children"] = short_digest(sorted(children))
+        return settings
+
+    def _child(self, pipeline: Pipeline) -> str:
+        """Note the code of a declared child, and return a digest of its settings."""
+        homes = {_module_of(layer) for step in pipeline.block for layer in _layers(step.fn)}
+        self._packages |= {name.partition(".")[0] for name in homes}
+        steps = [self.declaration(pipeline, index) for index in range(len(pipeline.block))]
+        return short_digest(pipeline.name, steps)
+
+    def declaration(self, pipeline: Pipeline, index: int) -> str:
+        """Return a digest of all that a child's step declares, except for its limits."""
+        step = pipeline.block[index]
+        return short_digest(
+            self.settings(step, output_types(pipeline)[index], None),
+            (step.name, [*map(pipeline.step_name, pipeline.parents(index))], pipeline.repeats),
+            (step.goal, step.version, step.criticality.value),
+            (bool(step.needs_approval), step.approve_before, step.bound and step.bound.threshold),
+            step.vote and (step.vote.stages, step.vote.margin, step.vote.max_samples),
+            step.verifier and as_verifier(step.verifier).identity,
+        )
 
     def describe(self, value: Any, depth: int = _MAX_DEPTH) -> object:
         """Return a setting as plain data. A function is described by its name and parameters."""
