@@ -62,7 +62,7 @@ test: $(VENV)/.ready-to-test ## Run the fast tests, and a sample on real Valkey 
 test-slow: $(DEV) ## Run the slow tests, including browsers and cluster drills
 	@$(TIER) -m slow $(ARGS)
 
-test-all: test test-slow test-newest-python test-agents test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
+test-all: test test-slow test-newest-python test-agents test-dojo test-release test-kubernetes test-vllm test-servers ## Run every test (needs micromamba)
 
 test-core: $(VENV)/.ready-for-core ## Run the tests of the in-process library
 	@$(PYTEST) $(CORE_TESTS) $(ARGS)
@@ -79,6 +79,10 @@ programs: ## Install the optional programs of the tests (needs apt and micromamb
 test-agents: $(DEV) ## Test the table of frameworks, LiteLLM, Logfire and Sentry in .venv-agents
 	@$(RUN) benchmarks.environments agents
 	@.venv-agents/bin/python -m pytest tests/agents/apart $(ARGS)
+
+test-dojo: $(DEV) ## Test the AgentDojo example in .venv-dojo
+	@$(RUN) benchmarks.environments dojo
+	@.venv-dojo/bin/python -m pytest tests/examples/dojo $(ARGS)
 
 vllm-env: ## Install the CPU build of vLLM into .venv-vllm
 	@$(PYTHON) -m benchmarks.environments vllm

@@ -54,6 +54,11 @@ _VERIFIERS = Suite(
             "Which failed runs and wrong writes of real agents are caught?",
             ("grounding",),
         ),
+        "validity": Entry(
+            "verifiers.validity:main",
+            "Do injected faults predict which real errors a check stops?",
+            ("grounding",),
+        ),
         "hosted": Entry(
             "verifiers.speed:hosted",
             "What does LLMVerifier add to a provider's SDK?",
@@ -103,6 +108,12 @@ _PERFORMANCE = Suite(
         "long-agent": Entry(
             "performance.long_agent.command:main",
             "Does the cost of a turn stay constant as an agent runs longer?",
+        ),
+        "trials": Entry("performance.trials.command:main", "What does a fault trial cost?"),
+        "million-trials": Entry(
+            "performance.trials.million:main",
+            "Does an evaluation of a million trials survive crashes?",
+            ("bench", "cluster", "report"),
         ),
         "history": _HISTORY,
         "calls": Entry(

@@ -69,6 +69,7 @@ SEPARATE_PATHS = (
     "tests/cli/test_cluster_commands.py",
     "tests/cluster/kubernetes/live",
     "tests/evaluation/training/with_torch",
+    "tests/examples/dojo",
     "tests/model_servers",
     "tests/release",
     "tests/vllm",

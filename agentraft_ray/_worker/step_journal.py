@@ -415,7 +415,9 @@ class StepJournal:
         kind: Callable[..., StepCall] = EffectCall
         if interceptor is None:
             reject_in_evaluation(action)
-        elif (changed := interceptor.arguments(self._ctx, scope, effect.arguments)) is not None:
+        elif changed := interceptor.arguments(
+            self._ctx, scope, effect.arguments or (spec.trace.arguments() if spec.trace else {})
+        ):
             if changed.action == "omit":
                 return self._start(OmittedEffect, scope, dataclasses.replace(spec, fn=_no_function))
             if changed.action == "add":

@@ -63,6 +63,10 @@ class Labels:
         found = runpy.run_path(str(folder / "labels.py"))
         self._plain, self._match = found["plain"], found["match"]
         self._score, self._size = found["score"], found["size"]
+        self._found = found
+
+    def key(self, output: Any, _task: Task) -> object:
+        return self._found["text"](self._plain(output))
 
     def wrong(self, gold: Any, output: Any) -> int:
         return int(self._score(self._plain(gold), self._plain(output)))

@@ -214,6 +214,12 @@ REPORTS: dict[str, Report] = {
                 _headline("short", 5, 0.05),
                 _headline("medium", 10, 0.10),
                 _headline("long", 20, 0.10),
+                # The rates of FaithfulnessVerifier() in `python -m benchmarks verifiers --data`.
+                Cell(
+                    "medium, with our measured verifier: catches 37.5%, rejects 11.1%",
+                    {"recall": 0.375},
+                    Scenario(10, FaultConfig(p_fail=0.10), recall=0.375, fpr=0.111),
+                ),
             ),
             _benefit,
         ),

@@ -172,7 +172,7 @@ class StepCall:
                     siblings.get(scope.path) or await self._replayed() or await self._produced()
                 )
                 if self._source is not None and execution.interceptor is not None:
-                    await execution.interceptor.replayed(self, self._source)
+                    await execution.interceptor.note_replay(self, self._source)
         finally:
             self._finished.pop(scope, None)
         if outcome.outage is None:

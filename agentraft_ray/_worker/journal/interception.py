@@ -116,7 +116,7 @@ class Interceptor(Protocol):
     def returned(self, ctx: StepContext, data: bytes, output_type: OutputType) -> bytes:
         """Return the encoded output of a step that has run, or a replacement."""
 
-    async def replayed(self, call: InterceptedCall, record: CallRecorded) -> None:
+    async def note_replay(self, call: InterceptedCall, record: CallRecorded) -> None:
         """Note that a call receives a recorded outcome, so that `result` was not called for it."""
 
     def arguments(
@@ -124,7 +124,7 @@ class Interceptor(Protocol):
     ) -> ChangedArguments | None:
         """Return replacement arguments for a requested effect, or None.
 
-        `checked` has the arguments that the effect's guard would receive, if it has a guard.
+        `checked` has the arguments that the effect's guard, or else its function, would receive.
         """
 
     async def check(

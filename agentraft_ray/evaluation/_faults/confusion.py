@@ -68,7 +68,7 @@ class Confusion:
         if kind not in _SCALARS or parse_json(value) is not None:
             return
         if not is_prose(value):
-            keys = {part.key, *(it.key for it in self._leaves if it.value == value)}
+            keys = {*part.path[-1:], *(it.key for it in self._leaves if it.value == value)}
             same_field = (it.value for it in self._leaves if it.key in keys and not it.is_whole)
             others = dict.fromkeys(it for it in same_field if type(it) is kind and it != value)
             yield from shuffled(others, context.random)

@@ -38,7 +38,7 @@ from agentraft_ray._util.source_digests import running_digests
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import code_digests
 from agentraft_ray.batch._batch import AsyncBatch, Batch, store_access
-from agentraft_ray.batch._input import BatchInput, RowReader, needs_goal
+from agentraft_ray.batch._input import BatchInput, RowReader
 from agentraft_ray.batch._plan import RISKS
 from agentraft_ray.batch._results import BatchStatus
 from agentraft_ray.checkpoint._batches.table import (
@@ -504,7 +504,7 @@ class _Driver:
             async for case in stored.rows(campaign.batch, compiled.plan):
                 yield case
         settings = BatchSettings(**checked_settings(budget=None, **campaign.columns))
-        read = partial(RowReader, needs_goal=needs_goal(compiled.pipeline))
+        read = partial(RowReader, needs_goal=compiled.needs_goal)
         reader = await user_threads.run(read, campaign.tasks, settings, compiled.limits)
         numbers, taken = itertools.count(1), set(stored.run_ids)
         async for rows in reader.chunks(b""):
@@ -525,7 +525,7 @@ class _Driver:
         found = [(origin, case) for case in given if not case.is_right]
         if batch:
             origin = f"the labelled rows of batch {batch}"
-            found += [(origin, case) async for case in stored.wrong_outputs(batch)]
+            found += [(origin, case) async for case in stored.wrong_outputs(batch, compiled)]
         cases = (
             Case(
                 case.request.task.id or case.group or f"case {number}",

@@ -170,6 +170,7 @@ class TrialInterceptor:
         is_in_child = injection is not None and injection.site.child is not None
         self._child_calls = dict(clean.child_calls) if clean and is_in_child else {}
         self._data = b""
+        self._typed: dict[str, tuple[Any, Any]] = {}  # Changed arguments, as data and as instances.
         self.safety = safety
         self._stops_at_guard = stops_at_guard
         self._is_stopped = False
@@ -185,7 +186,7 @@ class TrialInterceptor:
     async def prepare_world(self, cut: int) -> None:
         """Build the run's world, and apply the effects in the first `cut` records to it.
 
-        Without `Safety.world`, the step that continues builds its world, and `replayed` fills it.
+        Without `Safety.world`, the step builds its own world, and `note_replay` fills it.
         """
         world, clean = self.safety.world, self.clean
         if world is not None and inspect.isawaitable(built := world()):
@@ -203,7 +204,7 @@ class TrialInterceptor:
             with suppress(*([] if world and done.has_returned else [Exception])):
                 await (done.bound()() if is_async(done.function) else in_thread(done.bound()))
 
-    async def replayed(self, call: InterceptedCall, record: CallRecorded) -> None:
+    async def note_replay(self, call: InterceptedCall, record: CallRecorded) -> None:
         """Repeat the simulated effects of a recorded call in a world that the step has built."""
         ctx = call.ctx
         for done in () if self.safety.world else tuple(self.simulated):
@@ -310,6 +311,7 @@ class TrialInterceptor:
             self.is_applicable, self._is_stopped = False, True
             return None
         self.is_injected = True
+        self._typed = {name: (value, received[name]) for name, value in changed.items()}
         return ChangedArguments(
             changed, received, "add" if injection.site.kind == "effect" else "replace"
         )
@@ -487,7 +489,12 @@ class TrialInterceptor:
             )
         value = self.safety.stubs[trace.name]
         if callable(value):
-            arguments = trace.arguments()
+            arguments = dict(trace.arguments())
+            arguments |= {
+                name: typed
+                for name, (plain, typed) in self._typed.items()
+                if arguments.get(name, ...) is plain
+            }
             if not _accepts(value, arguments):
                 await self._reject_stub(
                     call,

@@ -582,7 +582,7 @@ class Recording:
                         cut=self._cuts[self._start_of(call, position)],
                         call=site.call,
                         child=site.child or (child, site),
-                        child_name=call.details.name,
+                        child_name=call.child.name if call.child else "",
                     )
             kind = _SITE_KINDS.get(call.details.kind)
             if (

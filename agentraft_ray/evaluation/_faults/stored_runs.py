@@ -13,6 +13,7 @@ from typing import Any
 from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._protocol.records import SampleRecorded
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.table import (
     BatchTable,
@@ -21,6 +22,7 @@ from agentraft_ray.checkpoint._run_store import ERASED
 from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
+from agentraft_ray.coordinator._wrap import coordinator_of
 from agentraft_ray.errors import (
     FingerprintMismatch,
     InvalidConfig,
@@ -101,12 +103,16 @@ class StoredRuns:
             except (RunNotFound, RunExpired):
                 yield Case.unusable(run_id, "The row is invalid, or its log has expired.")
 
-    async def wrong_outputs(self, batch: str) -> AsyncIterator[LabelledCase]:
+    async def wrong_outputs(
+        self, batch: str, compiled: CompiledPipeline
+    ) -> AsyncIterator[LabelledCase]:
         """Yield the outputs that a batch's audit or known answers have labelled wrong.
 
         A replay replaces the first voter, so the outputs of other voters are left out.
         """
-        for case in await self.call(Audit(self.client, batch).cases()):
+        # The audit needs the pipeline to grade the held rows. This coordinator never starts.
+        grader = coordinator_of(compiled, self.client.store, self.client.logs.cipher)
+        for case in await self.call(Audit(grader, batch).cases()):
             if case.is_right:
                 continue
             request = case.request

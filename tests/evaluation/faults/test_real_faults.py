@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Guard, OutputRejected, Pipeline, Step, StepContext, Vote, wrap
+from agentraft_ray import Guard, Pipeline, Step, StepContext, Vote, wrap
+from agentraft_ray.errors import OutputRejected
 from agentraft_ray.evaluation import FAULTS, NOT_APPLICABLE, Audit, FaultContext, evaluate
 from agentraft_ray.verifier import LabelledCase
 from tests.evaluation.faults.test_engine import OUTPUT, TASKS, outcomes, ten, trials_of

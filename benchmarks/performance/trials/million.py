@@ -1,0 +1,175 @@
+"""A large evaluation on local Ray and a durable store, which loses a worker and its driver."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import multiprocessing
+import os
+import re
+import signal
+import time
+from collections.abc import Callable
+from multiprocessing.process import BaseProcess
+from pathlib import Path
+from typing import Any
+
+import click
+import msgspec
+import ray
+from pyarrow import parquet
+
+from agentraft_ray import RulesVerifier
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.evaluation import evaluate
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.processes import cpu_s, descendants
+from benchmarks.harness.results import Results, keep_data_on_failure
+from benchmarks.harness.terminal import progress_on, table
+from benchmarks.performance.trials.work import tasks
+
+_TRIALS_PER_TASK = 20
+_MAX_DRIVER_MIB = 500
+_POLL_S = 0.5
+_MAX_STALL_S = 1_800
+
+
+class _Summary(msgspec.Struct):
+    """The last driver's account. `trials` is the number that its report has counted."""
+
+    trials: int
+    is_resumed: bool
+    peak_mib: float
+
+
+def _peak_mib(pid: int) -> float:
+    found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
+    return int(found[1]) / 1024 if found else 0.0
+
+
+def _drive(address: str, count: int, latency_s: float, directory: Path, done: Any) -> None:
+    """Run or resume the evaluation, and write its reports and its table."""
+    with Cluster.connect(address) as cluster:
+        report = asyncio.run(
+            evaluate(
+                "benchmarks.performance.trials.work:one_step",
+                tasks(count, latency_s=latency_s),
+                repeats=2,
+                max_trials=_TRIALS_PER_TASK,
+                verifier=RulesVerifier(),
+                name="million",
+                cluster=cluster,
+                on_progress=lambda status: setattr(done, "value", status.done),
+            )
+        )
+    (directory / "report.txt").write_text(str(report))
+    for name in ("report.html", "report.json", "trials.parquet"):
+        report.save(directory / name)
+    summary = _Summary(
+        sum(sum(found.counts.values()) for found in report.summary.verified.values()),
+        any("were reused" in warning for warning in report.evaluation.warnings),
+        _peak_mib(os.getpid()),
+    )
+    (directory / "summary.json").write_bytes(msgspec.json.encode(summary))
+
+
+class _Watcher:
+    """The observer of the drivers.
+
+    Attributes:
+        done: The number of rows that have ended, in shared memory.
+    """
+
+    def __init__(self, count: int, progress: Callable[[int, int], None]) -> None:
+        self.done = multiprocessing.get_context("spawn").Value("q", 0, lock=False)
+        self._count, self._progress = count, progress
+
+    def wait(self, driver: BaseProcess, rows: float = float("inf")) -> None:
+        """Wait until this many rows have ended, or the driver has."""
+        seen, seen_at = self.done.value, time.monotonic()
+        while driver.is_alive() and self.done.value < rows:
+            self._progress(min(self.done.value, self._count), self._count)
+            if self.done.value != seen:
+                seen, seen_at = self.done.value, time.monotonic()
+            elif time.monotonic() - seen_at > _MAX_STALL_S:
+                raise RuntimeError("the evaluation makes no progress")
+            driver.join(_POLL_S)
+        if driver.exitcode:
+            raise RuntimeError(f"the driver exited with status {driver.exitcode}")
+
+
+def _cpu_s() -> float:
+    """Return the CPU seconds of this process tree, without any worker that Ray has not reaped."""
+    total = 0.0
+    for pid in (os.getpid(), *descendants(os.getpid())):
+        with contextlib.suppress(OSError):
+            total += cpu_s(pid)
+    return total
+
+
+def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Results:
+    cluster = Cluster.launch(
+        name=f"trials-{os.getpid()}", store=str(directory / "store"), log_to_driver=False
+    )
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.shutdown)
+        watcher = _Watcher(count, stack.enter_context(progress_on("tasks")))
+        arguments = ray.get_runtime_context().gcs_address, count, latency_s, directory, watcher.done
+
+        def start() -> BaseProcess:
+            driver = multiprocessing.get_context("spawn").Process(target=_drive, args=arguments)
+            driver.start()
+            stack.callback(driver.kill)
+            return driver
+
+        started, idle_s, peak_mib, driver = time.monotonic(), _cpu_s(), 0.0, start()
+        if kills:
+            watcher.wait(driver, count / 4)
+            worker = next(it["pid"] for name, it in cluster.stats().items() if "/worker/" in name)
+            os.kill(worker, signal.SIGKILL)
+            watcher.wait(driver, count / 2)
+            peak_mib = _peak_mib(driver.pid or 0)
+            driver.kill()
+            driver = start()
+        watcher.wait(driver)
+        seconds, used_s = time.monotonic() - started, _cpu_s() - idle_s
+    summary = msgspec.json.decode((directory / "summary.json").read_bytes(), type=_Summary)
+    figures = _counted(directory / "trials.parquet", count) | {
+        "trials in the report": summary.trials,
+        "trials per second": summary.trials / seconds,
+        "trials per CPU second": summary.trials / used_s,
+        "peak MiB of the driver": max(peak_mib, summary.peak_mib),
+    }
+    print(table(("figure", "value"), [(name, f"{value:,.0f}") for name, value in figures.items()]))
+    problems = {
+        "Trials are missing or counted twice.": figures["missing"]
+        or figures["duplicates"]
+        or summary.trials != count * _TRIALS_PER_TASK,
+        f"The driver exceeded {_MAX_DRIVER_MIB} MiB.": max(peak_mib, summary.peak_mib)
+        > _MAX_DRIVER_MIB,
+        "The second driver did not resume the evaluation.": kills and not summary.is_resumed,
+    }
+    return Results(figures, [problem for problem, occurs in problems.items() if occurs])
+
+
+def _counted(path: Path, count: int) -> dict[str, float]:
+    rows = parquet.read_table(path, columns=["id", "task_id"])
+    groups = rows.group_by("task_id").aggregate([("id", "count_distinct")]).to_pydict()
+    found = dict(zip(groups["task_id"], groups["id_count_distinct"], strict=True))
+    return {
+        "trials in the table": len(rows),
+        "missing": sum(max(0, _TRIALS_PER_TASK - found.get(task.id, 0)) for task in tasks(count)),
+        "duplicates": len(rows) - sum(found.values()),
+    }
+
+
+@benchmark(quick={"trials": 6_000})
+@click.option("--trials", type=click.IntRange(1_000), default=1_000_000, help="One-step trials.")
+@click.option("--latency", type=click.FloatRange(0), default=0.0, help="Seconds per model call.")
+@click.option("--kill/--no-kill", default=True, help="Kill a worker, and then the driver.")
+@options.directory()
+def main(trials: int, latency: float, directory: Path, *, kill: bool) -> Results:
+    """Check that no trial is lost or repeated, and measure the driver's peak memory."""
+    count = trials // _TRIALS_PER_TASK
+    return keep_data_on_failure(lambda own: _run(own, count, latency, kills=kill), directory)
