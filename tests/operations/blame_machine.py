@@ -59,7 +59,7 @@ class Statements(Reviews):
         async def amount(ctx: StepContext) -> int:
             if (row := ctx.task.inputs["id"]) == "blank":
                 return 0
-            if ctx.lineage:
+            if ctx.attempt:
                 self.counts["outcome", f"rollback of a {program.shape}"] += 1
                 if row in self.paid and row not in self.may_read:
                     self.problems.append(f"row {row} was rolled back past its payment")
