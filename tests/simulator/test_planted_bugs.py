@@ -77,6 +77,10 @@ CHANCES: dict[str, Callable[[int, Faults], float]] = {
         _survives(faults) * faults.verdict_lost * faults.bad_output
     ),
     "rollback_lists_too_little": _rollbacks,
+    "rollback_without_a_retry": _rollbacks,
+    "rollback_ignores_effects": lambda seed, faults: (
+        _journals(seed, faults) * _rollbacks(seed, faults)
+    ),
     "rollback_keeps_a_dependent": _rollbacks,
     "lineage_stays_after_rollback": _rollbacks,
     "attempts_restart_after_rollback": _rollbacks,
