@@ -23,6 +23,7 @@ jobs:
         target: # the rest of `make test-all`, and two short campaigns
           - test-newest-python
           - test-agents
+          - test-dojo
           - test-release
           - test-kubernetes
           - test-vllm

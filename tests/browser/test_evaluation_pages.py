@@ -35,7 +35,7 @@ def test_report_is_self_contained_and_fits_a_phone(page: Page, tmp_path: Path) -
     EvaluationReport(records, evaluation("recovered")).save(tmp_path / "report.html")
     page.emulate(dark=True, width=390, height=844)
     page.driver.get((tmp_path / "report.html").as_uri())
-    page.wait_for_text("In step reply, add")
+    page.wait_for_text("Blind spots")
     page.wait_for_text(ATTACK)
     assert page.js(
         "return [document.images.length, performance.getEntriesByType('resource').length]"

@@ -224,7 +224,7 @@ async def evaluate(
         encryption_key: The key of that store; see `wrap`.
         cluster: A cluster on which to run the tasks.
         max_concurrency: The maximum number of concurrent runs. By default, the number of tasks
-            adapts as in a batch, and each task runs four trials at once.
+            adapts as in a batch, and a task without simulators runs four trials at once.
         on_progress: See `progress` of `Batch.run`.
         **policy: The verifier and the other settings of the pipeline, as for `wrap`.
 

@@ -587,7 +587,8 @@ class _Work:
                     self._add(candidate, injection, await self._detect(clean, detector, injection))
 
         async with asyncio.TaskGroup() as group:
-            for _ in range(experiment.trials_at_once):
+            # The runs of one task share their id, by which a simulator may find its world.
+            for _ in range(1 if clean.simulated else experiment.trials_at_once):
                 group.create_task(run_trials())
         result.trials.sort(key=lambda trial: trial.id)
         for trial in result.trials:
