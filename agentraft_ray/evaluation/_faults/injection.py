@@ -623,7 +623,14 @@ def without_verifiers(pipeline: Pipeline) -> Pipeline:
 
 
 def _alone(vote: Vote) -> Vote:
-    return Vote([vote.stages[0][:1]]) if vote.stages else Vote(margin=1, max_samples=1)
+    """Return a vote that the first voter's first usable sample wins.
+
+    The stages keep their sizes, on which the identities of recorded calls depend.
+    """
+    voters = [[vote.stages[0][0]] * len(stage) for stage in vote.stages]
+    alone = Vote(voters, margin=None if voters else 1, max_samples=vote.max_samples)
+    object.__setattr__(alone, "margin", 1)  # `Vote` rejects this, because it defeats the vote.
+    return alone
 
 
 def with_steps(pipeline: Pipeline, steps: Iterable[Step]) -> Pipeline:

@@ -111,20 +111,15 @@ class Sandbox:
     @cached_property
     def _unverified(self) -> CompiledPipeline:
         """A copy of the pipeline that has no verifiers but can resume the original's runs."""
-        spec = self.compiled.plan.spec
+        spec, bare = self.compiled.plan.spec, without_verifiers(self.compiled.pipeline)
         alone = tuple(
-            replace(
-                step,
-                voters=tuple(stage[:1] for stage in step.voters[:1]),
-                vote_margin=min(step.vote_margin, 1),
-                max_samples=min(step.max_samples, 1),
-            )
-            for step in spec.block
+            replace(own, voters=step.vote.stages, vote_margin=1) if step.vote else own
+            for own, step in zip(spec.block, bare.block, strict=True)
         )
         return dataclasses.replace(
             self.compiled,
             plan=Plan(replace(spec, block=alone)),
-            pipeline=without_verifiers(self.compiled.pipeline),
+            pipeline=bare,
             verifier=NoVerifier(),
         )
 

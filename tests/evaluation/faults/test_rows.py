@@ -168,3 +168,14 @@ async def test_first_voter_decides_alone_without_verification(is_child: bool) ->
     [clean], [trial] = report.evaluation.clean_runs, report.evaluation.trials[-1:]
     assert (clean.is_correct, clean.unprotected, outcomes(trial)[2]) == (True, "wrong", "silent")
     assert not report.summary.false_alarms
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+async def test_response_of_the_first_voter_ships_without_verification(is_child: bool) -> None:
+    def read(ctx: Any) -> str:
+        return str(ctx.call(lambda: 10, name=ctx.voter, kind="model"))
+
+    vote = Step("read", read, vote=Vote(["a", "b"]))
+    step = Step("parent", lambda ctx: ctx.run(vote, {})) if is_child else vote
+    [trial] = await trials_of([step], [Fault("wrong", lambda *_: 11, sites=["model_response"])])
+    assert outcomes(trial)[::2] == ("stopped", "silent")
