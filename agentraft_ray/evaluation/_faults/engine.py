@@ -236,7 +236,8 @@ async def evaluate(
         RunNotFound: One of `runs` does not exist.
     """
     path = pipeline if isinstance(pipeline, str) else ""
-    if isinstance(found := as_pipeline(import_object(path) if path else pipeline), Pipeline):
+    found = as_pipeline(import_object(pipeline) if isinstance(pipeline, str) else pipeline)
+    if isinstance(found, Pipeline):
         check_placement(found)
     if cluster is not None and isinstance(pipeline, Pipeline):  # agents cannot be pickled
         pipeline = path_of(pipeline, [*step_modules(pipeline), "__main__"]) or pipeline
@@ -265,7 +266,7 @@ async def evaluate(
     if store is None and cluster is None:
         store = "memory"
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
-    stored, batch = source and StoredRuns(source, _directly), ""
+    stored, batch = StoredRuns(source, _directly) if source else None, ""
     if isinstance(tasks, Batch | AsyncBatch):
         if run_ids:
             raise InvalidConfig("runs must be empty if tasks is a batch. Pass only one of them.")

@@ -7,7 +7,7 @@ import threading
 import weakref
 from array import array
 from collections.abc import Iterable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 from msgspec import msgpack
 
@@ -39,6 +39,10 @@ class Spooled(Sequence[T]):
     def __len__(self) -> int:
         return len(self._offsets) - 1
 
+    @overload
+    def __getitem__(self, index: int) -> T: ...
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[T]: ...
     def __getitem__(self, index: int | slice) -> Any:
         at = range(len(self))[index]
         if isinstance(at, range):
