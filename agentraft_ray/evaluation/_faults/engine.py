@@ -543,7 +543,7 @@ class _Driver:
         """Yield the results of rows. A row that needs a tool runs again once that is confirmed."""
         if self._incomplete or not indexes:
             return
-        pending: dict[str | None, int] = {}
+        pending: dict[str, int] = {}
 
         def rows() -> Iterator[Task]:
             for index in indexes:
@@ -552,15 +552,16 @@ class _Driver:
                 pending[row_id] = index
                 yield Task(f"Evaluate task {case.task_id}", {"case": data}, row_id)
 
-        batch, start, ended, again = self._batch(rows()), 0, 0, []
-        # Each round passes only its rows. They have no effects, and the name covers their code.
-        status = await batch.run(allow=RISKS, progress=self._campaign.on_progress)
-        while page := await batch.rows(start=start, limit=_PAGE_ROWS, refresh=False):
-            start = page[-1].position + 1
-            for row in page:
-                if row.id not in pending or row.status not in ("succeeded", "failed"):
-                    continue
-                ended, index = ended + 1, pending.pop(row.id)
+        batch, reason, ended, again = self._batch(rows()), "", 0, []
+        # A resumed batch would report its later rounds as unread if the first one ran again.
+        few = [task.id for task in rows()] if len(indexes) <= _FIRST_TASKS else []
+        if not few or len(await batch.rows(ids=few, status="succeeded", refresh=False)) < len(few):
+            # Each round passes only its rows. They have no effects, and the name covers their code.
+            reason = (await batch.run(allow=RISKS, progress=self._campaign.on_progress)).reason
+        ids = iter(pending)
+        while page := list(itertools.islice(ids, _PAGE_ROWS)):
+            for row in await batch.rows(ids=page, status=["succeeded", "failed"], refresh=False):
+                ended, index = ended + 1, pending[row.id or ""]
                 if row.status == "failed":
                     yield index, TaskResult.unusable(case_at(index).task_id, row.reason)
                 elif (result := unpacked(row.output, TaskResult)).undeclared and self._confirm(
@@ -571,7 +572,7 @@ class _Driver:
                     yield index, result
         if ended < len(indexes):
             self._incomplete = (
-                f"{status.reason or 'Some tasks were cancelled or are waiting.'} To continue, "
+                f"{reason or 'Some tasks were cancelled or are waiting.'} To continue, "
                 f"repeat the evaluation with the name {self._campaign.name!r}."
             )
         async for found in self._run(again, case_at, number + 1):

@@ -129,11 +129,14 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
     while pending:
         current = pending.pop()
         try:
-            own = records[current] = [record async for _, record in logs.replay(current)]
+            replayed = [pair async for pair in logs.replay(current)]
         except RunNotFound:
             if current == run_id:
                 raise
             continue  # the parent ended before it created this child
+        own = records[current] = [record for _, record in replayed]
+        if current == run_id:
+            state = replayed[-1][0]
         for record in own:
             for digest in (
                 payload.digest
@@ -151,7 +154,7 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
         pending += {
             entry.name for entry in own if isinstance(entry, CallRecorded) and entry.kind == "run"
         } - records.keys()
-    return Recording(_Logs(run_id, records, blobs, is_simulated))
+    return Recording(_Logs(run_id, records, blobs, is_simulated), state)
 
 
 class Recording:
@@ -165,14 +168,14 @@ class Recording:
         simulated: The calls of simulators in a clean run of this process.
     """
 
-    def __init__(self, logs: _Logs) -> None:
+    def __init__(self, logs: _Logs, state: RunState | None = None) -> None:
         self._logs = logs
         self.run_id = logs.run_id
         self.records = logs.records[logs.run_id]
         self.is_simulated = logs.is_simulated
         self.reverified = logs.reverified
         self.simulated: list[SimulatedCall] = []
-        self._states: dict[int, RunState] = {}
+        self._states = {} if state is None else {len(self.records): state}
         self._traces: dict[int, tuple[TracedCall, ...]] = {}
 
     @classmethod

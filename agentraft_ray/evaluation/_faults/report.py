@@ -124,13 +124,16 @@ class EvaluationReport:
         return b"".join(self._json_parts()).decode()
 
     def _json_parts(self) -> Iterator[bytes]:
-        encode = msgspec.json.Encoder(enc_hook=list).encode
+        encode = msgspec.json.encode
         rest = {field.name: getattr(self.evaluation, field.name) for field in fields(Evaluation)}
-        trials = rest.pop("trials")
+        lists = {name: rest.pop(name) for name in ("clean_runs", "trials", "real_errors")}
         head = encode({"summary": self.summary, "comparison": self.comparison, "evaluation": rest})
-        yield head.removesuffix(b"}}") + b',"trials":['
-        yield from ((b"," if at else b"") + encode(trial) for at, trial in enumerate(trials))
-        yield b"]}}"
+        yield head.removesuffix(b"}}")
+        for name, items in lists.items():
+            yield f',"{name}":['.encode()
+            yield from ((b"," if at else b"") + encode(item) for at, item in enumerate(items))
+            yield b"]"
+        yield b"}}"
 
     def to_pandas(self) -> pd.DataFrame:
         """Return a data frame with one row for each trial.

@@ -110,7 +110,10 @@ def _cpu_s() -> float:
 
 def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Results:
     cluster = Cluster.launch(
-        name=f"trials-{os.getpid()}", store=str(directory / "store"), log_to_driver=False
+        name=f"trials-{os.getpid()}",
+        store="embedded",
+        directory=directory / "store",
+        log_to_driver=False,
     )
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.shutdown)
