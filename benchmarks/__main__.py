@@ -154,6 +154,9 @@ SUITES = Suite(
     "Run a benchmark. Add --quick for a first look.",
     {
         "faults": _FAULTS,
+        "chains": Entry(
+            "chains.command:main", "How often is a long chain of a real model right?", ("openai",)
+        ),
         "chaos": _CHAOS,
         "verifiers": _VERIFIERS,
         "bounds": Entry("consensus.bounds:main", "Do error bounds hold, and with how many labels?"),

@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 
-from examples.local_model import Unavailable
+from examples.local_model import CHECKPOINTS, Unavailable
 
 
 def _exit_with_parent() -> None:
@@ -22,7 +22,8 @@ if __name__ == "__main__":
         from examples.local_model.server import serve
         from examples.local_model.weights import prepare
 
-        serve(prepare())
+        checkpoint = CHECKPOINTS[sys.argv[1]]
+        serve(checkpoint, prepare(checkpoint))
     except Exception as error:  # noqa: BLE001 - the parent falls back, whatever the cause
         kind = "" if isinstance(error, Unavailable) else f"{type(error).__name__}: "
         print(kind + " ".join(str(error).split()), flush=True)

@@ -1,107 +1,139 @@
-"""Serves short, greedy replies on loopback, in the part of OpenAI's API that `llm` uses."""
+"""Serves short replies on loopback, in the part of OpenAI's API that `llm` uses."""
 
 from __future__ import annotations
 
 import asyncio
 import json
 import os
+import re
 import socket
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import ctranslate2
 import uvicorn
 from fastapi import FastAPI
 from tokenizers import Tokenizer
 
-from examples.local_model import NAME
+from examples.local_model import Checkpoint
 
 _MAX_REPLY_TOKENS = 48
 _MAX_BATCH = 8
 _BATCH_WAIT_S = 0.5
 _LANES = 2
-_ROLE = "<|start_of_role|>{}<|end_of_role|>"
-_END = "<|end_of_text|>"
+_SAMPLED_TOKENS = 40
+_MAX_LENGTH_SPREAD = 8  # The runtime reads the excess of longer prompts one token at a time.
 
 Tokens = tuple[str, ...]
 
 
-class Model:
-    """A model that batches requests with the same system prompt, and caches that prompt."""
+class _Settings(NamedTuple):
+    """The part of a request that all requests of a batch share."""
 
-    def __init__(self, folder: Path) -> None:
+    prefix: Tokens
+    temperature: float
+    has_one_string: bool
+    length_class: int
+
+
+class Model:
+    """A model that batches similar requests, and caches their system prompt.
+
+    It is greedy unless a request has a temperature. The runtime cannot enforce a schema, so the
+    server writes the first key of the reply, and closes a record of one string after that string.
+    """
+
+    def __init__(self, checkpoint: Checkpoint, folder: Path) -> None:
         cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else 4
+        lanes = min(_LANES, cores)
         self._generator = ctranslate2.Generator(
-            str(folder), inter_threads=_LANES, intra_threads=min(4, max(1, cores // _LANES))
+            str(folder),
+            compute_type=checkpoint.compute_type,
+            inter_threads=lanes,
+            intra_threads=min(4, cores // lanes),
         )
+        self._role, self._end = checkpoint.role, checkpoint.end
         self._tokenizer = Tokenizer.from_file(folder / "tokenizer.json").compile()
         self._vocabulary = json.loads((folder / "vocabulary.json").read_bytes())
-        self._lanes = asyncio.Semaphore(_LANES)
-        self._open: dict[Tokens, tuple[list[Tokens], asyncio.Task[list[list[int]]]]] = {}
+        self._string_ends = [it for it in self._vocabulary if re.search(r'(?<!\\)"[,}]', it)]
+        self._lanes = asyncio.Semaphore(lanes)
+        self._open: dict[_Settings, tuple[list[Tokens], asyncio.Task[list[list[int]]]]] = {}
         # A runtime that cannot compute on this CPU must fail before the job starts.
-        self._generator.generate_batch([[_END]], max_length=1)
+        self._generator.generate_batch([[self._end]], max_length=1)
 
     async def complete(self, body: dict[str, Any]) -> dict[str, Any]:
         *earlier, last = (
-            f"{_ROLE.format(m['role'])}{m['content']}{_END}\n" for m in body["messages"]
+            f"{self._role.format(m['role'])}{m['content']}{self._end}\n" for m in body["messages"]
         )
-        opening = _opening(body)
-        shared = self._tokens("".join(earlier))
-        prompt = self._tokens(last + _ROLE.format("assistant") + opening)
-        prompts, batch = self._open.get(shared, ([], None))
-        if batch is None or len(prompts) == _MAX_BATCH:
-            prompts = []
-            batch = asyncio.create_task(self._generate(shared, prompts))
-            self._open[shared] = prompts, batch
-        position = len(prompts)
-        prompts.append(prompt)
-        ids = (await batch)[position]
-        read = len(shared) + len(prompt)
+        schema = body.get("response_format", {}).get("json_schema", {}).get("schema", {})
+        fields = schema.get("properties", {})
+        opening = f"{{{json.dumps(next(iter(fields)))}:" if fields else ""
+        prompt = self._tokens(last + self._role.format("assistant") + opening)
+        settings = _Settings(
+            prefix=self._tokens("".join(earlier)),
+            temperature=body.get("temperature") or 0,
+            has_one_string=[field.get("type") for field in fields.values()] == ["string"],
+            length_class=len(prompt) // _MAX_LENGTH_SPREAD,
+        )
+        ids = await self._reply(settings, prompt)
+        text, final = opening + self._tokenizer.decode(ids), self._vocabulary[ids[-1]]
+        if settings.has_one_string and final in self._string_ends:
+            text, final = re.sub(r'"[,}]\W*$', '"}', text), self._end
         choice = {
             "index": 0,
-            "message": {"role": "assistant", "content": opening + self._tokenizer.decode(ids)},
-            "finish_reason": "stop" if self._vocabulary[ids[-1]] == _END else "length",
+            "message": {"role": "assistant", "content": text},
+            "finish_reason": "stop" if final == self._end else "length",
         }
+        read = len(settings.prefix) + len(prompt)
         usage = {
             "prompt_tokens": read,
             "completion_tokens": len(ids),
             "total_tokens": read + len(ids),
         }
-        return {"object": "chat.completion", "model": NAME, "choices": [choice], "usage": usage}
+        return {
+            "object": "chat.completion",
+            "model": body["model"],
+            "choices": [choice],
+            "usage": usage,
+        }
 
     def _tokens(self, text: str) -> Tokens:
         return tuple(self._vocabulary[token] for token in self._tokenizer.encode(text).ids)
 
-    async def _generate(self, shared: Tokens, prompts: list[Tokens]) -> list[list[int]]:
+    async def _reply(self, settings: _Settings, prompt: Tokens) -> list[int]:
+        prompts, batch = self._open.get(settings, ([], None))
+        if batch is None or len(prompts) == _MAX_BATCH:
+            prompts = []
+            batch = asyncio.create_task(self._generate(settings, prompts))
+            self._open[settings] = prompts, batch
+        position = len(prompts)
+        prompts.append(prompt)
+        return (await batch)[position]
+
+    async def _generate(self, settings: _Settings, prompts: list[Tokens]) -> list[list[int]]:
         await asyncio.sleep(_BATCH_WAIT_S)
         async with self._lanes:
-            if shared in self._open and self._open[shared][0] is prompts:
-                del self._open[shared]
-            lengths = [len(prompt) for prompt in prompts]
+            if settings in self._open and self._open[settings][0] is prompts:
+                del self._open[settings]
             results = await asyncio.to_thread(
                 self._generator.generate_batch,
                 prompts,
-                static_prompt=shared,
+                static_prompt=settings.prefix,
                 # The limit counts from the end of the shortest prompt.
-                max_length=_MAX_REPLY_TOKENS + max(lengths) - min(lengths),
+                max_length=_MAX_REPLY_TOKENS + _MAX_LENGTH_SPREAD,
+                end_token=[self._end, *(self._string_ends if settings.has_one_string else ())],
+                sampling_topk=_SAMPLED_TOKENS if settings.temperature else 1,
+                sampling_temperature=settings.temperature or 1,
                 include_prompt_in_result=False,
                 return_end_token=True,
             )
         return [result.sequences_ids[0][:_MAX_REPLY_TOKENS] for result in results]
 
 
-def _opening(body: dict[str, Any]) -> str:
-    """Return the start of the requested JSON, because the runtime cannot enforce a schema."""
-    schema = body.get("response_format", {}).get("json_schema", {}).get("schema", {})
-    for name, field in schema.get("properties", {}).items():
-        return f"{{{json.dumps(name)}:" + (' "' if field.get("type") == "string" else "")
-    return ""
-
-
-def serve(folder: Path) -> None:
+def serve(checkpoint: Checkpoint, folder: Path) -> None:
     """Load the model, print its URL, and serve requests."""
     app = FastAPI()
-    app.post("/v1/chat/completions")(Model(folder).complete)
+    app.post("/v1/chat/completions")(Model(checkpoint, folder).complete)
     listener = socket.create_server(("127.0.0.1", 0))
     print(f"http://127.0.0.1:{listener.getsockname()[1]}/v1", flush=True)
     uvicorn.Server(uvicorn.Config(app, log_level="warning")).run([listener])

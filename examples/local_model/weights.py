@@ -18,27 +18,28 @@ from filelock import FileLock
 from huggingface_hub import constants, snapshot_download
 from numpy.typing import NDArray
 
-from examples.local_model import NAME, Unavailable
+from examples.local_model import Checkpoint, Unavailable
 
-REPOSITORY = f"ibm-granite/{NAME}"
-REVISION = "bd8a1497065c0d6ba1ef19af6b0d2b14bacf71c2"
 STALL_S = 30.0
-MEMORY_GB = 5.0  # for the model and the Ray cluster
-DISK_GB = 1.3
+_DISK_PER_DOWNLOAD = 1.8  # the download and its converted copy
 
 
-def prepare() -> Path:
+def prepare(model: Checkpoint) -> Path:
     """Return the folder of the converted model, which is created on the first call."""
-    _require("free memory", MEMORY_GB, _free_memory())
+    _require("free memory", model.memory_gb, _free_memory())
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "agentraft"
-    folder = cache / f"{NAME}-{REVISION[:8]}"
+    folder = cache / f"{Path(model.repository).name}-{model.revision[:8]}"
     with FileLock(f"{folder}.lock"):
         if not folder.exists():
-            print(f"Downloading {REPOSITORY} (0.71 GB, first run only) ...", file=sys.stderr)
+            print(
+                f"Downloading {model.repository} ({model.download_gb} GB, first run only) ...",
+                file=sys.stderr,
+            )
+            needed_gb = round(model.download_gb * _DISK_PER_DOWNLOAD, 1)
             for path in (cache, Path(constants.HF_HUB_CACHE)):
                 path.mkdir(parents=True, exist_ok=True)
-                _require(f"free disk space in {path}", DISK_GB, shutil.disk_usage(path).free)
-            source, partial = _download(), Path(f"{folder}.partial")
+                _require(f"free disk space in {path}", needed_gb, shutil.disk_usage(path).free)
+            source, partial = _download(model), Path(f"{folder}.partial")
             print(f"Converting it to 8 bits in {folder} ...", file=sys.stderr)
             partial.mkdir(exist_ok=True)
             _convert(source, partial)
@@ -66,13 +67,13 @@ def _free_memory() -> int:
     return min(limits)
 
 
-def _download() -> Path:
+def _download(model: Checkpoint) -> Path:
     """Return the model's folder. The client retries for minutes, so this watches its progress."""
     names = ["config.json", "tokenizer.json", "model.safetensors"]
     download = ThreadPoolExecutor(1).submit(
-        lambda: snapshot_download(REPOSITORY, revision=REVISION, allow_patterns=names)
+        lambda: snapshot_download(model.repository, revision=model.revision, allow_patterns=names)
     )
-    folder = Path(constants.HF_HUB_CACHE, f"models--{REPOSITORY.replace('/', '--')}")
+    folder = Path(constants.HF_HUB_CACHE, f"models--{model.repository.replace('/', '--')}")
     size, changed_at = 0, time.monotonic()
     while not wait([download], timeout=0.5).done:
         with contextlib.suppress(FileNotFoundError):  # A finished file is renamed.
@@ -86,7 +87,7 @@ def _download() -> Path:
 
 
 def _convert(source: Path, target: Path) -> None:
-    """Write the model as a Llama, by folding Granite's four multipliers into its weights."""
+    """Write a Llama model. Granite becomes one by folding its four multipliers into its weights."""
     config = json.loads((source / "config.json").read_bytes())
     data = np.memmap(source / "model.safetensors", mode="r")
     start = 8 + int.from_bytes(bytes(data[:8]), "little")
@@ -110,13 +111,13 @@ def _convert(source: Path, target: Path) -> None:
         rotary_base=config["rope_theta"],
     )
     spec.decoder.scale_embeddings = False
-    spec.decoder.embeddings.weight = tensor("embed_tokens") * config["embedding_multiplier"]
-    spec.decoder.projection.weight = tensor("embed_tokens") / config["logits_scaling"]
+    spec.decoder.embeddings.weight = tensor("embed_tokens") * config.get("embedding_multiplier", 1)
+    spec.decoder.projection.weight = tensor("embed_tokens") / config.get("logits_scaling", 1)
     spec.decoder.layer_norm.gamma = tensor("norm")
-    residual = config["residual_multiplier"]
+    residual = config.get("residual_multiplier", 1)
     # The runtime divides attention scores by the root of the head size.
     head_size = config["hidden_size"] / config["num_attention_heads"]
-    query_scale = config["attention_multiplier"] * head_size**0.5
+    query_scale = config.get("attention_multiplier", head_size**-0.5) * head_size**0.5
     for number, layer in enumerate(spec.decoder.layer):
         attention, prefix = layer.self_attention, f"layers.{number}"
         attention.layer_norm.gamma = tensor(f"{prefix}.input_layernorm")
@@ -124,9 +125,13 @@ def _convert(source: Path, target: Path) -> None:
         attention.linear[0].weight = np.concatenate([query * query_scale, key, value])
         attention.linear[1].weight = tensor(f"{prefix}.self_attn.o_proj") * residual
         layer.ffn.layer_norm.gamma = tensor(f"{prefix}.post_attention_layernorm")
-        gate, up = np.split(tensor(f"{prefix}.shared_mlp.input_linear"), 2)
+        if config["model_type"] == "llama":
+            gate, up, down = (tensor(f"{prefix}.mlp.{it}_proj") for it in ("gate", "up", "down"))
+        else:
+            gate, up = np.split(tensor(f"{prefix}.shared_mlp.input_linear"), 2)
+            down = tensor(f"{prefix}.shared_mlp.output_linear")
         layer.ffn.linear_0.weight, layer.ffn.linear_0_noact.weight = gate, up
-        layer.ffn.linear_1.weight = tensor(f"{prefix}.shared_mlp.output_linear") * residual
+        layer.ffn.linear_1.weight = down * residual
     ids = json.loads((source / "tokenizer.json").read_bytes())["model"]["vocab"]
     tokens = sorted(ids, key=ids.get)
     spec.register_vocabulary(tokens)

@@ -1,0 +1,93 @@
+"""The `chains` command."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import click
+
+from agentraft_ray import wrap
+from agentraft_ray.testing.model_server import ModelServer
+from benchmarks.chains.replies import Replies
+from benchmarks.chains.statements import Statement, load, pipeline
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.results import Results, check_writable
+from benchmarks.harness.terminal import table
+from examples.local_model import LARGE, SMALL
+
+# The model of each attempt at a line.
+_POLICIES = {
+    "unverified": ["small"],
+    "checks only": ["small"],
+    "resampling": ["small", "resampled"],
+    "specific hint": ["small", "small"],
+    "escalation": ["small", "large"],
+}
+
+
+@benchmark(quick={"statements": 1}, is_timed=False)
+@click.option("--data", type=options.FOLDER, required=True, help="The folder of statements.jsonl.")
+@click.option("--statements", type=options.COUNT, default=15, help="Statements of each length.")
+@click.option("--model", default=SMALL, help="A local model, provider:name or openai:name@URL.")
+@click.option("--larger-model", default=LARGE, help="The model for escalation.")
+@click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
+def main(data: Path, statements: int, model: str, larger_model: str, cache: Path) -> Results:
+    """Count the right, silently wrong and stopped runs of a real model, by length of the chain."""
+    check_writable(cache)
+    groups = load(data, statements)
+    runs, calls = {}, {}
+    with ExitStack() as stack:
+        # Rejected outputs are expected, and the table counts them.
+        logger, handler = logging.getLogger("agentraft_ray"), logging.NullHandler()
+        logger.addHandler(handler)
+        stack.callback(logger.removeHandler, handler)
+        replies, runner = (
+            Replies(model, larger_model, cache, stack),
+            stack.enter_context(asyncio.Runner()),
+        )
+        for policy in _POLICIES:
+            click.echo(f"measuring: {policy}", err=True)
+            runs[policy], calls[policy] = runner.run(_measure(policy, groups, replies))
+    rows = [
+        (
+            policy,
+            *("{right} / {wrong} / {stopped}".format_map(it) for it in counts.values()),
+            str(calls[policy].total()),
+        )
+        for policy, counts in runs.items()
+    ]
+    print("Runs that were right / silently wrong / stopped:")
+    print(table(("policy", *(f"{name} lines" for name in groups), "calls"), rows))
+    return Results({"models": [model, larger_model], "runs": runs, "calls": calls})
+
+
+async def _measure(
+    policy: str, groups: dict[str, list[Statement]], replies: Replies
+) -> tuple[dict[str, Counter[str]], Counter[str]]:
+    """Return a policy's outcomes by length, and its calls by model."""
+    counts = {name: Counter(right=0, wrong=0, stopped=0) for name in groups}
+
+    async def run(group: str, statement: Statement) -> None:
+        chain = pipeline(
+            len(statement.lines),
+            _POLICIES[policy],
+            server.base_url("openai"),
+            is_verified=policy != "unverified",
+        )
+        async with wrap(chain, store="memory", on_undecided="fail") as coordinator:
+            result = await coordinator.run(statement.task())
+        if not result.success:
+            counts[group]["stopped"] += 1
+        else:
+            counts[group]["right" if result.output == statement.answer else "wrong"] += 1
+
+    async with ModelServer(replies) as server:
+        await asyncio.gather(*(run(name, one) for name, group in groups.items() for one in group))
+    if replies.errors:
+        raise RuntimeError(f"a model failed: {replies.errors[0]}") from replies.errors[0]
+    return counts, Counter(request.body["model"] for request in server.requests)

@@ -1,0 +1,71 @@
+"""A caching proxy between the pipelines and the models, so that all policies see the same draws."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import hashlib
+import json
+import os
+from collections import defaultdict
+from contextlib import ExitStack
+from pathlib import Path
+
+from agentraft_ray._providers import ProviderConfig, ProviderLimits, generate
+from agentraft_ray.agents._llm.output import OutputFormat
+from agentraft_ray.agents.adapter import REJECTION_NOTICE
+from agentraft_ray.testing.model_server import ProviderRequest, Reply
+from benchmarks.chains.statements import TIMEOUT_S, Figure
+from examples.local_model import serving
+
+
+class Replies:
+    """The script of a `ModelServer` with the models "small", "resampled" and "large".
+
+    "resampled" is the small model at temperature 1, without the hint. A local model starts when a
+    reply is not in the cache, and ends with `servers`.
+
+    Attributes:
+        errors: The errors of the models, which invalidate the measurement.
+    """
+
+    def __init__(self, small: str, large: str, cache: Path, servers: ExitStack) -> None:
+        self.errors: list[Exception] = []
+        self._models = {"small": small, "resampled": small, "large": large}
+        self._cache = cache
+        lines = cache.read_text().splitlines() if cache.exists() else []
+        self._known: dict[str, str] = dict(map(json.loads, lines))
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._address = functools.cache(lambda model: servers.enter_context(serving(model)))
+
+    async def __call__(self, request: ProviderRequest) -> Reply:
+        system, prompt = (message["content"] for message in request.body["messages"])
+        model, temperature = self._models[request.body["model"]], 0
+        if request.body["model"] == "resampled":
+            prompt, temperature = prompt.partition(f"\n\n{REJECTION_NOTICE}")[0], 1
+        key = hashlib.sha256(json.dumps([model, system, prompt, temperature]).encode()).hexdigest()
+        async with self._locks[key]:
+            if key not in self._known and not self.errors:
+                try:
+                    self._known[key] = await self._generate(model, system, prompt, temperature)
+                    with self._cache.open("a") as file:
+                        print(json.dumps([key, self._known[key]]), file=file)
+                except Exception as error:  # noqa: BLE001 - raised after the runs have ended
+                    self.errors.append(error)
+        return Reply(text=self._known.get(key, "unavailable"))
+
+    async def _generate(self, model: str, system: str, prompt: str, temperature: float) -> str:
+        voter, _, url = self._address(model).partition("@http")
+        provider, _, name = voter.partition(":")
+        config = ProviderConfig(
+            provider,
+            name,
+            api_key=os.environ.get("SERVER_API_KEY", "none") if url else None,
+            base_url=f"http{url}" if url else None,
+            temperature=temperature,
+            max_tokens=4096,
+            limits=ProviderLimits(call_timeout_s=TIMEOUT_S),
+            reply=OutputFormat(Figure).request,
+        )
+        reply = await generate(config, system, prompt)
+        return reply.text if reply.verdict is None else json.dumps(reply.verdict)
