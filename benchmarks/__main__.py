@@ -30,6 +30,15 @@ _FAULTS = Suite(
         ),
     },
 )
+_CHAINS = Suite(
+    "What do checks, retries and rollbacks achieve with a real model?",
+    {
+        "statements": Entry("chains.command:main", "How often is a long chain right?", ("openai",)),
+        "addresses": Entry(
+            "chains.addresses:main", "How good is the pipeline of `make run`?", ("openai",)
+        ),
+    },
+)
 _CHAOS = Suite(
     "Does a cluster survive crashes and sustained load?",
     {
@@ -154,9 +163,7 @@ SUITES = Suite(
     "Run a benchmark. Add --quick for a first look.",
     {
         "faults": _FAULTS,
-        "chains": Entry(
-            "chains.command:main", "How often is a long chain of a real model right?", ("openai",)
-        ),
+        "chains": _CHAINS,
         "chaos": _CHAOS,
         "verifiers": _VERIFIERS,
         "bounds": Entry("consensus.bounds:main", "Do error bounds hold, and with how many labels?"),

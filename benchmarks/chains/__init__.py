@@ -1,1 +1,1 @@
-"""The length sweep on a real model, which reads financial statements one line per step."""
+"""Pipelines of several steps on a real model."""

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import Counter
-from contextlib import ExitStack
 from pathlib import Path
 
 import click
 
 from agentraft_ray import wrap
 from agentraft_ray.testing.model_server import ModelServer
-from benchmarks.chains.replies import Replies
-from benchmarks.chains.statements import Statement, load, pipeline
+from benchmarks.chains.replies import Replies, cached_replies
+from benchmarks.chains.statements import Figure, Statement, load, pipeline
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
-from benchmarks.harness.results import Results, check_writable
+from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import table
 from examples.local_model import LARGE, SMALL
 
@@ -38,18 +36,12 @@ _POLICIES = {
 @click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
 def main(data: Path, statements: int, model: str, larger_model: str, cache: Path) -> Results:
     """Count the right, silently wrong and stopped runs of a real model, by length of the chain."""
-    check_writable(cache)
     groups = load(data, statements)
     runs, calls = {}, {}
-    with ExitStack() as stack:
-        # Rejected outputs are expected, and the table counts them.
-        logger, handler = logging.getLogger("agentraft_ray"), logging.NullHandler()
-        logger.addHandler(handler)
-        stack.callback(logger.removeHandler, handler)
-        replies, runner = (
-            Replies(model, larger_model, cache, stack),
-            stack.enter_context(asyncio.Runner()),
-        )
+    with (
+        cached_replies(model, larger_model, [Figure], cache) as replies,
+        asyncio.Runner() as runner,
+    ):
         for policy in _POLICIES:
             click.echo(f"measuring: {policy}", err=True)
             runs[policy], calls[policy] = runner.run(_measure(policy, groups, replies))
@@ -88,6 +80,4 @@ async def _measure(
 
     async with ModelServer(replies) as server:
         await asyncio.gather(*(run(name, one) for name, group in groups.items() for one in group))
-    if replies.errors:
-        raise RuntimeError(f"a model failed: {replies.errors[0]}") from replies.errors[0]
     return counts, Counter(request.body["model"] for request in server.requests)

@@ -6,16 +6,19 @@ import asyncio
 import functools
 import hashlib
 import json
+import logging
 import os
 from collections import defaultdict
-from contextlib import ExitStack
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from agentraft_ray._providers import ProviderConfig, ProviderLimits, generate
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents.adapter import REJECTION_NOTICE
 from agentraft_ray.testing.model_server import ProviderRequest, Reply
-from benchmarks.chains.statements import TIMEOUT_S, Figure
+from benchmarks.chains.statements import TIMEOUT_S
+from benchmarks.harness.results import check_writable
 from examples.local_model import serving
 
 
@@ -29,8 +32,11 @@ class Replies:
         errors: The errors of the models, which invalidate the measurement.
     """
 
-    def __init__(self, small: str, large: str, cache: Path, servers: ExitStack) -> None:
+    def __init__(
+        self, small: str, large: str, outputs: Sequence[type], cache: Path, servers: ExitStack
+    ) -> None:
         self.errors: list[Exception] = []
+        self._formats = [*map(OutputFormat, outputs)]
         self._models = {"small": small, "resampled": small, "large": large}
         self._cache = cache
         lines = cache.read_text().splitlines() if cache.exists() else []
@@ -65,7 +71,23 @@ class Replies:
             temperature=temperature,
             max_tokens=4096,
             limits=ProviderLimits(call_timeout_s=TIMEOUT_S),
-            reply=OutputFormat(Figure).request,
+            reply=next(it.request for it in self._formats if system.endswith(it.instructions)),
         )
         reply = await generate(config, system, prompt)
         return reply.text if reply.verdict is None else json.dumps(reply.verdict)
+
+
+@contextmanager
+def cached_replies(
+    small: str, large: str, outputs: Sequence[type], cache: Path
+) -> Iterator[Replies]:
+    """Yield the replies to prompts with these output types. Raise RuntimeError if a model failed."""
+    check_writable(cache)
+    with ExitStack() as stack:
+        # Rejected outputs are expected, and the tables count them.
+        logger, handler = logging.getLogger("agentraft_ray"), logging.NullHandler()
+        logger.addHandler(handler)
+        stack.callback(logger.removeHandler, handler)
+        yield (replies := Replies(small, large, outputs, cache, stack))
+    if replies.errors:
+        raise RuntimeError(f"a model failed: {replies.errors[0]}") from replies.errors[0]

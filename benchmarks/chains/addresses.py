@@ -1,0 +1,80 @@
+"""The pipeline of `make run`, beside the same prompts without verification."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import astuple, replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from agentraft_ray import Pipeline, Step, Task, Vote, wrap
+from agentraft_ray.batch import BatchReport
+from agentraft_ray.testing.model_server import ModelServer
+from benchmarks.chains.replies import Replies, cached_replies
+from benchmarks.harness import options
+from benchmarks.harness.benchmark import benchmark
+from benchmarks.harness.results import Results
+from benchmarks.harness.terminal import table
+from examples.addresses import job
+from examples.addresses.data import records
+from examples.local_model import SMALL
+
+_UNVERIFIED, _LOOP = "two steps, unverified", "two steps, retries and blame"
+
+
+@benchmark(quick={"rows": 8}, is_timed=False)
+@click.option("--start", type=click.IntRange(0), default=1500, help="The first address.")
+@click.option("--rows", type=options.COUNT, default=150, help="The number of addresses.")
+@click.option("--model", default=SMALL, help="A local model, provider:name or openai:name@URL.")
+@click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
+def main(start: int, rows: int, model: str, cache: Path) -> Results:
+    """Count the right, wrong and held addresses. Needs the packages that `make run` installs."""
+    addresses = sorted(records()[start : start + rows], key=lambda row: len(row["text"]))
+    if not addresses:
+        raise click.UsageError(f"--start must be below {len(records())}, got {start}.")
+    with cached_replies(model, model, [job.Parts, job.Place], cache) as replies:
+        reports = asyncio.run(_measure(addresses, replies))
+    counts = {name: it.with_verification for name, it in reports.items() if it.with_verification}
+    lines = [(name, *map(str, astuple(one)[:3])) for name, one in counts.items()]
+    print(table(("pipeline", "right", "wrong", "held"), lines))
+    print(reports[_LOOP])
+    shortfalls = []
+    if counts[_LOOP].right < 0.6 * len(addresses):
+        shortfalls.append("at least 60 % of the rows must ship right")
+    if 2 * counts[_LOOP].wrong > counts[_UNVERIFIED].wrong:
+        shortfalls.append("verification must halve the wrong rows")
+    return Results({"model": model, "rows": counts}, shortfalls)
+
+
+async def _measure(addresses: list[dict[str, Any]], replies: Replies) -> dict[str, BatchReport]:
+    reports = {}
+    async with ModelServer(replies) as server:
+        loop = job.pipeline(f"openai:small@{server.base_url('openai')}").block
+        checked = [replace(step, vote=Vote(["openai:small"])) for step in loop]
+        unverified = [replace(step, verifier=None) for step in checked]
+        policies: dict[str, list[Step]] = {
+            "best single prompt, unverified": unverified[:1],
+            _UNVERIFIED: unverified,
+            "two steps, checks only": checked,
+            _LOOP: [*loop],
+        }
+        for name, steps in policies.items():
+            click.echo(f"measuring: {name}", err=True)
+            async with wrap(Pipeline(steps), store="memory") as coordinator:
+                batch = coordinator.batch(
+                    addresses,
+                    name="addresses",
+                    goal="Split the address",
+                    answer_column="answer",
+                    max_concurrency=48,
+                    max_failure_rate=1,
+                ).aio
+                await batch.run()
+                reports[name] = await batch.report(compare=_is_right)
+    return reports
+
+
+def _is_right(output: job.Address | job.Parts, answer: dict[str, str]) -> bool:
+    return job.same_address(output, Task("")) == job.same_address(job.Address(**answer), Task(""))
