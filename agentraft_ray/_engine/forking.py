@@ -610,7 +610,11 @@ def _shared(
         else:
             if "samples" not in begun.discards and is_same(begun.task, origin.task):
                 shared += copied_samples(origin, records, state)  # noqa: PLW2901
-            begun = replace(begun, forked_from=(origin.run_id, 1 + len(shared)))
+            begun = replace(
+                begun,
+                forked_from=(origin.run_id, 1 + len(shared)),
+                repeated=_repeated(origin, state),
+            )
             return _with_decisions(begun, state, origin.run_id), shared
     changed = changed_between(origin.plan, plan)
     raise FingerprintMismatch(
@@ -619,6 +623,20 @@ def _shared(
         run_id=origin.run_id,
         changed=changed,
     ) from problem
+
+
+def _repeated(origin: RunState, fork: RunState) -> tuple[int, ...]:
+    """Return the steps under an error bound that a fork or its origins have started again."""
+    return tuple(
+        step
+        for step in sorted(fork.plan.covered)
+        if is_same(fork.task, origin.task)
+        and (old := origin.plan.index_of(fork.plan.name(step))) is not None
+        and (
+            old in origin.impact.repeated
+            or (origin.has_started(old) and not fork.is_committed(step))
+        )
+    )
 
 
 def _with_decisions(admitted: RunAdmitted, fork: RunState, origin: str) -> RunAdmitted:

@@ -351,7 +351,7 @@ def _record_sample(
         attempt.book(sample, event.cost),
         run.now,
         source=run.source(attempt.step),
-        is_redrawn=run.state.has_discarded,
+        is_redrawn=run.state.has_discarded or attempt.step in run.state.impact.repeated,
     )
     if isinstance(event, StepRaised):
         record = replace(record, error=event.message, traceback=event.traceback)

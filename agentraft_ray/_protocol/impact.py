@@ -22,6 +22,7 @@ from agentraft_ray._protocol.records import (
     OutputProposed,
     Record,
     RolledBack,
+    RunAdmitted,
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
@@ -35,16 +36,25 @@ __all__ = [
     "NO_REPLY",
     "REDRAWN",
     "RETRIED",
+    "ROLLBACK",
+    "STOPPED",
+    "UNCOVERED",
     "UNKNOWN_REPLY",
     "FirstReply",
     "Impact",
 ]
 
 AT_ONCE, AGREED, RETRIED, BY_HUMAN = "at once", "agreed", "retried", "human"
-REDRAWN = "redrawn"
+REDRAWN, ROLLBACK, STOPPED = "redrawn", "rollback", "stopped"
+UNCOVERED = (ROLLBACK, REDRAWN, BY_HUMAN)
+"""The interventions whose results no error bound covers."""
 # A run reports the strongest intervention in it or its children.
 _REPAIR_RANK = 3
-_RANKS = {AT_ONCE: 0, RETRIED: 1, AGREED: 2, REDRAWN: 4, BY_HUMAN: 5}
+_RANKS = {AT_ONCE: 0, RETRIED: 1, AGREED: 2, ROLLBACK: 4, REDRAWN: 5, BY_HUMAN: 6}
+
+
+def _rank(how: str) -> int:
+    return _RANKS.get(how, _REPAIR_RANK)
 
 
 class FirstReply(NamedTuple):
@@ -68,12 +78,16 @@ class Impact(msgspec.Struct, gc=False):
         accepted: See `BatchRow.accepted`.
         extra: The cost of verdicts and of all replies but the first.
         replies: The first reply of each uncommitted step.
+        steps: The strongest intervention in each step or its children, by position in the block.
+        repeated: The steps under an error bound that an operator's retry or fork has started again.
     """
 
     baseline: FirstReply | None = None
     accepted: str = AT_ONCE
     extra: Cost = FREE
     replies: dict[int, FirstReply] = {}
+    steps: dict[int, str] = {}
+    repeated: frozenset[int] = frozenset()
 
     def add(self, record: Record, position: int, plan: Plan, before: Cost, after: Cost) -> None:
         """Account for a record that has changed the run's cost from `before` to `after`."""
@@ -89,7 +103,7 @@ class Impact(msgspec.Struct, gc=False):
                     self.baseline = self.baseline or UNKNOWN_REPLY
                 # A fork also inherits the records of children that it may never use.
                 if details is not None and details.accepted and record.path:
-                    self._add_child(details.accepted)
+                    self._add_child(record.step, details.accepted, plan)
             case CostReported():
                 is_extra = record.sample > 0 or record.lineage > 0 or record.step in self.replies
             case AttemptFailed() | ChildCharged():
@@ -100,6 +114,9 @@ class Impact(msgspec.Struct, gc=False):
                     self._add_reply(record.step, UNKNOWN_REPLY, plan)
             case RolledBack():
                 is_extra, self.baseline = True, self.baseline or UNKNOWN_REPLY
+                self.note(record.suspect, ROLLBACK, plan)
+            case RunAdmitted():
+                is_extra, self.repeated = False, frozenset(record.repeated)
             case _:
                 is_extra = isinstance(record, SuspectCleared) or bool(self.replies)
         if is_extra and after != before:
@@ -107,8 +124,8 @@ class Impact(msgspec.Struct, gc=False):
 
     def _add_sample(self, record: SampleRecorded, position: int, plan: Plan) -> bool:
         """Account for a sample, and return True unless it is its step's first reply."""
-        if record.is_redrawn and self.accepted != BY_HUMAN:
-            self.accepted = REDRAWN
+        if record.is_redrawn:
+            self.note(record.step, REDRAWN, plan)
         if record.sample or record.lineage or record.step in self.replies:
             return True
         reply = NO_REPLY if record.output is None else FirstReply(position, record.output.digest)
@@ -136,10 +153,17 @@ class Impact(msgspec.Struct, gc=False):
             self._add_commit(record.certificate, plan)
         return has_replied
 
-    def _add_child(self, accepted: str) -> None:
+    def _add_child(self, step: int, accepted: str, plan: Plan) -> None:
         if accepted not in (AT_ONCE, RETRIED, AGREED):
             self.baseline = self.baseline or UNKNOWN_REPLY
-        self.accepted = max(accepted, self.accepted, key=lambda how: _RANKS.get(how, _REPAIR_RANK))
+        self.note(step, accepted, plan)
+
+    def note(self, step: int, how: str, plan: Plan) -> None:
+        """Record an intervention. Among repairs, the latest is reported."""
+        at = step % plan.width
+        self.steps[at] = max(how, self.steps.get(at, AT_ONCE), key=_rank)
+        is_redrawn = how == ROLLBACK and step in plan.covered
+        self.accepted = max(REDRAWN if is_redrawn else how, self.accepted, key=_rank)
 
     def _add_reply(self, step: int, reply: FirstReply, plan: Plan) -> None:
         self.replies[step] = reply
@@ -151,22 +175,21 @@ class Impact(msgspec.Struct, gc=False):
         is_replaced = self.replies.pop(step, UNKNOWN_REPLY).digest != verdict.output
         if is_replaced:
             self.baseline = self.baseline or UNKNOWN_REPLY
+        if step in self.repeated and tally is None:  # A vote may have reused its samples.
+            self.note(step, REDRAWN, plan)
         if not verdict.passed or (tally is not None and tally.picked_by is not None):
-            self.accepted = BY_HUMAN
-        elif not is_replaced and not verdict.lineage:  # Verification has corrected nothing.
-            if self.accepted in (AT_ONCE, RETRIED):
-                if tally is not None and (len(tally.agreeing) > 1 or tally.fields):
-                    self.accepted = AGREED
-                elif verdict.attempt:
-                    self.accepted = RETRIED
-        elif self.accepted not in (BY_HUMAN, REDRAWN) and (is_replaced or verdict.attempt):
-            if verdict.lineage:
-                self.accepted = "rollback"
-            elif tally is not None and tally.stage and plan.step(step).voters:
-                self.accepted = f"{plan.step(step).name}: stage {tally.stage + 1}"
-            else:
-                repair = f"retry {verdict.attempt}" if verdict.attempt else "vote"
-                self.accepted = f"{plan.step(step).name}: {repair}"
+            self.note(step, BY_HUMAN, plan)
+        elif verdict.lineage:
+            self.note(step, ROLLBACK, plan)
+        elif is_replaced:
+            repair = f"retry {verdict.attempt}" if verdict.attempt else "vote"
+            if tally is not None and tally.stage and plan.step(step).voters:
+                repair = f"stage {tally.stage + 1}"
+            self.note(step, f"{plan.step(step).name}: {repair}", plan)
+        elif tally is not None and (len(tally.agreeing) > 1 or tally.fields):
+            self.note(step, AGREED, plan)
+        elif verdict.attempt:
+            self.note(step, RETRIED, plan)
 
     @property
     def first_reply(self) -> FirstReply:

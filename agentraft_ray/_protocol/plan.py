@@ -76,6 +76,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
             show that a key was renamed. The fingerprint omits it.
         shape: The encoded `Shape` of the output, for reviewers. The fingerprint omits it.
         is_typed: See `Step.is_typed`. The fingerprint omits it.
+        is_certified: Whether the step has an error bound. The fingerprint omits it.
     """
 
     name: str
@@ -96,6 +97,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     output_keys: str = ""
     is_typed: bool = False
     shape: bytes = b""
+    is_certified: bool = False
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -197,6 +199,7 @@ class Plan:
         fingerprint: A digest of the steps' names, edges, goals, schemas, versions and verifiers. It
             covers neither code nor timing settings.
         roots: The steps without parents.
+        covered: The steps with an error bound, and their ancestors.
         standards: The goal digest and policy digest of each step in the block.
     """
 
@@ -217,6 +220,8 @@ class Plan:
         )
         self.fingerprint = fingerprint_of(spec)
         self.roots = tuple(k for k, step in enumerate(spec.block) if not step.parents)
+        certified = [k for k, step in enumerate(spec.block) if step.is_certified]
+        self.covered = frozenset(certified).union(*map(self.ancestors, certified))
         self._block = spec.block
         self._index = {step.name: k for k, step in enumerate(spec.block)}
         self._children = _invert(spec.block)
@@ -340,6 +345,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "may_be_empty": False,
         "output_keys": "",
         "is_typed": False,
+        "is_certified": False,
         "shape": b"",
     }
     policies = Policies(

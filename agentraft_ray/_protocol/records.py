@@ -315,6 +315,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
         may_skip_effects: Whether that human lets the fork's steps skip the effects that it copies.
         decisions: The decisions of the earlier runs in the lineage.
         discards: The user's `discard` argument.
+        repeated: See `Impact.repeated`.
     """
 
     run: str
@@ -331,6 +332,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     may_skip_effects: bool = False
     decisions: tuple[HumanDecision, ...] = ()
     discards: tuple[str, ...] = ()
+    repeated: tuple[int, ...] = ()
 
 
 class OwnerCode(_Value, frozen=True):
@@ -382,7 +384,7 @@ class SampleRecorded(_Record, frozen=True, tag="sampled.1"):
         has_fields: Whether the output is compared by field.
         source: The `StepVersion.source` of the step that has drawn the sample.
         reused_calls: The calls of a sample that an earlier vote has drawn, or None if it is new.
-        is_redrawn: Whether it was drawn after the user had discarded samples or decisions.
+        is_redrawn: Whether it was drawn after a `discard`, or for a step in `Impact.repeated`.
     """
 
     step: int

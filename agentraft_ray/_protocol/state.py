@@ -540,6 +540,12 @@ class RunState:
             return None
         return None if self.of(index).proposal or self.of(index).blame else index
 
+    def has_started(self, step: int) -> bool:
+        """Return True if the log has an attempt, a sample or a call of the step."""
+        progress, history = self.of(step), self.history(step)
+        has_ended = self.is_committed(step) or history.attempts_ended or history.attempt
+        return bool(has_ended or progress.proposal or progress.poll or progress.journal)
+
     def has_acted(self, step: int) -> bool:
         """Return True if the step or a removed step has started an effect outside child runs."""
         return any(not it.is_child and it.step in (step, None) for it in self.effects.values())
@@ -793,7 +799,7 @@ class RunState:
         if (chosen := self.decisions.choice(step, verdict.output)) is None:
             return
         if chosen.is_settled or verdict.is_held or chosen.edited_by is not None:
-            self.impact.accepted = BY_HUMAN
+            self.impact.note(step, BY_HUMAN, self.plan)
         is_required = self.plan.step(step).requires_approval(verdict.approval)
         self._add_decision(
             replace(
@@ -1379,6 +1385,7 @@ class RunState:
             progress.journal, progress.questions = None, {}
             if progress.proposal is None:
                 self._end_poll(step)
+        self.impact.repeated |= {*filter(self.has_started, self.plan.covered & {*record.steps})}
         for step in record.steps:
             self._restart(step)
         self._release_restarted_steps()

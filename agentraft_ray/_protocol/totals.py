@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agentraft_ray._protocol.impact import UNKNOWN_REPLY, FirstReply
+from agentraft_ray._protocol.impact import AT_ONCE, STOPPED, UNKNOWN_REPLY, FirstReply
 from agentraft_ray._protocol.records import HumanDecision
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.taxonomy import FREE, Cost
@@ -37,6 +37,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         objections: See `RunState.objections`. They omit the values.
         refusals: The refused actions, which also hold for the run's parent.
         retried_index: The log position of the latest retry, or 0.
+        steps: How each step was accepted, "stopped", or "" if it has not ended. It is empty for a
+            pipeline of one step.
     """
 
     log_index: int = 0
@@ -58,6 +60,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     objections: tuple[HumanDecision, ...] = ()
     refusals: tuple[HumanDecision, ...] = ()
     retried_index: int = 0
+    steps: dict[str, str] = {}
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -88,6 +91,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 for it in state.objections()
             ),
             accepted=state.impact.accepted,
+            steps=_steps(state) if state.plan.width > 1 else {},
             extra=state.impact.extra,
             first_reply=state.impact.first_reply,
             disputed_texts=tuple(
@@ -110,6 +114,18 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             if output is None or len(output) > MAX_OUTPUT_BYTES
             else msgspec.structs.replace(self, output=output)
         )
+
+
+def _steps(state: RunState) -> dict[str, str]:
+    plan, end = state.plan, state.finished
+    steps = {
+        step.name: state.impact.steps.get(at, AT_ONCE) if state.is_committed(at) else ""
+        for at, step in enumerate(plan.spec.block)
+    }
+    stopped = {wait.step for wait in state.parked or ()}
+    if end is not None and end.error is not None:
+        stopped.add(str(end.error.fields.get("step")))
+    return steps | {plan.step(at).name: STOPPED for at in state.ready if plan.name(at) in stopped}
 
 
 def _is_undecided_again(state: RunState, step: int) -> bool:

@@ -192,8 +192,10 @@ class CompiledPipeline:
         return short_digest(*(version.code for version in self.versions.values()))
 
     def bound_digests(self, step: Step) -> dict[str, str]:
-        """Return a digest of each part of a step on which its error bound depends."""
-        return bound_digests(step, self.versions[step.name], self.verifier, self.settings.retry)
+        """Return a digest of each part of the pipeline on which a step's error bound depends."""
+        return bound_digests(
+            self.pipeline, self.plan, step.name, self.versions, self.verifier, self.settings.retry
+        )
 
     @cached_property
     def verifiers(self) -> tuple[Verifier, ...]:
@@ -280,10 +282,9 @@ def compile_pipeline(
     _check_outputs(pipeline)
     # Read the source now, because its files may be replaced while this process runs.
     versions = versions or step_versions(pipeline, verifier)
-    _check_bounds(pipeline, versions, verifier, settings.retry)
     policy = step_policy(settings.failure_threshold, settings.cooldown_seconds)
     plan = plan_of_pipeline(pipeline, verifier, settings)
-    return CompiledPipeline(
+    compiled = CompiledPipeline(
         pipeline,
         plan,
         verifier,
@@ -295,17 +296,16 @@ def compile_pipeline(
         rate_limits=settings.rate_limits,
         settings=settings,
     )
+    _check_bounds(compiled)
+    return compiled
 
 
-def _check_bounds(
-    pipeline: Pipeline, versions: Mapping[str, StepVersion], verifier: Verifier, retry: RetryPolicy
-) -> None:
-    for step in pipeline.block:
+def _check_bounds(compiled: CompiledPipeline) -> None:
+    for step in compiled.pipeline.block:
         if step.bound is None:
             continue
-        present = bound_digests(step, versions[step.name], verifier, retry)
-        if changed := changed_parts(step.bound.digests, present):
-            advice = " A step that is certified with a version= keeps its bound when code changes."
+        if changed := changed_parts(step.bound.digests, compiled.bound_digests(step)):
+            advice = " The code of a step that had a version= when it was measured may change."
             raise InvalidConfig(
                 f"The error bound of step {step.name!r} is void, because these parts have changed: "
                 f"{changed}. Undo the change, or remove calibration= and certify the step again."
@@ -390,6 +390,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 stages,
                 output.keys_digest,
                 is_typed=step.is_typed,
+                is_certified=step.bound is not None,
                 shape=output.shape.encode(),
             )
         )

@@ -17,6 +17,7 @@ from functools import cache, partial
 from pathlib import PurePath
 from typing import Any
 
+from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.source_digests import (
     function_digest,
@@ -85,9 +86,47 @@ def code_digests(pipeline: Pipeline, general: Verifier, *others: object) -> dict
 
 
 def bound_digests(
+    pipeline: Pipeline,
+    plan: Plan,
+    name: str,
+    versions: Mapping[str, StepVersion],
+    general: Verifier,
+    retry: RetryPolicy,
+) -> dict[str, str]:
+    """Return a digest of each part of a step and its ancestors on which its error bound depends."""
+    position = [step.name for step in pipeline.block].index(name)
+    digests = _own_digests(pipeline.block[position], versions[name], general, retry)
+    for at in sorted(plan.ancestors(position), key=plan.name):
+        step = pipeline.block[at]
+        parts = _own_digests(step, versions[step.name], general, retry)
+        if code := parts.pop("code"):
+            digests["code"] = short_digest(digests["code"], code)
+        policy = step.bound and (step.bound.stages, step.bound.threshold), bool(step.needs_approval)
+        digests[f"step {step.name!r}"] = short_digest(
+            parts, policy, [*map(plan.name, plan.parents(at))]
+        )
+        digests["rollback_on_failure"] = short_digest(plan.policies.rollback_on_failure)
+    return digests
+
+
+def _child_limits(step: Step, retry: RetryPolicy) -> list[str]:
+    return sorted(
+        short_digest(
+            it.name,
+            retry.max_retries,
+            it.max_retries,
+            it.max_errors,
+            it.timeout_s,
+            _child_limits(it, retry),
+        )
+        for child in step.children
+        for it in child_pipeline(child).block
+    )
+
+
+def _own_digests(
     step: Step, version: StepVersion, general: Verifier, retry: RetryPolicy
 ) -> dict[str, str]:
-    """Return a digest of each part of a step on which its error bound depends."""
     vote, retries = step.vote, retry.max_retries if step.max_retries is None else step.max_retries
     attempts = retries, step.max_errors, vote and vote.max_samples
     identities = general.identity, step.verifier and as_verifier(step.verifier).identity
@@ -97,6 +136,7 @@ def bound_digests(
         "retries": "" if vote and vote.voters else short_digest(attempts),
         "verifier": short_digest(identities, step.criticality.value),
         "timeout": short_digest(step.timeout_s),
+        "limits of children": short_digest(_child_limits(step, retry)) if step.children else "",
         "code": "" if step.version else version.code,
     }
 

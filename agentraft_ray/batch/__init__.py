@@ -3,7 +3,7 @@
 from agentraft_ray.batch._batch import AsyncBatch, Batch, list_batches
 from agentraft_ray.batch._input import BatchInput
 from agentraft_ray.batch._plan import BatchPlan, Risk
-from agentraft_ray.batch._report import AnswerCounts, BatchReport
+from agentraft_ray.batch._report import AnswerCounts, BatchReport, StepCounts
 from agentraft_ray.batch._results import (
     ROW_STATUSES,
     BatchRow,
@@ -31,5 +31,6 @@ __all__ = [
     "RowFilter",
     "RowOutcome",
     "RowStatus",
+    "StepCounts",
     "list_batches",
 ]

@@ -396,7 +396,15 @@ class AsyncBatch:
         is_own = runner is not None and runner is self._coordinator
         name = runner.compiled.plan.spec.name if runner and is_own else head.pipeline
         is_chosen = not is_own or bool(filters and filters.get("stale"))
-        request = PlanRequest(name, current, command.allow, selection, command.redo, is_chosen)
+        request = PlanRequest(
+            name,
+            current,
+            command.allow,
+            selection,
+            command.redo,
+            is_chosen,
+            has_bound=bool(runner and runner.compiled.plan.covered),
+        )
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
             reader = None
             if source is not None:

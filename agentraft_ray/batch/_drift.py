@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from agentraft_ray._protocol.records import (
     AttemptFailed,
+    AttemptRejected,
     OutputProposed,
     RunAdmitted,
     StepCommitted,
@@ -38,7 +39,9 @@ async def warn_about_drift(logs: RunLogs, table: BatchTable, compiled: CompiledP
         with suppress(RunExpired, RunNotFound):
             rows.append(await _shipped(logs, table.run_id(entry), compiled.plan.fingerprint))
     for step, bound in bounds.items():
-        shipped = [row[step] for row in rows if step in row]
+        covered = step, *compiled.plan.ancestors(step)
+        ends = ([row.get(at) for at in covered] for row in rows)
+        shipped = [all(end) for end in ends if all(end) or False in end]
         share = Proportion(shipped.count(False), len(shipped))
         if shipped and (share.low > bound.review.high or share.high < bound.review.low):
             _log.warning(
@@ -63,4 +66,8 @@ async def _shipped(logs: RunLogs, run_id: str, fingerprint: bytes) -> dict[int, 
             found.setdefault(record.certificate.step, record.certificate.passed and not is_held)
         elif isinstance(record, AttemptFailed) and state.exhausted(record.step):
             found.setdefault(record.step, False)
+        elif isinstance(record, AttemptRejected) and (
+            record.goes_back or state.exhausted(record.certificate.step)
+        ):
+            found.setdefault(record.certificate.step, False)
     return found if is_current else {}

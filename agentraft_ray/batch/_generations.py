@@ -138,6 +138,7 @@ class Generations:
             or redo.step
             or ((redo.discards or redo.forgets) and state.committed < state.plan.size)
             or state.plan.fingerprint != self._plan.fingerprint
+            or (self._plan.covered - state.plan.covered and state.committed < state.plan.size)
             or await self._changed_steps(entry, state)
             # A fork from before a crash has already replaced the run.
             or await self.coordinator.client.store.meta(following) is not None
@@ -281,4 +282,5 @@ def _next_generation(last: Entry, generation: int, version: str) -> Entry:
         earlier=(last.cost, last.charged, last.attempts),
         earlier_extra=last.extra,
         grades=None,
+        steps={},
     )

@@ -152,6 +152,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         version=version_after(entry, totals.versions),
         kept=None if result.success else entry.kept,
         accepted=totals.accepted,
+        steps=totals.steps,
         edited_by=totals.edited_by,
         decided=totals.decided,
         extra=entry.earlier_extra + Amount.of(totals.extra),

@@ -58,6 +58,7 @@ class BatchPlan:
         decided: The number of rows that will run again, and keep the decisions of reviewers.
         discarded_decisions: The number of rows that will run again without their decisions.
         discarded_samples: The number of rows whose votes will draw new samples on request.
+        uncovered: The number of rows that will run again on the same input under an error bound.
         up_to_date: The number of selected rows that do not run, because they have succeeded with
             this input and version.
         skipped: The files of the input that were not read.
@@ -83,6 +84,7 @@ class BatchPlan:
     decided: int = 0
     discarded_decisions: int = 0
     discarded_samples: int = 0
+    uncovered: int = 0
     up_to_date: int = 0
     skipped: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
@@ -135,6 +137,11 @@ class BatchPlan:
                 f"The samples of {self.discarded_samples:,} rows and the decisions of "
                 f"{self.discarded_decisions:,} rows are discarded. An error bound does not cover "
                 "these rows."
+            )
+        if self.uncovered:
+            yield (
+                f"{self.uncovered:,} rows run again under an error bound. It does not cover the "
+                "rows whose outputs are drawn again, which are marked as accepted='redrawn'."
             )
         if self.up_to_date:
             yield (

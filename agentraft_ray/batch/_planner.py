@@ -59,6 +59,7 @@ class PlanRequest:
         version: The id of its `PipelineVersion`.
         selection: The rows to run again as `redo` describes, or None to run the new rows.
         is_version_chosen: Whether the command itself asks for this version beside others.
+        has_bound: Whether a step of the pipeline has an error bound.
     """
 
     pipeline: str
@@ -67,6 +68,7 @@ class PlanRequest:
     selection: Selection | None
     redo: Redo
     is_version_chosen: bool = False
+    has_bound: bool = False
 
 
 class Planner:
@@ -218,6 +220,7 @@ class Planner:
             self._counts["again"] += 1
             self._count_effects(new)
             self._counts["discarded_samples"] += "samples" in new.redo.forgets
+            self._counts["uncovered"] += self._request.has_bound and not new.input_changed
             is_kept = "decisions" not in new.redo.forgets
             self._counts["decided" if is_kept else "discarded_decisions"] += bool(new.decided)
         elif new.input_changed or (is_selected and new.is_gone):

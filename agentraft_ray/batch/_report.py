@@ -2,18 +2,27 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import AsyncIterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterable, Iterator, Mapping
 from dataclasses import asdict, astuple, dataclass
 from typing import Any
 
+from agentraft_ray._protocol.impact import AGREED, AT_ONCE, BY_HUMAN, REDRAWN, ROLLBACK, STOPPED
 from agentraft_ray._util.display import cost_text
 from agentraft_ray.batch._results import ROW_OUTCOMES, RowOutcome
 from agentraft_ray.checkpoint._batches.counters import NOTHING
 from agentraft_ray.checkpoint._batches.table import Entry
 from agentraft_ray.taxonomy import CostView
 
-__all__ = ["AnswerCounts", "BatchReport", "report_of"]
+__all__ = ["AnswerCounts", "BatchReport", "StepCounts", "report_of"]
+
+_COLUMNS = {
+    AT_ONCE: "at_once",
+    AGREED: "at_once",
+    ROLLBACK: "rollback",
+    BY_HUMAN: "human",
+    STOPPED: "stopped",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +42,25 @@ class AnswerCounts:
     unmeasured: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class StepCounts:
+    """The rows that have passed a step, including its child runs, or have stopped there.
+
+    Attributes:
+        at_once: The rows whose first output passed.
+        retry: The rows that passed after a retry, or after a vote replaced the first output.
+        rollback: The rows that passed after a rollback of this step or an earlier step.
+        human: The rows for which a reviewer chose the output or overruled a verifier.
+        stopped: The rows that have failed or wait at this step.
+    """
+
+    at_once: int = 0
+    retry: int = 0
+    rollback: int = 0
+    human: int = 0
+    stopped: int = 0
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BatchReport:
     """A printable summary of what verification did. Each row has exactly one outcome.
@@ -42,6 +70,8 @@ class BatchReport:
         outcomes: The number of rows with each `RowOutcome`.
         repaired: The corrected rows, by their last repair, such as "extract: retry 1",
             "sql: stage 2", "sql: vote" (the first voter was outvoted) or "rollback".
+        steps: The counts of each step by name, if the pipeline has several steps.
+        redrawn: The number of results that were drawn again, so that no error bound covers them.
         blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
         cost: The cost of all rows.
         extra_cost: The part of `cost` for verdicts on outputs, and for all replies of a step but
@@ -55,6 +85,8 @@ class BatchReport:
     rows: int
     outcomes: dict[RowOutcome, int]
     repaired: dict[str, int]
+    steps: dict[str, StepCounts]
+    redrawn: int
     blocked_actions: int
     cost: CostView
     extra_cost: CostView
@@ -82,26 +114,44 @@ class BatchReport:
                 yield f"  {number:>{width},} {outcome.replace('_', ' ')}{detail}"
         yield f"  Blocked actions: {self.blocked_actions:,}"
         yield f"  Extra cost: {cost_text(self.extra_cost)}"
-        if self.without_verification is None or self.with_verification is None:
+        if self.redrawn:
+            yield f"  Drawn again, and not covered by an error bound: {self.redrawn:,}"
+        before, after = self.without_verification, self.with_verification
+        if before is None or after is None:
             yield "  Wrong results: unmeasured (no known answers)"
-            return
-        yield f"{'Known answers:':<22}{'right':>11}{'wrong':>11}{'no result':>11}{'unmeasured':>12}"
-        for name, row in (("without", self.without_verification), ("with", self.with_verification)):
-            yield "  {:<20}{:>11,}{:>11,}{:>11,}{:>12,}".format(
-                f"{name} verification", *astuple(row)
+        else:
+            yield from _table(
+                "Known answers:", {"without verification": before, "with verification": after}
             )
+            if before.unmeasured > after.unmeasured:
+                span = f"{before.wrong:,} to {before.wrong + before.unmeasured:,}"
+                yield f"  Without verification, {span} rows would be wrong. A row is unmeasured"
+                yield "  if verification intervened before the last step's first reply."
+        if self.steps:
+            yield from _table("Steps:", self.steps)
+
+
+def _table(title: str, rows: Mapping[str, AnswerCounts | StepCounts]) -> Iterator[str]:
+    width, columns = max(20, *map(len, rows)), asdict(next(iter(rows.values())))
+    yield title.ljust(width + 2) + "".join(f"{it.replace('_', ' '):>11}" for it in columns)
+    for name, row in rows.items():
+        yield f"  {name:<{width}}" + "".join(f"{count:>11,}" for count in astuple(row))
 
 
 async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
     """Return the report on some rows."""
     outcomes = dict.fromkeys(ROW_OUTCOMES, 0)
     repaired, before, after = (Counter[str]() for _ in range(3))
-    cost, extra, blocked = NOTHING, NOTHING, 0
+    cost, extra, blocked, redrawn = NOTHING, NOTHING, 0, 0
+    steps = defaultdict[str, Counter[str]](Counter)
     async for entry in entries:
         outcomes[entry.outcome] += 1
         if entry.outcome == "corrected":
             repaired[entry.accepted] += 1
         cost, extra, blocked = cost + entry.cost, extra + entry.extra, blocked + entry.blocked
+        redrawn += entry.status == "succeeded" and entry.accepted == REDRAWN
+        for name, how in entry.steps.items():
+            steps[name].update([_COLUMNS.get(how, "retry")] if how else [])
         if entry.is_gradable:
             first, last = entry.grades or ("unmeasured", "unmeasured")
             before[first] += 1
@@ -110,6 +160,8 @@ async def report_of(entries: AsyncIterable[Entry]) -> BatchReport:
         rows=sum(outcomes.values()),
         outcomes=outcomes,
         repaired=dict(sorted(repaired.items())),
+        steps={name: StepCounts(**counts) for name, counts in steps.items()},
+        redrawn=redrawn,
         blocked_actions=blocked,
         cost=cost.cost().view(),
         extra_cost=extra.cost().view(),

@@ -55,8 +55,9 @@ class BatchRow:
         outdated: Whether `output` belongs to an earlier input, or a retry or fork that should
             replace it has not succeeded.
         accepted: How `output` was accepted: "at once", "agreed" (by a vote), "retried" (with an
-            unchanged output), "human", "redrawn" (by a vote after `discard`, which no error bound
-            covers), or its last repair, such as "extract: retry 1". None without an output.
+            unchanged output), "human", "redrawn" (after a `discard`, or after an operator's retry
+            or a rollback under an error bound, which does not cover the row), "rollback", or its
+            last repair, such as "extract: retry 1". None without an output.
         edited_by: The steps whose outputs reviewers wrote, with the authors, such as "reply: ann".
         pipeline_version: The version that produced `output`, or else that ran the row. If the row
             continued under another version, the versions are joined by "+".

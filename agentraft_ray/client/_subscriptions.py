@@ -5,7 +5,7 @@ One periodic query serves all subscribers.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Sequence
 from typing import NamedTuple
 
@@ -76,6 +76,10 @@ class RunFold:
         self.unapplied: dict[str, str] = {}
         # The latest attempt that recorded a call, for each step that has not committed.
         self.calling: dict[int, int] = {}
+        # The number of rollbacks, by the positions of the blamed step and the accuser in the block.
+        self.rollbacks = Counter[tuple[int, int]]()
+        # The latest run of each child, by the id of its call.
+        self.children: dict[bytes, str] = {}
         self.updated_at = 0.0
         self._logs = logs
         self._last = b""
@@ -120,6 +124,8 @@ class RunFold:
         self.updated_at = getattr(record, "at", self.updated_at)
         if type(record) is CallRecorded:
             self.calling[record.step] = max(record.attempt, self.calling.get(record.step, 0))
+            if record.kind == "run" and record.stage != "reused":
+                self.children[record.id] = record.name
         elif type(record) is StepCommitted:
             self.calling.pop(record.certificate.step, None)
         if type(record) is StepCommitted and state.plan.size <= _MAX_COMMITS:
@@ -127,6 +133,10 @@ class RunFold:
                 record.certificate, record.cost, record.at
             )
         elif type(record) is RolledBack:
+            if record.accuser >= 0:
+                self.rollbacks[
+                    record.suspect % state.plan.width, record.accuser % state.plan.width
+                ] += 1
             for step, _ in record.removed:
                 self.commits.pop(step, None)
         elif type(record) is CommandTaken and record.wait:

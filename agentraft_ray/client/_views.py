@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeVar
@@ -72,6 +73,7 @@ from agentraft_ray.trace import Action, BlockedAction
 __all__ = [
     "MAX_SHOWN_CHILD_RUNS",
     "MAX_SHOWN_STEPS",
+    "ChildView",
     "EntryView",
     "FieldTallyView",
     "NodeView",
@@ -93,6 +95,7 @@ __all__ = [
 
 A = TypeVar("A", bound=Action)
 
+ChildStatus = Literal["failed", "waiting", "unfinished", "succeeded"]
 StepStatus = Literal["pending", "running", "waiting", "committed", "failed"]
 
 
@@ -242,10 +245,23 @@ class StepView:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ChildView:
+    """A child run in the graph of its parent, with the status that the parent has recorded."""
+
+    name: str
+    run_id: str
+    status: ChildStatus
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeView:
     """One step in the graph of a pipeline.
 
     A repeated step has one node for all `total` repetitions, of which `committed` are committed.
+
+    Attributes:
+        children: Up to 25 of the step's `children_total` child runs, the successful runs last.
+        blamed_by: The number of rollbacks to this step, by the name of the step that blamed it.
     """
 
     name: str
@@ -256,6 +272,9 @@ class NodeView:
     goal: str = ""
     criticality: str = "medium"
     needs_approval: bool = False
+    children: tuple[ChildView, ...] = ()
+    children_total: int = 0
+    blamed_by: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -513,7 +532,7 @@ def run_view(
         waits=waits,
         parent=task.parent or None,
         waits_since=0.0 if state.parked is None else state.waits_since,
-        graph=tuple(_nodes(state, run_result, waiting)),
+        graph=tuple(_nodes(fold, run_result, waiting)),
         steps_from=steps_from,
         steps_shown=tuple(
             _step(fold, run_result, waiting, step) for step in range(steps_from, last)
@@ -658,8 +677,24 @@ def _has_open_attempt(fold: RunFold, step: int) -> bool:
     )
 
 
-def _nodes(state: RunState, run_result: RunResult, waiting: frozenset[str]) -> Iterable[NodeView]:
-    plan = state.plan
+def _children(fold: RunFold) -> dict[int, list[ChildView]]:
+    """Return the child runs by their step's position in the block."""
+    state, found = fold.state, defaultdict(list)
+    waiting = {wait.children[0][0] for wait in state.parked or () if wait.children}
+    for key, child in state.started_children.items():
+        if child.step is not None:
+            run_id = fold.children[key]
+            status: ChildStatus = "waiting" if run_id in waiting else "unfinished"
+            if child.is_over:
+                status = "failed" if child.has_failed else "succeeded"
+            found[child.step % state.plan.width].append(
+                ChildView(name=child.name, run_id=run_id, status=status)
+            )
+    return found
+
+
+def _nodes(fold: RunFold, run_result: RunResult, waiting: frozenset[str]) -> Iterable[NodeView]:
+    state, plan, children = fold.state, fold.state.plan, _children(fold)
     for offset, spec in enumerate(plan.spec.block):
         steps = range(offset, plan.size, plan.width)
         committed = sum(map(state.is_committed, steps))
@@ -668,6 +703,7 @@ def _nodes(state: RunState, run_result: RunResult, waiting: frozenset[str]) -> I
             for step in state.ready
             if step % plan.width == offset
         }
+        started = sorted(children[offset], key=lambda child: child.status == "succeeded")
         yield NodeView(
             name=spec.name,
             after=tuple(plan.spec.block[parent].name for parent in spec.parents),
@@ -680,6 +716,13 @@ def _nodes(state: RunState, run_result: RunResult, waiting: frozenset[str]) -> I
             goal=spec.goal,
             criticality=spec.criticality,
             needs_approval=bool(spec.needs_approval or spec.approve_before),
+            children=tuple(started[:MAX_SHOWN_CHILD_RUNS]),
+            children_total=len(started),
+            blamed_by={
+                plan.step(accuser).name: count
+                for (step, accuser), count in fold.rollbacks.items()
+                if step == offset
+            },
         )
 
 

@@ -81,7 +81,7 @@ class Replies:
 def cached_replies(
     small: str, large: str, outputs: Sequence[type], cache: Path
 ) -> Iterator[Replies]:
-    """Yield the replies to prompts with these output types. Raise RuntimeError if a model failed."""
+    """Yield the replies to prompts with these output types. Raises RuntimeError on a failure."""
     check_writable(cache)
     with ExitStack() as stack:
         # Rejected outputs are expected, and the tables count them.

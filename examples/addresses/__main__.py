@@ -7,40 +7,55 @@ import contextlib
 import hashlib
 import inspect
 import os
-import re
 import shlex
 import sys
 from pathlib import Path
 
 import click
 
-from agentraft_ray import AgentRaftError, wrap
+from agentraft_ray import AgentRaftError, EventType, wrap
 from agentraft_ray._util.terminal import ProgressLine, one_line
+from agentraft_ray.client import Client
 from agentraft_ray.cluster import Cluster
 from examples import local_model
+from examples.addresses import job
 from examples.addresses.data import records
 
 CLI = shlex.quote(os.path.relpath(Path(sys.executable).with_name("agentraft")))
+_SHOWN = (
+    EventType.STEP_COMMITTED,
+    EventType.STEP_FAILED,
+    EventType.STEP_ROLLBACK,
+    EventType.RUN_SUCCESS,
+    EventType.RUN_PARKED,
+)
 
 
-async def run(start: int, count: int) -> bool:
+async def print_events(client: Client, run_id: str) -> None:
+    """Print the commits, rejections and rollbacks of a run."""
+    async for event in client.events(run_id):
+        if event.type not in _SHOWN:
+            continue
+        detail = (event.verification and event.verification.hint) or event.detail
+        if event.type is EventType.STEP_COMMITTED:
+            detail = (await client.output(run_id, position=event.position)).value
+        print(f"  {event.type.value:<15}{event.step_name:<7}{one_line(str(detail))}".rstrip())
+
+
+async def run(models: list[str], start: int, count: int) -> bool:
     """Run the batch, print its results, and return whether every row was decided or held."""
-    from examples.addresses import job  # noqa: PLC0415 - reads MODEL
-
     # A local model is faster on inputs of similar length.
     rows = sorted(records()[start : start + count], key=lambda row: len(row["text"]))
-    settings = hashlib.sha256(repr((inspect.getsource(job), job.models, start, count)).encode())
+    settings = hashlib.sha256(repr((inspect.getsource(job), models, start, count)).encode())
     name = f"addresses-{settings.hexdigest()[:6]}"
     print(f"Extracting city, postcode and country from {len(rows)} real company addresses")
-    print(f"with {', '.join(job.models)}. Starting a local Ray cluster ...", flush=True)
+    print(f"with {', '.join(models)}. Starting a local Ray cluster ...", flush=True)
     async with (
         Cluster.launch(store="embedded", workers=1, log_to_driver=False) as cluster,
-        wrap(
-            f"{job.__name__}:pipeline", verifier=f"{job.__name__}:verifier", cluster=cluster
-        ) as coordinator,
+        wrap(f"{job.__name__}:pipeline", cluster=cluster) as coordinator,
     ):
         batch = coordinator.batch(
-            rows, name=name, goal="Split the address", answer_column="answer", max_concurrency=24
+            rows, name=name, goal="Split the address", answer_column="answer", max_concurrency=48
         ).aio
         bar = ProgressLine()
         try:
@@ -53,16 +68,13 @@ async def run(start: int, count: int) -> bool:
             )
         finally:
             bar.erase()
-        for row in await batch.rows(status="waiting", limit=3, with_inputs=True):
-            print(f"\nHeld back: {one_line(row.inputs['text'])}")
-            if row.run_id is None or not row.cause.startswith(("rejected", "disagreement")):
-                print(f"  {one_line(row.reason)}")
-                continue
-            for reply in await coordinator.candidates(row.run_id, "extract"):
-                print(f"  reply:   {one_line(str(reply.output))}")
-                finding = re.sub(r"^all-of:\w+: ", "", reply.finding)
-                print(f"  finding: {one_line(finding) or 'The models did not agree.'}")
-            print(f"  truth:   {row.answer}")
+        # The example is chosen by what the loop did, not by whether the result is right.
+        repaired = await batch.rows(outcome="corrected", with_inputs=True)
+        held = await batch.rows(status="waiting", limit=1, with_inputs=True)
+        for row in sorted([*repaired, *held], key=lambda row: row.accepted != "rollback")[:1]:
+            print(f"\nOne row: {one_line(row.inputs['text'])}")
+            await print_events(coordinator.client, str(row.run_id))
+            print(f"  known answer: {row.answer}")
         for row in await batch.rows(status="failed", limit=3, with_inputs=True):
             print(f"\nFailed: {one_line(row.inputs['text'])}")
             print(f"  {one_line(row.reason.rpartition('OutputRejected: ')[2])}")
@@ -79,16 +91,18 @@ async def run(start: int, count: int) -> bool:
 
 
 @click.command(help=__doc__)
-@click.option("--rows", type=click.IntRange(1), default=64, help="The number of addresses.")
+@click.option("--rows", type=click.IntRange(1), default=40, help="The number of addresses.")
 @click.option("--start", type=click.IntRange(0), default=200, help="The first address.")
 def main(rows: int, start: int) -> None:
+    models = os.environ.get("MODEL", "").replace(",", " ").split() or [local_model.SMALL]
     try:
         with contextlib.ExitStack() as stack:
-            if not os.environ.get("MODEL", "").strip():
-                url = stack.enter_context(local_model.serving())
-                os.environ["MODEL"] = f"openai:{local_model.NAME}@{url}"
-                os.environ["no_proxy"] = "*"
-            sys.exit(0 if asyncio.run(run(start, rows)) else 1)
+            served = {
+                it: stack.enter_context(local_model.serving(it)) for it in dict.fromkeys(models)
+            }
+            os.environ["MODEL"] = ",".join(served[model] for model in models)
+            names = [model.partition("@http")[0] for model in models]
+            sys.exit(0 if asyncio.run(run(names, start, rows)) else 1)
     except local_model.Unavailable as reason:
         print(f"The local model is unavailable: {reason}")
         print("Running the document audit instead, which needs no model.", flush=True)

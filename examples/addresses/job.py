@@ -1,4 +1,4 @@
-"""Two dependent steps and their checks, which see the input and reference data, never the answer."""
+"""Two dependent steps with checks that see the input and reference data, never the answer."""
 
 from __future__ import annotations
 

@@ -22,7 +22,6 @@ _MAX_BATCH = 8
 _BATCH_WAIT_S = 0.5
 _LANES = 2
 _SAMPLED_TOKENS = 40
-_MAX_LENGTH_SPREAD = 8  # The runtime reads the excess of longer prompts one token at a time.
 
 Tokens = tuple[str, ...]
 
@@ -33,7 +32,6 @@ class _Settings(NamedTuple):
     prefix: Tokens
     temperature: float
     has_one_string: bool
-    length_class: int
 
 
 class Model:
@@ -73,7 +71,6 @@ class Model:
             prefix=self._tokens("".join(earlier)),
             temperature=body.get("temperature") or 0,
             has_one_string=[field.get("type") for field in fields.values()] == ["string"],
-            length_class=len(prompt) // _MAX_LENGTH_SPREAD,
         )
         ids = await self._reply(settings, prompt)
         text, final = opening + self._tokenizer.decode(ids), self._vocabulary[ids[-1]]
@@ -115,12 +112,13 @@ class Model:
         async with self._lanes:
             if settings in self._open and self._open[settings][0] is prompts:
                 del self._open[settings]
+            lengths = [len(prompt) for prompt in prompts]
             results = await asyncio.to_thread(
                 self._generator.generate_batch,
                 prompts,
                 static_prompt=settings.prefix,
                 # The limit counts from the end of the shortest prompt.
-                max_length=_MAX_REPLY_TOKENS + _MAX_LENGTH_SPREAD,
+                max_length=_MAX_REPLY_TOKENS + max(lengths) - min(lengths),
                 end_token=[self._end, *(self._string_ends if settings.has_one_string else ())],
                 sampling_topk=_SAMPLED_TOKENS if settings.temperature else 1,
                 sampling_temperature=settings.temperature or 1,

@@ -37,34 +37,39 @@ def output_of(*command: str, env: dict[str, str], cwd: Path = ROOT) -> str:
     return done.stdout
 
 
-async def test_served_models_vote(env: dict[str, str]) -> None:
-    right, disputed, invented = rows = records()[6:9]
+async def test_blame_escalates_to_the_next_model(env: dict[str, str]) -> None:
+    right, blamed, invented = rows = records()[6:9]
 
     def script(request: Any) -> Reply:
-        row = next(row for row in rows if row["text"] in request.body["messages"][-1]["content"])
-        is_wrong = row is invented or (row is disputed and request.body["model"] == "a")
-        return Reply(text=json.dumps(row["answer"] | ({"city": "ATLANTIS"} if is_wrong else {})))
+        prompt = request.body["messages"][-1]["content"]
+        row = next(row for row in rows if row["answer"]["postcode"] in prompt)
+        parts = row["answer"] | {"state": ""}
+        if row is invented:
+            parts["city"] = "ATLANTIS"
+        elif row is blamed and request.body["model"] == "a":
+            parts["city"] = row["text"]
+        is_place = prompt.startswith("Place")
+        return Reply(text=json.dumps({"country": parts["country"]} if is_place else parts))
 
     async with ModelServer(script) as server:
         env["MODEL"] = ",".join(f"openai:{name}@{server.base_url('openai')}" for name in "ab")
         command = sys.executable, "-m", "examples.addresses", "--start=6", "--rows=3"
         output = await asyncio.to_thread(output_of, *command, env=env)
-    assert re.search(r"without verification +1 +2 +0 +0\n +with verification +1 +0 +2 +0", output)
-    assert "The models did not agree" in output
-    assert re.search("finding: .*ATLANTIS", output)
+    print(output)
+    assert re.search(r"without verification +1 +1 +0 +1\n +with verification +2 +0 +1 +0", output)
+    assert re.search(r"step_failed +locate.*step_rollback +split.*run_success", output, re.DOTALL)
     assert right["text"] not in output
 
     del env["MODEL"]
     review = output.rpartition("Review held rows:")[2].replace("--web", "").strip()
-    accept = f"{review} accept-all --cause rejected:extract --note Right 2>&1"
-    assert ": succeeded" in output_of("sh", "-c", accept, env=env)
+    assert "split" in output_of("sh", "-c", review, env=env)
 
 
 @pytest.mark.parametrize(
     ("setting", "reason"),
     [
-        ("weights.MEMORY_GB = 1e9", "free memory must be at least"),
-        ("weights.DISK_GB = 1e9", "free disk space in"),
+        ("needs.update(memory_gb=1e9)", "free memory must be at least"),
+        ("needs.update(download_gb=1e9)", "free disk space in"),
         ("weights.STALL_S = 0.5", "the download stalled"),
         ("weights.constants.HF_HUB_OFFLINE = True", "the download failed"),
     ],
@@ -73,8 +78,9 @@ def test_model_reports_why_it_is_unavailable(
     env: dict[str, str], setting: str, reason: str
 ) -> None:
     program = (
-        "import runpy; from examples.local_model import weights; "
-        f"weights.MEMORY_GB = weights.DISK_GB = 0; {setting}; "
+        "import runpy, sys; from examples.local_model import CHECKPOINTS, SMALL, weights; "
+        "sys.argv.append(SMALL); needs = vars(CHECKPOINTS[SMALL]); "
+        f"needs.update(memory_gb=0, download_gb=0); {setting}; "
         "runpy.run_module('examples.local_model', run_name='__main__')"
     )
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -313,6 +313,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         rank: The row's place in the latest complete input, or None if that is its position.
         decided: The names of the steps for which decisions hold.
         cause_kind: The stored value of `kind`, which release 0.4 lacks.
+        steps: See `RunTotals.steps`.
     """
 
     position: int
@@ -359,6 +360,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     rank: int | None = None
     decided: tuple[str, ...] = ()
     cause_kind: str = ""
+    steps: dict[str, str] = {}
 
     @property
     def kind(self) -> str:

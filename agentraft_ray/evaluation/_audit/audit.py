@@ -50,8 +50,8 @@ from agentraft_ray.verifier.calibration import LabelledCase
 __all__ = ["Audit"]
 
 _NO_FRESH_ROWS = (
-    "The sample must have labelled rows that reached the step, trained no verifier and were not "
-    "labelled before the pipeline changed, got none. Label more rows, or run new rows."
+    "The sample must have labelled rows that trained no verifier and were not labelled before the "
+    "pipeline changed, got none. Label more rows, or run new rows."
 )
 
 
@@ -97,8 +97,8 @@ class Audit:
             coordinator: The pipeline to certify with `calibrate`. Its verifier runs in this process
                 on every sample of a vote, as does each voter whose sample is not stored. The audit
                 also compares later labels by this pipeline's key.
-            step: The step. Defaults to the earlier step that the sample has, or else to the
-                coordinator's only step with voters, or else to the last step.
+            step: The step. Defaults to the earlier step that the sample has, or else to the last
+                step, whose bound covers the results that ship.
             size: The number of rows, at most 10,000. Defaults to 500. A sample never shrinks.
             thresholds: The verifier scores to try as limits. Defaults to nine values from 0.001 to
                 0.4, or to no values if the step is verified only by rules.
@@ -479,7 +479,7 @@ def _outcomes(sample: Sample, rows: list[AuditRow]) -> PolicyOutcomes:
     assert sample.candidates is not None
     policies, names, uncovered = sample.candidates
     strongest = names[STRONGEST].stages[0][0].number if STRONGEST in names else 0
-    unit = statistics.fmean(row.draws[strongest].usd or 0 for row in rows)
+    unit = statistics.fmean([row.draws[strongest].usd or 0 for row in rows if row.draws] or [0])
     is_priced = unit > 0 and not any(
         None in (draw.usd, draw.verdict_usd) for row in rows for draw in row.draws
     )

@@ -73,7 +73,7 @@ class Draw(msgspec.Struct, frozen=True, omit_defaults=True):
         key: The digest of the output's key, or None if the sample is unusable.
         score: The verifier's score if it passed the output, or else None.
         verdict: The kind of verdict if no score passes, or "" if there is no verdict.
-        blames: Whether the verdict blames an earlier step.
+        blames: Whether the verdict rolls back an earlier step.
         failure: The error, if the sample ends the whole run.
         has_fields: Whether the output is compared by field.
     """
@@ -126,7 +126,7 @@ class Replayed(NamedTuple):
 
     Attributes:
         output: The digest of the shipped output, or None.
-        is_known: False if the run would continue with a rollback or hint that was not recorded.
+        is_known: False if the run would continue with a hint or verdict that was not recorded.
         calls: The number of samples.
         usd: The known cost of samples and verdicts.
     """
@@ -222,7 +222,7 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
         if policy.passes(draw):
             return result(draw.output)
         if draw.blames:
-            return result(is_known=False)
+            break  # A bound does not cover the result of a rollback.
         hint_from = stage[outcome.closest].voter
         if draw.verdict == "reject":
             rejected[draw.output, draw.evidence] = hint_from

@@ -37,7 +37,7 @@ from agentraft_ray.evaluation._faults.sandbox import (
     check_placement,
 )
 from agentraft_ray.pipeline import Pipeline, Step, StepContext, Task, Vote
-from agentraft_ray.taxonomy import FREE, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import FREE, VerificationResult
 from agentraft_ray.verifier._fleet import uses_fleet
 from agentraft_ray.verifier.base import Verifier, VerifyInput, nonblocking
 from agentraft_ray.verifier.calibration._verifier import ScoreLimit
@@ -46,11 +46,11 @@ __all__ = ["VoteRecorder"]
 
 
 _RUN_ID = "audit"
-_PASSED, _BLAMED = "audit:passed", "audit:blamed"
+_PASSED = "audit:passed"
 
 
 class _Scoring(ScoreLimit):
-    """A verifier that passes nothing, and marks passes and blame in the verdict's certificate."""
+    """A verifier that passes nothing, and marks passes in the verdict's certificate."""
 
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
@@ -62,11 +62,6 @@ class _Scoring(ScoreLimit):
 
     def verify_now(self, request: VerifyInput) -> None:
         """Return None, so that `verify` adds the calls of a stored sample."""
-
-    def _apply(self, verdict: VerificationResult, request: VerifyInput) -> VerificationResult:
-        if verdict.kind is VerdictKind.REJECT and verdict.blame not in (None, request.step.name):
-            return replace(verdict, calibration=_BLAMED)
-        return super()._apply(verdict, request)
 
 
 class _Rejecting(CompiledPipeline):
@@ -252,7 +247,9 @@ class VoteRecorder:
                             draw,
                             score=verdict.confidence if has_passed else None,
                             verdict="" if verdict.is_disagreement else verdict.kind,
-                            blames=step > 0 and verdict.calibration == _BLAMED,
+                            blames=self._compiled.plan.policies.rollback_on_failure
+                            and isinstance(record, AttemptRejected)
+                            and 0 <= record.blame < step,
                             usd=(record.cost + of_children).less(verdict.cost or FREE).usd,
                             verdict_usd=(verdict.cost or FREE).usd,
                         )

@@ -8,9 +8,12 @@ import statistics
 from collections.abc import Sequence
 from contextlib import suppress
 
+from agentraft_ray._engine.forking import step_identity
+from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._values.agreement import FieldKeys
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import StepVersion
+from agentraft_ray.batch._versions import PipelineVersion
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.client._client import Client
@@ -51,8 +54,7 @@ class Replayer:
         self, client: Client, table: BatchTable, compiled: CompiledPipeline, name: str | None
     ) -> None:
         steps = compiled.pipeline.block
-        voting = [step for step in steps if step.vote and step.vote.voters]
-        found = [step for step in steps if step.name == name] if name else voting or steps[-1:]
+        found = [step for step in steps if step.name == name] if name else steps[-1:]
         if len(found) != 1 or compiled.pipeline.repeats > 1:
             raise InvalidConfig(
                 "An error bound requires one step that is not repeated, got "
@@ -61,10 +63,18 @@ class Replayer:
         [self.step] = found
         self._client, self._table, self._compiled = client, table, compiled
         self._position = steps.index(self.step)
-        self._recorder = VoteRecorder(compiled, self._position) if self.step in voting else None
+        self._ancestors = sorted(compiled.plan.ancestors(self._position))
+        has_voters = self.step.vote and self.step.vote.voters
+        self._recorder = VoteRecorder(compiled, self._position) if has_voters else None
         self._trained: TrainedRows | None = None
         self.digests = compiled.bound_digests(self.step)
-        _check_step(self.step, compiled.versions[self.step.name])
+        if callable(self.step.needs_approval):
+            raise InvalidConfig(
+                f"To be certified, step {self.step.name!r} must not have a needs_approval "
+                "function. Use a verifier that abstains instead."
+            )
+        for at in (*self._ancestors, self._position):
+            _check_code(steps[at], compiled.versions[steps[at].name])
 
     def subject(self, thresholds: Sequence[float]) -> dict[str, str]:
         """Return the digests for `Ledger.measure`."""
@@ -84,37 +94,32 @@ class Replayer:
         return sorted({*map(float, given)})
 
     async def record(self, row: AuditRow, entry: Entry, *, has_answers: bool) -> None:
-        """Set a row's `draws`, or its `results` to an empty list if it cannot certify."""
-        log = await read_step(self._client, row.run_id, self.step.name)
-        if log.earlier is None and (
-            log.index is None or entry.status not in ("failed", "cancelled")
-        ):
-            raise InvalidConfig(
-                f"Row {entry.id!r} must have reached step {self.step.name!r}. Decide, retry or "
-                "cancel the row, and draw a new sample if it has run again."
-            )
-        logs = [*await self._generations(entry, row.run_id), log]
+        """Set a row's `draws`, or its `results` to an empty list if it cannot certify.
+
+        A row that did not reach the step by itself has no draws, and every policy holds it.
+        """
+        logs = await self._generations(entry, row.run_id)
+        log, latest = await self._first_pass(entry, logs), logs[-1]
         is_same_code = not self.digests["code"] or self._has_same_code(entry, logs)
         is_unchanged = is_same_code and logs[0].first_version == self._compiled.version
-        if log.earlier is None or (has_answers and not is_unchanged) or await self._is_trained(log):
+        if (has_answers and not is_unchanged) or await self._is_trained(log):
             row.results = []
             return
         # Users repeat the rows that look wrong, so only the first replies are a fair sample.
-        replies = [
-            reply
-            for one in logs
-            if _inputs(one) == _inputs(log)
-            for reply in one.replies
-            if self._is_current(reply)
+        passes = [
+            [*filter(self._is_current, one.replies)] for one in logs if _inputs(one) == _inputs(log)
         ]
-        if self._recorder is not None:
+        if log.earlier is None:
+            row.draws = []
+        elif self._recorder is not None:
+            replies = [*itertools.chain(*passes)]
             stored = {reply.seat: reply for reply in reversed(replies) if reply.seat}
             task = task_copy(entry.located(log.state.task))
             row.draws, outputs = await self._recorder.record(task, log.earlier, stored)
             for data in outputs.values():
                 row.add(data)
-        elif is_same_code and log.last_version == self._compiled.version:
-            row.draws = [_verified(row, [*replies, *log.replies])]
+        elif is_same_code and latest.last_version == self._compiled.version:
+            row.draws = [_verified(row, next(filter(None, passes), log.replies))]
         else:
             raise InvalidConfig(
                 f"Row {entry.id!r} must have run with this version of the pipeline, and only once "
@@ -122,6 +127,32 @@ class Replayer:
                 f"because step {self.step.name!r} has no voters to call. Run a new batch."
             )
         row.digests = self.digests
+
+    async def _first_pass(self, entry: Entry, logs: Sequence[StepLog]) -> StepLog:
+        """Return a row's first run on its present task with the present earlier steps."""
+        compiled, same = self._compiled, [it for it in logs if _task(it) == _task(logs[-1])]
+        steps = (compiled.pipeline.block[at] for at in self._ancestors)
+        has_code = any(compiled.versions[it.name].code and not it.version for it in steps)
+        # A row stores only the digest of its latest code, and a fork keeps earlier outputs.
+        if not has_code or (entry.code == compiled.code and len(same) == 1):
+            for log in same:
+                if await self._has_current_ancestors(log):
+                    return log
+        raise InvalidConfig(
+            f"Row {entry.id!r} must have run with step {self.step.name!r} and this version of the "
+            "steps before it, and only once if they have code but no version=. Run a new batch."
+        )
+
+    async def _has_current_ancestors(self, log: StepLog) -> bool:
+        old, new, version = log.state.plan, self._compiled.plan, PipelineVersion.of(self._compiled)
+        if log.index is None or _ancestry(old, log.index) != _ancestry(new, self._position):
+            return False
+        for name in map(new.name, self._ancestors):
+            if name in await version.changed_steps(
+                self._table, log.versions.get(name, log.last_version)
+            ):
+                return False
+        return True
 
     async def _is_trained(self, log: StepLog) -> bool:
         verifier = self._compiled.verifier_of(self._position)
@@ -149,12 +180,12 @@ class Replayer:
         )
 
     async def _generations(self, entry: Entry, run_id: str) -> list[StepLog]:
-        """Return the logs of a row's generations before a run."""
+        """Return the first passes of a row's generations, up to a run."""
         run_ids, logs = (self._table.run_id(entry, at) for at in range(entry.generation)), []
         for earlier in itertools.takewhile(run_id.__ne__, run_ids):
             with suppress(RunNotFound):
-                logs.append(await read_step(self._client, earlier, self.step.name))
-        return logs
+                logs.append(await read_step(self._client, earlier, self.step.name, first_pass=True))
+        return [*logs, await read_step(self._client, run_id, self.step.name, first_pass=True)]
 
     def candidates(self, rows: Sequence[AuditRow], thresholds: Sequence[float]) -> Candidates:
         """Return the policies to test. The recorded rows supply only the voters' prices."""
@@ -163,8 +194,8 @@ class Replayer:
             return Candidates(policies, {DECLARED: policies[0]}, self._uncovered())
         prices = []
         for seat in itertools.chain(*self._recorder.seats):
-            draws = [row.draws[seat.number] for row in rows]
-            if not any(draw.output for draw in draws):
+            draws = [row.draws[seat.number] for row in rows if row.draws]
+            if draws and not any(draw.output for draw in draws):
                 raise InvalidConfig(
                     f"The voter {seat.voter!r} failed on every sampled row: "
                     f"{draws[0].failure or 'it gave no output'}. Fix the cause, and draw a new "
@@ -181,6 +212,9 @@ class Replayer:
 
     async def replay(self, row: AuditRow, entry: Entry, policies: Sequence[Policy]) -> None:
         """Set the `results` of a recorded row, merging its samples as each policy would."""
+        if not row.draws:
+            row.results = [Replayed(None, is_known=True, calls=0, usd=0)] * len(policies)
+            return
         if self._recorder is None:
             [draw] = row.draws
             shipped = (draw.output if policy.passes(draw) else None for policy in policies)
@@ -192,7 +226,9 @@ class Replayer:
             try:
                 row.results = [replay(policy, margin, row.draws, merges) for policy in policies]
             except MergeNeededError as needed:
-                log = log or await read_step(self._client, row.run_id, self.step.name)
+                log = log or await self._first_pass(
+                    entry, await self._generations(entry, row.run_id)
+                )
                 task = task_copy(entry.located(log.state.task))
                 [stage] = needed.args
                 merges[stage] = await self._recorder.merge(
@@ -200,9 +236,21 @@ class Replayer:
                 )
 
 
-def _inputs(log: StepLog) -> object:
+def _ancestry(plan: Plan, step: int) -> dict[str, object]:
+    """Return the settings that a plan has for each ancestor of a step."""
+    return {
+        plan.name(at): (step_identity(plan, at), plan.policies.verifier, plan.step(at).max_retries)
+        for at in plan.ancestors(step)
+    }
+
+
+def _task(log: StepLog) -> object:
     task = log.state.task
-    return task.goal, task.identity or task.inputs, log.earlier
+    return task.goal, task.identity or task.inputs
+
+
+def _inputs(log: StepLog) -> object:
+    return _task(log), log.earlier
 
 
 def _verified(row: AuditRow, replies: Sequence[StoredReply]) -> Draw:
@@ -214,12 +262,8 @@ def _verified(row: AuditRow, replies: Sequence[StoredReply]) -> Draw:
     return Draw(row.add(last.data), score=1 - last.verdict.confidence)
 
 
-def _check_step(step: Step, version: StepVersion) -> None:
+def _check_code(step: Step, version: StepVersion) -> None:
     subject = f"To be certified, step {step.name!r} must"
-    if callable(step.needs_approval):
-        raise InvalidConfig(
-            f"{subject} not have a needs_approval function. Use a verifier that abstains instead."
-        )
     if step.version or not version.code:
         return
     if not version.has_source:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from agentraft_ray._protocol.impact import UNCOVERED
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     Certificate,
@@ -15,6 +16,7 @@ from agentraft_ray._protocol.records import (
     OwnerClaimed,
     Payload,
     Record,
+    RunReopened,
     SampleRecorded,
     StepCommitted,
 )
@@ -24,6 +26,7 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.client._cases import logged_request
 from agentraft_ray.client._client import Client
+from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
@@ -71,6 +74,7 @@ class StepLog:
         earlier: The encoded outputs of the step's ancestors, or None unless all are committed.
         replies: The replies to these outputs, oldest first.
         committed: The encoded output that was committed, possibly by a human.
+        versions: The version of the pipeline that committed each ancestor, by name.
     """
 
     state: RunState
@@ -80,6 +84,7 @@ class StepLog:
     earlier: dict[str, bytes] | None = None
     replies: list[StoredReply] = field(default_factory=list)
     committed: bytes | None = None
+    versions: dict[str, str] = field(default_factory=dict)
 
     def request(self, data: bytes) -> VerifyInput:
         """Return the request of the step's verifier for an output. Instances are plain data."""
@@ -96,23 +101,36 @@ class StepLog:
         )
 
 
-async def read_step(client: Client, run_id: str, name: str) -> StepLog:
-    """Read a step, or the last step for "". Raises RunNotFound or RunExpired."""
+async def read_step(client: Client, run_id: str, name: str, *, first_pass: bool = False) -> StepLog:
+    """Read a step, or the last step for "". Raises RunNotFound or RunExpired.
+
+    With `first_pass`, `earlier` and `replies` end at the first rollback, operator's retry or
+    human's output, because an error bound covers no result after these.
+    """
     logs = client.logs
     state = await logs.fold(run_id)
     log = StepLog(state, step := state.plan.index_of(name) if name else state.plan.size - 1)
     if step is None:
         return log
     ancestors = sorted(state.plan.ancestors(step))
-    reader, traces = _Reader(step, {*ancestors}), CallReader(logs.store, logs.cipher, run_id)
-    async for _ in logs.replay(run_id, reader.take):
+    reader, traces = (
+        _Reader(step, {*ancestors}),
+        CallReader(logs.store, logs.cipher, run_id),
+    )
+    async for after, record in logs.replay(run_id, reader.take):
+        if first_pass:
+            reader.stop_if_uncovered(after, record)
         log.first_version, log.last_version = log.first_version or reader.version, reader.version
-    if not all(map(state.is_committed, ancestors)):
+    log.versions = reader.versions
+    if not all(at in reader.earlier if first_pass else state.is_committed(at) for at in ancestors):
         return log
-    wanted = [*ancestors, step] if state.is_committed(step) else ancestors
-    outputs = await client.outputs_of(state, None).fetch(wanted)
-    log.earlier = {state.plan.name(at): outputs[at] for at in ancestors}
-    log.committed = outputs.get(step)
+    log.earlier = {}
+    for at, payload in sorted(reader.earlier.items()):
+        if (data := payload.data or await logs.blob(run_id, payload.digest)) is None:
+            raise LogCorrupted(f"run {run_id} lacks the output of a step.", run_id=run_id, index=-1)
+        log.earlier[state.plan.name(at)] = data
+    if state.is_committed(step):
+        log.committed = (await client.outputs_of(state, None).fetch([step]))[step]
     for output, reply in reader.replies:
         data = None if output is None else output.data or await logs.blob(run_id, output.digest)
         calls = tuple(await traces.trace(reply.trace.positions))
@@ -125,6 +143,9 @@ class _Reader:
     """A collector of a step's replies. `take` receives each record with the state before it."""
 
     def __init__(self, step: int, ancestors: set[int]) -> None:
+        self.earlier: dict[int, Payload] = {}
+        self.versions: dict[str, str] = {}
+        self._is_uncovered = False
         self.version = ""
         self.replies: list[tuple[Payload | None, StoredReply]] = []
         self._has_ended = False
@@ -135,7 +156,11 @@ class _Reader:
         match record:
             case OwnerClaimed(code=code) if code is not None:
                 self.version = code.version
-            case StepCommitted() if record.certificate.step in self._ancestors:
+            case _ if self._is_uncovered:
+                pass
+            case StepCommitted(certificate=Certificate(step=step)) if step in self._ancestors:
+                self.earlier[step] = record.output
+                self.versions[state.plan.name(step)] = self.version
                 self.replies.clear()  # A rollback has replaced their input.
                 self._has_ended = False
             case _ if self._has_ended:
@@ -155,6 +180,18 @@ class _Reader:
                 self.replies.append(
                     (record.output, self._reply(state, last)._replace(verdict=last))
                 )
+
+    def stop_if_uncovered(self, state: RunState, record: Record) -> None:
+        """Ignore later replies if `record`, which has led to `state`, ends the first pass."""
+        if self._is_uncovered:
+            return
+        covered = {self._step, *self._ancestors}
+        steps = {step for step, how in state.impact.steps.items() if how in UNCOVERED}
+        if isinstance(record, RunReopened):
+            steps.update(filter(state.has_started, record.steps))
+        self._is_uncovered = not covered.isdisjoint(steps)
+        if self._is_uncovered and isinstance(record, StepCommitted):
+            self.earlier.pop(record.certificate.step, None)
 
     def _reply(self, state: RunState, source: Certificate | SampleRecorded) -> StoredReply:
         return StoredReply(

@@ -267,6 +267,9 @@ class RunPage {
       remarksOf(verdict),
       step?.traceback ? h("pre", { class: "output" }, step.traceback) : step?.error && !verdict ? h("p", { class: "is-bad" }, step.error) : null,
       output,
+      node?.children_total ? h("p", {}, `${count(node.children_total, "child run")}:`,
+        node.children.flatMap((child) => [" ", h("a", { href: runLink(child.run_id), title: child.status, onclick: (event) => event.currentTarget.closest("dialog").close("") }, child.name)]),
+        node.children_total > node.children.length ? " …" : null) : null,
       step?.attempts ? h("button", { type: "button", class: "plain", onclick: openTranscript }, "Show the transcript of each attempt") : null,
     ], session.may("operate") ? { yes: "Fork from here…", no: "Close" } : { yes: "Close", no: "" });
     if (values && session.may("operate")) this.fork(name);
