@@ -46,7 +46,7 @@ __all__ = ["audit_command", "importable_coordinator"]
     is_flag=True,
     help="Prepare an error bound. This calls the voters whose samples are not stored.",
 )
-@click.option("--step", help="The step (default: the last, or with --all-voters the voting step).")
+@click.option("--step", help="The step (default: the last).")
 @click.option(
     "--threshold",
     "thresholds",

@@ -51,7 +51,7 @@ def main(start: int, rows: int, model: str, cache: Path) -> Results:
 async def _measure(addresses: list[dict[str, Any]], replies: Replies) -> dict[str, BatchReport]:
     reports = {}
     async with ModelServer(replies) as server:
-        loop = job.pipeline(f"openai:small@{server.base_url('openai')}").block
+        loop = job.build(f"openai:small@{server.base_url('openai')}").block
         checked = [replace(step, vote=Vote(["openai:small"])) for step in loop]
         unverified = [replace(step, verifier=None) for step in checked]
         policies: dict[str, list[Step]] = {

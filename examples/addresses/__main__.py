@@ -52,7 +52,7 @@ async def run(models: list[str], start: int, count: int) -> bool:
     print(f"with {', '.join(models)}. Starting a local Ray cluster ...", flush=True)
     async with (
         Cluster.launch(store="embedded", workers=1, log_to_driver=False) as cluster,
-        wrap(f"{job.__name__}:pipeline", cluster=cluster) as coordinator,
+        wrap("examples.addresses.configured:pipeline", cluster=cluster) as coordinator,
     ):
         batch = coordinator.batch(
             rows, name=name, goal="Split the address", answer_column="answer", max_concurrency=48

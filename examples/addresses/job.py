@@ -111,14 +111,13 @@ def place_prompt(ctx: StepContext) -> str:
     return " ".join(filter(None, ("Place:", parts.city, parts.state, parts.postcode)))
 
 
-def pipeline(model: str = "") -> Pipeline:
+def build(model: str) -> Pipeline:
     """Return the pipeline. One model has one retry, and several models escalate in their order.
 
     Args:
-        model: Models separated by commas, each ``provider:name`` or ``openai:name@URL``. Defaults
-            to the variable `MODEL`.
+        model: Models separated by commas, each ``provider:name`` or ``openai:name@URL``.
     """
-    entries = [entry.partition("@http") for entry in (model or os.environ["MODEL"]).split(",")]
+    entries = [entry.partition("@http") for entry in model.split(",")]
     stages = [[name] for name, _, _ in entries] * (2 if len(entries) == 1 else 1)
     urls = {name: f"http{rest}" for name, _, rest in entries if rest}
     # A provider's key is never sent to another server.

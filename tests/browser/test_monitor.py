@@ -9,6 +9,8 @@ import pytest
 
 pytest.importorskip("selenium")
 
+from agentraft_ray import Pipeline, Step, StepContext, Task, wrap
+from agentraft_ray.errors import OutputRejected
 from tests.browser.conftest import READY, SHOTS, Page, Threaded
 from tests.browser.measuring import busy_server, measure_responsiveness, wait_for_runs
 from tests.serve.served import BOSS, READER, TOKENS, gate
@@ -278,3 +280,33 @@ def test_run_can_be_submitted_with_keyboard_only(
 
 async def _open(run_id: str) -> None:
     gate(run_id).set()
+
+
+def test_graph_shows_children_and_rollbacks(page: Page, serve: Callable[..., Threaded]) -> None:
+    child = Step("page", lambda ctx: ctx.task.inputs["n"])
+
+    async def read(ctx: StepContext) -> int:
+        pages = [await ctx.run(child, {"n": n}, name=f"page {n}") for n in range(7)]
+        return sum(pages) + (not ctx.hint)
+
+    def adds_up(output: int, read: int) -> bool:
+        if read != output:
+            raise OutputRejected("Omit subtotals.", blame="read")
+        return True
+
+    steps = [
+        Step("read", read, children=[child]),
+        Step("file", lambda _: "Filed."),
+        Step("total", lambda _: 21, verifier=adds_up),
+    ]
+    threaded = serve()
+    coordinator = wrap(Pipeline(steps), store=threaded.server.services.client.store)
+    result = threaded.run(coordinator.run(Task("Read the statement")))
+    page.driver.get(threaded.server.address.link)
+    page.click(f"a[data-run='{result.run_id}']")
+    arrow = page.until("return document.querySelector('.rollback title')?.textContent")
+    assert arrow == "total blamed read: 1 rollback"
+    page.wait_for_text("and 2 more")
+    page.screenshot("run-children")
+    page.driver.find_element("css selector", "a.child-run.is-succeeded text").click()
+    page.until("return document.querySelector('.node')?.dataset.step === 'page'")

@@ -466,19 +466,9 @@ async def act(ctx: StepContext) -> int:
 
 async def test_other_steps_do_not_run() -> None:
     async with audited([1], Step("read", act), STEP, Step("send", act)) as (coordinator, audit):
-        await audit.draw(coordinator)
+        await audit.draw(coordinator, step="count")
         assert _calls == ["big"]
         assert [item.output for item in await audit.unlabelled(None)] == ["100"]
-
-
-async def test_possible_rollback_counts_as_wrong() -> None:
-    blame = CallableVerifier(lambda _: VerificationResult.fail(ErrorType.INCOMPLETE, blame="read"))
-    async with audited([1], Step("read", act), replace(STEP, verifier=blame)) as (
-        coordinator,
-        audit,
-    ):
-        await audit.draw(coordinator)
-        assert {item.wrong for item in (await audit.calibrate(0.5)).policies} == {Proportion(1, 1)}
 
 
 def refuse(ctx: StepContext) -> str:

@@ -135,7 +135,7 @@ async def test_labels_outlive_the_logs() -> None:
 async def test_redraw_keeps_the_step_and_its_labels() -> None:
     send = Step("send", lambda _: "Sent.")
     async with audited([2], STEP, send, answer_column=None) as (coordinator, audit):
-        await audit.draw(coordinator)
+        await audit.draw(coordinator, step="count")
         await label_rows(audit)
         await Audit(coordinator.client, "rows").draw(again=True)
         assert await errors(audit) == (0, 1)

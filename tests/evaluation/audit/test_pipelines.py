@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import Step, StepContext, Vote
+from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.batch import StepCounts
 from agentraft_ray.errors import InvalidConfig, OutputRejected
 from tests.evaluation.audit.test_error_bound import audited, coordinator_for, under
@@ -58,7 +59,8 @@ VOTED = replace(COPY, vote=Vote(["a", "b"]))
 async def certified(first: Step, last: Step) -> Step:
     async with audited(range(8), first, last) as (coordinator, audit):
         await audit.draw(coordinator)
-        assert (bound := (await audit.calibrate(0.8)).bound)
+        bound = (await audit.calibrate(0.8)).bound
+    assert bound
     return under(last, bound)
 
 
@@ -91,17 +93,12 @@ async def test_rows_that_stop_earlier_or_roll_back_are_held(last: Step, action: 
             await batch.retry(ids=[STOPPED])
         elif action == "accept":
             [row] = await batch.rows(status="waiting")
-            await coordinator.approve(row.run_id, "read")
+            await coordinator.accept(row.run_id, "read", note="Checked")
             await batch.run()
         assert (await batch.status()).succeeded == 10 + (action != "none")
         await audit.draw(coordinator)
         bound = (await audit.calibrate(0.8)).bound
-    assert (bound.step, bound.wrong.count, bound.wrong.total, bound.review.count) == (
-        "copy",
-        0,
-        9,
-        2,
-    )
+    assert (bound.step, bound.wrong, bound.review) == ("copy", Proportion(0, 9), Proportion(2, 11))
 
 
 async def test_edits_of_ancestors_and_their_children_end_the_bound() -> None:

@@ -1,0 +1,70 @@
+"""Tests of the `chains` benchmarks, with scripted models."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
+from benchmarks.__main__ import main
+from benchmarks.chains.statements import HINT
+
+pytestmark = pytest.mark.slow
+
+
+def read_line(request: ProviderRequest) -> Reply:
+    """Lose the sign, unless the request has the remedy that the line names."""
+    prompt = request.body["messages"][-1]["content"]
+    is_right = {
+        "Easy": True,
+        "Lucky": request.body["temperature"] == 1 and HINT not in prompt,
+        "Hinted": HINT in prompt,
+        "Hard": request.body["model"] == "b",
+    }[prompt.split()[1]]
+    return Reply(text=json.dumps({"first_number": "(5)" if is_right else "5"}))
+
+
+async def measure(folder: Path, *arguments: str) -> tuple[int, Any]:
+    file = folder / "results.json"
+    code = await asyncio.to_thread(
+        main, ["chains", *arguments, f"--cache={folder}/cache", f"--json={file}"]
+    )
+    return code, json.loads(file.read_bytes()) if file.exists() else None
+
+
+async def test_policies_share_cached_replies(tmp_path: Path) -> None:
+    with (tmp_path / "statements.jsonl").open("w") as file:
+        for word, size in {"Lucky": 4, "Hinted": 6, "Hard": 10}.items():
+            lines = [f"{word} (5) 7", *["Easy (5) 7"] * (size - 1)]
+            print(
+                json.dumps({"lines": lines, "answer": [-5] * size, "total": -5 * size}), file=file
+            )
+    async with ModelServer(lambda _: Reply(status=401)) as server:
+        url = server.base_url("openai")
+        options = f"--data={tmp_path}", f"--model=openai:a@{url}", f"--larger-model=openai:b@{url}"
+        assert await measure(tmp_path, *options) == (1, None)
+        server.script = read_line
+        _, results = await measure(tmp_path, *options)
+    assert await measure(tmp_path, *options) == (0, results)
+    assert {
+        policy: [max(counts, key=counts.get) for counts in lengths.values()]
+        for policy, lengths in results["runs"].items()
+    } == {
+        "unverified": ["wrong"] * 3,
+        "checks only": ["stopped"] * 3,
+        "resampling": ["right", "stopped", "stopped"],
+        "specific hint": ["stopped", "right", "stopped"],
+        "escalation": ["stopped", "stopped", "right"],
+    }
+
+
+async def test_invented_address_ships_only_without_checks(tmp_path: Path) -> None:
+    reply = json.dumps({"city": "Atlantis", "state": "", "postcode": "1", "country": "Greece"})
+    async with ModelServer(lambda _: Reply(text=reply)) as server:
+        model = f"--model=openai:a@{server.base_url('openai')}"
+        code, results = await measure(tmp_path, "addresses", "--start=0", "--rows=1", model)
+    assert (code, [row["wrong"] for row in results["rows"].values()]) == (1, [1, 1, 0, 0])
