@@ -114,7 +114,9 @@ class Impact(msgspec.Struct, gc=False):
                     self._add_reply(record.step, UNKNOWN_REPLY, plan)
             case RolledBack():
                 is_extra, self.baseline = True, self.baseline or UNKNOWN_REPLY
-                self.note(record.suspect, ROLLBACK, plan)
+                # A child's revision is part of its parent's retry, which the parent's bound covers.
+                if record.then != "revise" or record.suspect in plan.covered:
+                    self.note(record.suspect, ROLLBACK, plan)
             case RunAdmitted():
                 is_extra, self.repeated = False, frozenset(record.repeated)
             case _:

@@ -42,20 +42,21 @@ async def test_blame_escalates_to_the_next_model(env: dict[str, str]) -> None:
 
     def script(request: Any) -> Reply:
         prompt = request.body["messages"][-1]["content"]
-        row = next(row for row in rows if row["answer"]["postcode"] in prompt)
+        if prompt.startswith("Place"):
+            row = next(row for row in rows if row["answer"]["postcode"] in prompt)
+            return Reply(text=json.dumps({"country": row["answer"]["country"]}))
+        row = next(row for row in rows if row["text"] in prompt)
         parts = row["answer"] | {"state": ""}
         if row is invented:
             parts["city"] = "ATLANTIS"
         elif row is blamed and request.body["model"] == "a":
             parts["city"] = row["text"]
-        is_place = prompt.startswith("Place")
-        return Reply(text=json.dumps({"country": parts["country"]} if is_place else parts))
+        return Reply(text=json.dumps(parts))
 
     async with ModelServer(script) as server:
         env["MODEL"] = ",".join(f"openai:{name}@{server.base_url('openai')}" for name in "ab")
         command = sys.executable, "-m", "examples.addresses", "--start=6", "--rows=3"
         output = await asyncio.to_thread(output_of, *command, env=env)
-    print(output)
     assert re.search(r"without verification +1 +1 +0 +1\n +with verification +2 +0 +1 +0", output)
     assert re.search(r"step_failed +locate.*step_rollback +split.*run_success", output, re.DOTALL)
     assert right["text"] not in output

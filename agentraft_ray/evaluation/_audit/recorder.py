@@ -14,6 +14,7 @@ from agentraft_ray._protocol.plan import Stage
 from agentraft_ray._protocol.records import (
     AttemptFailed,
     AttemptRejected,
+    CallRecorded,
     ChildCharged,
     OutputProposed,
     SampleRecorded,
@@ -28,7 +29,7 @@ from agentraft_ray._worker.journal.interception import (
 )
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.evaluation._audit.policies import Draw, Merge, Round, seats_of
-from agentraft_ray.evaluation._audit.step_log import StoredReply
+from agentraft_ray.evaluation._audit.step_log import StoredReply, check_declared
 from agentraft_ray.evaluation._faults.injection import Safety, TrialInterceptor
 from agentraft_ray.evaluation._faults.sandbox import (
     NoVerifier,
@@ -226,6 +227,9 @@ class VoteRecorder:
         of_children = FREE
         for position, record in enumerate(recording.records):
             match record:
+                case CallRecorded(kind="run", stage="began"):
+                    check_declared(record, self.step.name)
+                    continue
                 case ChildCharged() if record.step == step:
                     of_children += record.added.cost
                     continue

@@ -33,7 +33,7 @@ from agentraft_ray.evaluation._audit.policies import (
 )
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
 from agentraft_ray.evaluation._audit.sample import AuditRow
-from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, read_step
+from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, check_children, read_step
 from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
 from agentraft_ray.pipeline import Step
 from agentraft_ray.pipeline._error_bound import fleet_versions
@@ -100,6 +100,10 @@ class Replayer:
         """
         logs = await self._generations(entry, row.run_id)
         log, latest = await self._first_pass(entry, logs), logs[-1]
+        assert log.index is not None
+        await check_children(
+            self._client, log.state, {log.index, *log.state.plan.ancestors(log.index)}
+        )
         is_same_code = not self.digests["code"] or self._has_same_code(entry, logs)
         is_unchanged = is_same_code and logs[0].first_version == self._compiled.version
         if (has_answers and not is_unchanged) or await self._is_trained(log):

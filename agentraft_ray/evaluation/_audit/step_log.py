@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from agentraft_ray._protocol.impact import UNCOVERED
 from agentraft_ray._protocol.records import (
     AttemptRejected,
+    CallRecorded,
     Certificate,
     CostReported,
     DecisionApplied,
@@ -26,13 +29,13 @@ from agentraft_ray._values.codec import decode_output
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.client._cases import logged_request
 from agentraft_ray.client._client import Client
-from agentraft_ray.errors import LogCorrupted
+from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunNotFound
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import with_attributes
 
-__all__ = ["StepLog", "StoredReply", "read_step"]
+__all__ = ["StepLog", "StoredReply", "check_children", "check_declared", "read_step"]
 
 
 class StoredReply(NamedTuple):
@@ -137,6 +140,28 @@ async def read_step(client: Client, run_id: str, name: str, *, first_pass: bool 
         cost = sum((call.cost.to_cost() for call in calls), reply.cost)
         log.replies.append(reply._replace(data=data, calls=calls, cost=cost))
     return log
+
+
+async def check_children(client: Client, state: RunState, steps: Collection[int]) -> None:
+    """Raise InvalidConfig if these steps or their descendants have run an undeclared child."""
+    for child in state.started_children.values():
+        if child.step in steps:
+            record = await client.logs.record(state.run_id, child.position)
+            assert isinstance(record, CallRecorded)
+            check_declared(record, state.plan.name(record.step))
+            with suppress(RunNotFound):  # The child may not have been created yet.
+                inner = await client.logs.fold(record.name)
+                await check_children(client, inner, range(inner.plan.size))
+
+
+def check_declared(record: CallRecorded, step: str) -> None:
+    """Raise InvalidConfig unless the step has declared the child run of this record."""
+    if not (record.child and record.child.is_declared):
+        name = record.details.name if record.details else record.name
+        raise InvalidConfig(
+            f"For an error bound, step {step!r} must declare its children, got the undeclared "
+            f"child {name!r}. Add it to Step(children=), and run a new batch."
+        )
 
 
 class _Reader:

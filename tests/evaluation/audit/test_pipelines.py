@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import Step, StepContext, Vote
+from agentraft_ray import Step, StepContext, VerificationResult, Vote
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray.batch import StepCounts
 from agentraft_ray.errors import InvalidConfig, OutputRejected
@@ -146,3 +146,53 @@ async def test_fork_after_the_certified_step_keeps_the_mark() -> None:
         await batch.fork("copy", ids=[1])
         await batch.fork("later")
         assert [row.accepted for row in await batch.rows()] == ["redrawn", "at once"]
+
+
+UNDECLARED = replace(PARENT, children=())
+
+
+async def delegate_twice(ctx: StepContext) -> int:
+    return await ctx.run(UNDECLARED, ctx.task.inputs)
+
+
+async def delegate_last_stage(ctx: StepContext) -> int:
+    return await (delegate(ctx) if ctx.voter == "b" else read(ctx))
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [UNDECLARED],
+        [UNDECLARED, VOTED],
+        [Step("outer", delegate_twice, children=[UNDECLARED])],
+        [Step("read", delegate_last_stage, vote=Vote([["a"], ["b"]]))],
+    ],
+)
+async def test_undeclared_children_prevent_only_a_bound(steps: list[Step]) -> None:
+    async with audited([1], *steps) as (coordinator, audit):
+        with pytest.raises(InvalidConfig, match="step 'read' must declare its children"):
+            await audit.draw(coordinator)
+        assert (await audit.estimate()).labels == 1
+
+
+async def test_retry_that_revises_a_child_is_covered() -> None:
+    step = replace(PARENT, verifier=lambda output, n: output == n, max_retries=1)
+    async with audited([BLAMED], step, await certified(step, COPY)) as (coordinator, _):
+        report = await coordinator.batch(name="rows").aio.report()
+    assert (report.steps["read"], report.redrawn) == (StepCounts(retry=1), 0)
+
+
+async def test_output_after_a_reviewers_rejection_is_not_covered() -> None:
+    def is_sure(output: int, n: int) -> VerificationResult:
+        return VerificationResult.ok(confidence=1 if output == n else 0.6)
+
+    step = await certified(Step("first", read, version="1"), replace(READ, verifier=is_sure))
+    step = under(step, replace(step.bound, threshold=0.1))
+    async with audited([STOPPED], Step("first", read, version="1"), step) as (coordinator, _):
+        batch = coordinator.batch(name="rows").aio
+        [row] = await batch.rows(status="waiting")
+        await coordinator.reject(row.run_id, "read", note="Read it again.")
+        await batch.run()
+        [row] = await batch.rows()
+    assert row.status == "waiting" or row.accepted == "redrawn"
+    print(row.status)
