@@ -22,7 +22,6 @@ from agentraft_ray._protocol.records import (
     OutputProposed,
     Record,
     RolledBack,
-    RunAdmitted,
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
@@ -79,7 +78,7 @@ class Impact(msgspec.Struct, gc=False):
         extra: The cost of verdicts and of all replies but the first.
         replies: The first reply of each uncommitted step.
         steps: The strongest intervention in each step or its children, by position in the block.
-        repeated: The steps under an error bound that an operator's retry or fork has started again.
+        repeated: The steps under an error bound that an operator or reviewer has started again.
     """
 
     baseline: FirstReply | None = None
@@ -117,8 +116,6 @@ class Impact(msgspec.Struct, gc=False):
                 # A child's revision is part of its parent's retry, which the parent's bound covers.
                 if record.then != "revise" or record.suspect in plan.covered:
                     self.note(record.suspect, ROLLBACK, plan)
-            case RunAdmitted():
-                is_extra, self.repeated = False, frozenset(record.repeated)
             case _:
                 is_extra = isinstance(record, SuspectCleared) or bool(self.replies)
         if is_extra and after != before:

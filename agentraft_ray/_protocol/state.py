@@ -752,6 +752,7 @@ class RunState:
         if record.decisions or record.discards:
             self._inherit(record)
         self.trace = record.trace
+        self.impact.repeated = frozenset(record.repeated)
         size = self.plan.size
         self._status = bytearray(size)
         self._positions = array("Q", bytes(8 * size))
@@ -1319,6 +1320,7 @@ class RunState:
             for rejection in self.rejections_in(record):
                 self._add_decision(rejection)
             self.decisions.hinted |= {step} if record.output else set()
+            self.impact.repeated |= self.plan.covered & self.decisions.hinted
         elif record.output:
             self._accepted(record)
         else:

@@ -191,7 +191,8 @@ def _version(
     survey = _Survey([step.fn])
     settings = survey.settings(step, output, general)
     own = _Survey([step.fn])
-    prompt = own.function(step.fn), step.goal, step.version
+    children = sorted(own.child(child_pipeline(it)) for it in step.children if step.vote)
+    prompt = own.function(step.fn), step.goal, step.version, *children
     return StepVersion(
         settings,
         survey.code_digest(read),
@@ -250,11 +251,11 @@ class _Survey:
                 callable(step.needs_approval) and self.describe(step.needs_approval)
             ),
         }
-        if children := [self._child(child_pipeline(child)) for child in step.children]:
+        if children := [self.child(child_pipeline(child)) for child in step.children]:
             settings["children"] = short_digest(sorted(children))
         return settings
 
-    def _child(self, pipeline: Pipeline) -> str:
+    def child(self, pipeline: Pipeline) -> str:
         """Note the code of a declared child, and return a digest of its settings."""
         homes = {_module_of(layer) for step in pipeline.block for layer in _layers(step.fn)}
         self._packages |= {name.partition(".")[0] for name in homes}

@@ -108,7 +108,7 @@ async def read_step(client: Client, run_id: str, name: str, *, first_pass: bool 
     """Read a step, or the last step for "". Raises RunNotFound or RunExpired.
 
     With `first_pass`, `earlier` and `replies` end at the first rollback, operator's retry or
-    human's output, because an error bound covers no result after these.
+    human's choice, because an error bound covers no result after these.
     """
     logs = client.logs
     state = await logs.fold(run_id)
@@ -212,6 +212,7 @@ class _Reader:
             return
         covered = {self._step, *self._ancestors}
         steps = {step for step, how in state.impact.steps.items() if how in UNCOVERED}
+        steps.update(state.decisions.hinted)  # A reviewer has rejected their outputs.
         if isinstance(record, RunReopened):
             steps.update(filter(state.has_started, record.steps))
         self._is_uncovered = not covered.isdisjoint(steps)

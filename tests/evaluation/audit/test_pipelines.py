@@ -194,5 +194,11 @@ async def test_output_after_a_reviewers_rejection_is_not_covered() -> None:
         await coordinator.reject(row.run_id, "read", note="Read it again.")
         await batch.run()
         [row] = await batch.rows()
-    assert row.status == "waiting" or row.accepted == "redrawn"
-    print(row.status)
+    assert row.accepted == "redrawn"
+
+
+async def test_samples_of_an_edited_child_are_not_reused() -> None:
+    step = replace(PARENT, vote=Vote(["a"]))
+    async with audited([1], step, answer_column=None) as (_, audit):
+        await audit.draw(coordinator_for(replace(step, children=[READ, COPY])))
+    assert _draws[1] == 2
