@@ -10,8 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, llm
-from agentraft_ray.errors import OutputRejected
+from agentraft_ray import OutputRejected, Pipeline, Step, StepContext, Task, llm
 
 LENGTHS = {"4 to 5": range(4, 6), "6 to 9": range(6, 10), "10 to 20": range(10, 21)}
 TIMEOUT_S = 3600.0  # A local model answers its queue slowly.

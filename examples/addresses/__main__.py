@@ -91,7 +91,7 @@ async def run(models: list[str], start: int, count: int) -> bool:
 
 
 @click.command(help=__doc__)
-@click.option("--rows", type=click.IntRange(1), default=40, help="The number of addresses.")
+@click.option("--rows", type=click.IntRange(1), default=32, help="The number of addresses.")
 @click.option("--start", type=click.IntRange(0), default=200, help="The first address.")
 def main(rows: int, start: int) -> None:
     models = os.environ.get("MODEL", "").replace(",", " ").split() or [local_model.SMALL]

@@ -7,8 +7,7 @@ import re
 from dataclasses import dataclass
 from functools import partial
 
-from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, llm
-from agentraft_ray.errors import OutputRejected
+from agentraft_ray import OutputRejected, Pipeline, Step, StepContext, Task, Vote, llm
 from examples.addresses.data import (
     cities_near_the_end,
     code_of,
