@@ -15,7 +15,7 @@ from pathlib import Path
 
 from agentraft_ray._providers import ProviderConfig, ProviderLimits, generate
 from agentraft_ray.agents._llm.output import OutputFormat
-from agentraft_ray.agents.adapter import REJECTION_NOTICE
+from agentraft_ray.taxonomy import REJECTION_NOTICE
 from agentraft_ray.testing.model_server import ProviderRequest, Reply
 from benchmarks.chains.statements import TIMEOUT_S
 from benchmarks.harness.results import check_writable

@@ -55,7 +55,7 @@ async def run(models: list[str], start: int, count: int) -> bool:
         wrap("examples.addresses.configured:pipeline", cluster=cluster) as coordinator,
     ):
         batch = coordinator.batch(
-            rows, name=name, goal="Split the address", answer_column="answer", max_concurrency=48
+            rows, name=name, goal="Split the address", answer_column="answer", max_concurrency=16
         ).aio
         bar = ProgressLine()
         try:

@@ -92,7 +92,7 @@ def code_of(country: str) -> str:
     for code, known in _COUNTRIES.items():
         names = code, known["iso3"], known["name"], known["name"].removeprefix("The ")
         if plain(country) in map(plain, (*names, *_OTHER_NAMES.get(code, ()))):
-            return code
+            return str(code)
     return ""
 
 
