@@ -17,7 +17,6 @@ import threading
 import urllib.request
 from collections import Counter
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -47,24 +46,25 @@ def summarise(ctx: StepContext) -> str:
     """Summarise one document. The first worker to reach the middle document is killed."""
     inputs = ctx.task.inputs
     with _request_lock:
-        if ctx.task.goal == inputs["killed_at"] and not Path(inputs["killed"]).exists():
+        if inputs["document"] == inputs["killed_at"] and not Path(inputs["killed"]).exists():
             Path(inputs["killed"]).touch()
             os.kill(os.getpid(), signal.SIGKILL)
-        return str(ctx.call(ask, inputs["model"], ctx.task.goal))
+        return str(ctx.call(ask, inputs["model"], f"Summarise {inputs['document']}"))
 
 
-SUMMARY = Pipeline([Step("summarise", summarise)], name="summary")
+SUMMARY = Step("summarise", summarise)
 
 
-async def read_all(ctx: StepContext) -> list[Any]:
+async def read_all(ctx: StepContext) -> list[str]:
     """Summarise all documents concurrently in child runs, without holding a worker."""
-    inputs = ctx.task.inputs
+    inputs = dict(ctx.task.inputs)
+    documents = inputs.pop("documents")
     return await asyncio.gather(
-        *(ctx.run(SUMMARY, Task(f"Summarise {name}", inputs)) for name in inputs["documents"])
+        *(ctx.run(SUMMARY, inputs | {"document": name}) for name in documents)
     )
 
 
-REPORT = Pipeline([Step("read", read_all)], name="report")
+REPORT = Pipeline([Step("read", read_all, children=[SUMMARY])], name="report")
 
 
 async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[str], bool]:
@@ -84,7 +84,7 @@ async def measure(documents: int, cluster: Cluster) -> tuple[list[str], Counter[
             inputs = {
                 "model": server.base_url("openai"),
                 "killed": str(killed),
-                "killed_at": f"Summarise {names[documents // 2]}",
+                "killed_at": names[documents // 2],
             }
             result = await coordinator.run(Task("Read everything", inputs | {"documents": names}))
             result.raise_for_error()

@@ -63,7 +63,7 @@ async def test_misspelled_placeholder_fails_before_any_model_call(
         batch = coordinator.batch(ROWS[:1], name="cities").aio
         await batch.run()
         [row] = await batch.rows()
-    assert f"got {placeholder}" in str(row.error)
+    assert f"got {placeholder}" in str(row.reason)
     assert not server.requests
 
 

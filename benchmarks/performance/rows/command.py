@@ -21,7 +21,14 @@ from benchmarks.performance.rows import job, probe
 from benchmarks.performance.rows.probe import Request, Sample
 from benchmarks.performance.steps.systems import free_port, server
 
-_OURS = {"one-model": "ours:one_model", "three-voters": "ours:three_voters", "ray": "ours:on_ray"}
+# Each row makes ten calls: as steps, or as child runs.
+_CHAINS = {"ten-steps": "ours:ten_steps", "loop": "ours:loop", "fan-out": "ours:fan_out"}
+_OURS = {
+    "one-model": "ours:one_model",
+    "three-voters": "ours:three_voters",
+    "ray": "ours:on_ray",
+    **_CHAINS,
+}
 _SYSTEMS = {**_OURS, "sdk": "peers:sdk", "curator": "peers:curator"}
 _IN_FLIGHT = 200
 
@@ -32,8 +39,9 @@ _IN_FLIGHT = 200
     "systems",
     type=click.Choice(list(_SYSTEMS)),
     multiple=True,
-    default=list(_SYSTEMS),
-    help="A system to measure. May be repeated. Curator is installed into .venv-curator.",
+    default=[name for name in _SYSTEMS if name not in _CHAINS],
+    help="A system to measure. May be repeated. Curator is installed into .venv-curator. "
+    "ten-steps, loop and fan-out make ten calls per row, the last two in child runs.",
 )
 @click.option("--rows", type=options.COUNT, default=4_000, help="Rows in each measurement.")
 @click.option(

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from agentraft_ray import Pipeline, Step, Task, Vote, llm, wrap
+from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, llm, wrap
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.checkpoint.embedded import EmbeddedServer
 from benchmarks.performance.rows.job import PROMPT, Address
@@ -16,6 +17,23 @@ from benchmarks.performance.rows.probe import System
 _VOTE = Vote(voters=[["openai:a", "openai:b", "openai:c"]])
 single = Pipeline([Step("extract", llm(PROMPT, output=Address, model="openai:a"))])
 voted = Pipeline([Step("extract", llm(PROMPT, output=Address), vote=_VOTE)])
+_PARTS = range(10)
+
+
+async def _part(ctx: StepContext, number: int) -> Address:
+    # Release 0.4 also accepts this form of the call, which `--against` needs.
+    address: Address = await ctx.run(
+        single, Task("Extract", {"text": f"{number} {ctx.task.inputs['text']}"})
+    )
+    return address
+
+
+async def _loop(ctx: StepContext) -> Address:
+    return [await _part(ctx, number) for number in _PARTS][-1]
+
+
+async def _fan_out(ctx: StepContext) -> Address:
+    return (await asyncio.gather(*(_part(ctx, number) for number in _PARTS)))[-1]
 
 
 @contextmanager
@@ -53,3 +71,6 @@ def _system(pipeline: Pipeline, in_flight: int, *, on_ray: bool) -> Iterator[Sys
 one_model = partial(_system, single, on_ray=False)
 three_voters = partial(_system, voted, on_ray=False)
 on_ray = partial(_system, single, on_ray=True)
+ten_steps = partial(_system, Pipeline.repeat(single.block, len(_PARTS)), on_ray=False)
+loop = partial(_system, Pipeline([_loop]), on_ray=False)
+fan_out = partial(_system, Pipeline([_fan_out]), on_ray=False)
