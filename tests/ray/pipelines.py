@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from agentraft_ray import (
+    OutputRejected,
     Pipeline,
     Step,
     StepContext,
@@ -271,3 +272,21 @@ async def delegate(ctx: StepContext) -> str:
 
 CONFIRMING = Pipeline([confirm], "confirming")
 DELEGATING = Pipeline([delegate], "delegating")
+
+
+def read_page(ctx: StepContext) -> str:
+    return ctx.hint or "unread"
+
+
+async def read_pages(ctx: StepContext) -> list[str]:
+    return [await ctx.run(PAGE, name=name) for name in "ab"]
+
+
+def join_pages(ctx: StepContext) -> str:
+    if ctx.outputs["read"][1] == "unread":
+        raise OutputRejected("repaired", blame="read/b")
+    return " ".join(ctx.outputs["read"])
+
+
+PAGE = Step("page", read_page)
+BLAMING = Pipeline([Step("read", read_pages, children=[PAGE]), join_pages], "blaming")

@@ -33,6 +33,7 @@ from agentraft_ray.errors import (
 from agentraft_ray.verifier import CallableVerifier
 from examples import fan_out, provider_outage
 from tests.ray.pipelines import (
+    BLAMING,
     BY_FIELD,
     COUNT_3,
     COUNT_3_ASKING,
@@ -451,3 +452,8 @@ async def test_recovered_run_executes_on_a_worker(cluster: Cluster, tmp_path: Pa
         result = await (await coordinator.recover(failed.run_id)).result()
     assert result.success
     assert result.output != os.getpid()
+
+
+def test_blamed_child_runs_again_on_a_cluster(cluster: Cluster) -> None:
+    with wrap(BLAMING, cluster=cluster) as coordinator:
+        assert coordinator.run_sync(Task("Read")).output == "unread repaired"

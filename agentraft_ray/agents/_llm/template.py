@@ -90,7 +90,7 @@ def check_names(template: str, steps: Mapping[str, object], inputs: Collection[s
                 or getattr(kind, "model_config", {}).get("extra") == "allow"
             ):
                 break
-            fields = field_types(kind, {})
+            fields, _ = field_types(kind, {})
             if name not in fields and not hasattr(kind, name):
                 raise _unknown(placeholder, fields)
             kind = bare(fields.get(name))
