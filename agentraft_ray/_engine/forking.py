@@ -628,7 +628,11 @@ def _shared(
         else:
             if "samples" not in begun.discards and is_same(begun.task, origin.task):
                 shared += copied_samples(origin, records, state)  # noqa: PLW2901
-            begun = replace(begun, forked_from=(origin.run_id, 1 + len(shared)))
+            begun = replace(
+                begun,
+                forked_from=(origin.run_id, 1 + len(shared)),
+                repeated=_repeated(origin, state),
+            )
             return _with_decisions(begun, state, origin.run_id), shared
     changed = changed_between(origin.plan, plan)
     raise FingerprintMismatch(
@@ -639,11 +643,26 @@ def _shared(
     ) from problem
 
 
+def _repeated(origin: RunState, fork: RunState) -> tuple[int, ...]:
+    """Return the steps under an error bound that a fork or its origins have started again."""
+    return tuple(
+        step
+        for step in sorted(fork.plan.covered)
+        if is_same(fork.task, origin.task)
+        and (old := origin.plan.index_of(fork.plan.name(step))) is not None
+        and (
+            old in origin.impact.repeated
+            or (origin.has_started(old) and not fork.is_committed(step))
+        )
+    )
+
+
 def _recalled(
     origin: RunState, records: list[Record], admitted: RunAdmitted, recall: _Recall
 ) -> tuple[RunAdmitted, list[Record]]:
     """Return a fork's first record, and the whole log of its origin followed by a rollback."""
     shared = Sharing(origin, records, origin.plan, origin.plan.size - 1, ()).everything()
+    admitted = replace(admitted, repeated=tuple(sorted(origin.impact.repeated)))
     shared += recall(_folded(replace(admitted, forked_from=(origin.run_id, len(records))), shared))
     return replace(admitted, forked_from=(origin.run_id, 1 + len(shared))), shared
 

@@ -8,12 +8,12 @@ from typing import NamedTuple
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
 
-__all__ = ["Target", "target_of"]
+__all__ = ["BlameTarget", "target_of"]
 
 _MAX_LISTED_NAMES = 20
 
 
-class Target(NamedTuple):
+class BlameTarget(NamedTuple):
     """The meaning of a verdict's `blame`.
 
     Attributes:
@@ -31,11 +31,11 @@ class Target(NamedTuple):
     problem: str = ""
 
 
-def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> Target:
+def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> BlameTarget:
     """Resolve the blame in a verdict on the output of the step `accuser`."""
     plan, name = state.plan, verdict.blame
     if name is None or verdict.kind not in (VerdictKind.REJECT, VerdictKind.ABSTAIN):
-        return Target()
+        return BlameTarget()
     # In a repeated block, a name without a number means the step's latest repeat.
     steps = [accuser, *islice(plan.ancestors(accuser), plan.width - 1)]
     nearest = {plan.step(step).name: step for step in steps}
@@ -48,15 +48,15 @@ def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> Tar
     if (child := name[end + 1 :]) and child not in (children := state.children_of(step)):
         return _invalid(name, "exactly one child run", [f"{name[:end]}/{it}" for it in children])
     if step == accuser and not child:
-        return Target()
+        return BlameTarget()
     if verdict.kind is not VerdictKind.REJECT or not plan.policies.rollback_on_failure:
-        return Target(step, child)
+        return BlameTarget(step, child)
     was_kept = state.has_kept(step, child, state.check_name(accuser, verdict.verifier))
-    return Target(step, child, is_due=not was_kept, is_overruled=was_kept)
+    return BlameTarget(step, child, is_due=not was_kept, is_overruled=was_kept)
 
 
-def _invalid(name: str, kind: str, names: list[str]) -> Target:
+def _invalid(name: str, kind: str, names: list[str]) -> BlameTarget:
     listed = ", ".join(names[:_MAX_LISTED_NAMES]) + ", ..." * (len(names) > _MAX_LISTED_NAMES)
-    return Target(
+    return BlameTarget(
         problem=f"blame must name {kind}, got {name!r:.100}. Valid names: {listed or 'none'}."
     )

@@ -19,6 +19,7 @@ from pathlib import PurePath
 from types import CodeType
 from typing import Any
 
+from agentraft_ray._protocol.plan import Plan
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.source_digests import (
     function_digest,
@@ -114,9 +115,47 @@ def code_digests(pipeline: Pipeline, general: Verifier, *others: object) -> dict
 
 
 def bound_digests(
+    pipeline: Pipeline,
+    plan: Plan,
+    name: str,
+    versions: Mapping[str, StepVersion],
+    general: Verifier,
+    retry: RetryPolicy,
+) -> dict[str, str]:
+    """Return a digest of each part of a step and its ancestors on which its error bound depends."""
+    position = [step.name for step in pipeline.block].index(name)
+    digests = _own_digests(pipeline.block[position], versions[name], general, retry)
+    for at in sorted(plan.ancestors(position), key=plan.name):
+        step = pipeline.block[at]
+        parts = _own_digests(step, versions[step.name], general, retry)
+        if code := parts.pop("code"):
+            digests["code"] = short_digest(digests["code"], code)
+        policy = step.bound and (step.bound.stages, step.bound.threshold), bool(step.needs_approval)
+        digests[f"step {step.name!r}"] = short_digest(
+            parts, policy, [*map(plan.name, plan.parents(at))]
+        )
+        digests["rollback_on_failure"] = short_digest(plan.policies.rollback_on_failure)
+    return digests
+
+
+def _child_limits(step: Step, retry: RetryPolicy) -> list[str]:
+    return sorted(
+        short_digest(
+            it.name,
+            retry.max_retries,
+            it.max_retries,
+            it.max_errors,
+            it.timeout_s,
+            _child_limits(it, retry),
+        )
+        for child in step.children
+        for it in child_pipeline(child).block
+    )
+
+
+def _own_digests(
     step: Step, version: StepVersion, general: Verifier, retry: RetryPolicy
 ) -> dict[str, str]:
-    """Return a digest of each part of a step on which its error bound depends."""
     vote, retries = step.vote, retry.max_retries if step.max_retries is None else step.max_retries
     attempts = retries, step.max_errors, vote and vote.max_samples
     identities = general.identity, step.verifier and as_verifier(step.verifier).identity
@@ -126,6 +165,7 @@ def bound_digests(
         "retries": "" if vote and vote.voters else short_digest(attempts),
         "verifier": short_digest(identities, step.criticality.value),
         "timeout": short_digest(step.timeout_s),
+        "limits of children": short_digest(_child_limits(step, retry)) if step.children else "",
         "code": "" if step.version else version.code,
     }
 
@@ -151,7 +191,8 @@ def _version(
     survey = _Survey([step.fn])
     settings = survey.settings(step, output, general)
     own = _Survey([step.fn])
-    prompt = own.function(step.fn), step.goal, step.version
+    children = sorted(own.child(child_pipeline(it)) for it in step.children if step.vote)
+    prompt = own.function(step.fn), step.goal, step.version, *children
     return StepVersion(
         settings,
         survey.code_digest(read),
@@ -210,11 +251,11 @@ class _Survey:
                 callable(step.needs_approval) and self.describe(step.needs_approval)
             ),
         }
-        if children := [self._child(child_pipeline(child)) for child in step.children]:
+        if children := [self.child(child_pipeline(child)) for child in step.children]:
             settings["children"] = short_digest(sorted(children))
         return settings
 
-    def _child(self, pipeline: Pipeline) -> str:
+    def child(self, pipeline: Pipeline) -> str:
         """Note the code of a declared child, and return a digest of its settings."""
         homes = {_module_of(layer) for step in pipeline.block for layer in _layers(step.fn)}
         self._packages |= {name.partition(".")[0] for name in homes}
