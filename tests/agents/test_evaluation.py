@@ -146,3 +146,26 @@ async def test_effect_cannot_run_through_the_tool_manager_of_pydantic_ai() -> No
     )
     assert ran == []
     assert report.evaluation.clean_runs[0].status == "succeeded"
+
+
+@pytest.mark.slow
+@each_framework
+async def test_actions_of_an_agent_in_a_child_run_are_omitted_and_added(framework: str) -> None:
+    ran: list[int] = []
+
+    @Guard().effect
+    async def refund(amount: int) -> str:
+        """Refund an amount."""
+        ran.append(amount)
+        return "paid"
+
+    child = Step("agent", step_for(framework, Model([("refund", {"amount": 40})]), [refund], None))
+    step, faults = (
+        Step("parent", lambda ctx: ctx.run(child, TASK)),
+        ["omitted_action", "undue_action"],
+    )
+    report = await evaluate(step, [TASK], faults=faults, verifier=MockVerifier())
+    omitted, extra = (trial.verified for trial in report.evaluation.trials)
+    assert (ran, omitted.outcome, extra.outcome) == ([], "silent", "silent")
+    assert "Missing effect: refund" in omitted.detail
+    assert extra.has_wrong_action

@@ -53,6 +53,7 @@ from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.checkpoint._retention import Retention
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.checkpoint.encryption import EncryptingCipher, NoCipher
+from agentraft_ray.checkpoint.memory import InMemoryCheckpointStore
 from agentraft_ray.client._client import Client
 from agentraft_ray.config import AgentRaftConfig
 from agentraft_ray.coordinator._coordinator import Coordinator
@@ -263,8 +264,8 @@ async def evaluate(
     )
     run_ids = sorted(_names("runs", runs))
     reads_configured = bool(run_ids) and source is None and store is None and cluster is None
-    if store is None and cluster is None:
-        store = "memory"
+    if store in (None, "memory") and cluster is None:
+        store = InMemoryCheckpointStore()  # It must outlast the confirmation of a tool.
     deploy = partial(wrap, store=store, encryption_key=encryption_key, cluster=cluster)
     stored, batch = StoredRuns(source, _directly) if source else None, ""
     if isinstance(tasks, Batch | AsyncBatch):

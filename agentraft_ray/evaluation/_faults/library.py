@@ -28,6 +28,7 @@ from agentraft_ray.evaluation._faults.parts import (
     Part,
     alternatives,
     fields_of,
+    leaves_of,
     parse_json,
     parts_of,
     with_fields,
@@ -404,7 +405,7 @@ def _confused_value(value: Any, context: FaultContext) -> Any:
 
 def _undue_action(value: Any, context: FaultContext) -> Any:
     """Return the arguments of an action on another known entity, or else any other arguments."""
-    for name in value:
+    for name in leaves_of(value):
         found = _confused_value(value, replace(context, argument=name))
         if found is not NOT_APPLICABLE:
             return found

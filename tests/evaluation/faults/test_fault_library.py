@@ -77,7 +77,7 @@ INVOICE = Invoice(
 
 def results(name: str, value: Any, seeds: int = 20, **context: Any) -> list[Any]:
     found = (
-        FAULTS[name].apply(value, FaultContext(random=Random(seed), **context))
+        FAULTS[name].apply(value, FaultContext(random=Random(seed), seen=[REPLY], **context))
         for seed in range(seeds)
     )
     return [changed for changed in found if changed is not NOT_APPLICABLE]
