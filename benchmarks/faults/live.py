@@ -155,6 +155,11 @@ async def _measure_all(
     verifiers: Sequence[Verifier],
     verifier: Verifier,
 ) -> dict[str, object]:
+    # A real verifier has its own recall.
+    reports = [
+        replace(it, cells=tuple(cell for cell in it.cells if "recall" not in cell.at))
+        for it in reports
+    ]
     steps = sum(cell.scenario.n_steps for report in reports for cell in report.cells)
     calls = samples * (len(CLASSES) + 1) + steps * trials * 5 // 4
     names = ", then ".join(judge.name for judge in verifiers)

@@ -38,7 +38,7 @@ def test_quick_run_prints_report_and_writes_json(
     assert "50 trials per case, seed 1234, engine local" in printed
     assert all(REPORTS[name].title in printed for name in DEFAULT)
     assert "no result: the retries were used up" in printed
-    assert "66 comparisons with formulas, 0 disagree" in printed
+    assert "72 comparisons with formulas, 0 disagree" in printed
     assert all(
         len(line) <= 80 and line.count("[") == line.count("]")
         for line in printed.splitlines()
@@ -99,7 +99,7 @@ def test_wrong_prediction_fails_benchmark(
         (["--report", ","], "got (nothing)"),
         (
             ["--only", "steps=11"],
-            "no case of report 'headline'. Choose from: p_fail=0.05; p_fail=0.1; steps=10",
+            "no case of report 'headline'. Choose from: p_fail=0.05; p_fail=0.1; recall=0.375",
         ),
         (["--trials", "0"], "'--trials': 0 is not in the range 1<=x<=68719476736"),
         (["--workers", "0"], "'--workers': 0 is not in the range 1<=x<=1024"),
