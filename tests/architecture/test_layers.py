@@ -203,6 +203,7 @@ OURS = {
     "GuardTrace",
     "Limits",
     "NonRetryableError",
+    "OutputRejected",
     "Price",
     "RateLimit",
     "RunHandle",
