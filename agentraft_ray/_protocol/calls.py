@@ -87,6 +87,9 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         tuple(_refusals(state, step)) if state.decisions.by_step else (),
         blamed_child=state.of(step).blamed_child,
         only_child=history.only_child,
+        context=state.inputs_digest(step)
+        if run.plan.spec.repeats > 1
+        else state.context_digest(step),
     )
 
 

@@ -237,8 +237,9 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
     if attempt.spec.voters:
         stage = run.state.stage(attempt.step)
         voter = stage.voters[sample]
-        # Feedback about another voter's output would make the voters depend on each other.
-        if stage.number and voter not in attempt.spec.voters[stage.number - 1]:
+        # A verdict on another voter's output would make the voters depend on each other.
+        is_new = stage.number and voter not in attempt.spec.voters[stage.number - 1]
+        if is_new and not run.state.history(attempt.step).rejected_by.startswith(HUMAN):
             hint, replay = None, replace(replay, feedback=None, rejection=None)
     run.command(
         RunStep(

@@ -95,14 +95,8 @@ class Impact(msgspec.Struct, gc=False):
                 is_extra = self._add_output(record, position, plan)
             case SampleRecorded():
                 is_extra = self._add_sample(record, position, plan)
-            case CallRecorded(details=details):
-                sample = 0 if details is None else details.sample
-                is_extra = sample > 0 or record.lineage > 0 or record.step in self.replies
-                if not is_extra and record.check is not None and record.check.is_blocked:
-                    self.baseline = self.baseline or UNKNOWN_REPLY
-                # A fork also inherits the records of children that it may never use.
-                if details is not None and details.accepted and record.path:
-                    self._add_child(record.step, details.accepted, plan)
+            case CallRecorded():
+                is_extra = self._add_call(record, plan)
             case CostReported():
                 is_extra = record.sample > 0 or record.lineage > 0 or record.step in self.replies
             case AttemptFailed() | ChildCharged():
@@ -120,6 +114,20 @@ class Impact(msgspec.Struct, gc=False):
                 is_extra = isinstance(record, SuspectCleared) or bool(self.replies)
         if is_extra and after != before:
             self.extra = self.extra + after.less(before)
+
+    def _add_call(self, record: CallRecorded, plan: Plan) -> bool:
+        """Account for a call, and return True unless it is part of its step's first reply."""
+        details = record.details
+        sample = 0 if details is None else details.sample
+        is_extra = sample > 0 or record.lineage > 0 or record.step in self.replies
+        if not is_extra and record.check is not None and record.check.is_blocked:
+            self.baseline = self.baseline or UNKNOWN_REPLY
+        # A fork also inherits the records of children that it may never use.
+        if details is not None and details.accepted and record.path:
+            self._add_child(record.step, details.accepted, plan)
+            if details.extra and not is_extra and record.stage == "ended":
+                self.extra = self.extra + details.extra
+        return is_extra
 
     def _add_sample(self, record: SampleRecorded, position: int, plan: Plan) -> bool:
         """Account for a sample, and return True unless it is its step's first reply."""

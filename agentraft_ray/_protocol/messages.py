@@ -666,6 +666,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         rejected_calls: The log positions of the traced calls behind the latest rejection.
         blamed_child: The blame of one child run, which must run again with the hint.
         only_child: See `StepHistory`.
+        context: A digest of the step's inputs. In a repeated block, it omits distant ancestors.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -684,6 +685,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_batch: bool = False
     blamed_child: Finding | None = None
     only_child: bytes = b""
+    context: bytes = b""
 
 
 class RunStep(_Event, frozen=True):

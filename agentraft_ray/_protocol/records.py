@@ -634,6 +634,7 @@ class ChildInfo(_Value, frozen=True):
         is_declared: Whether `Step.children` lists its step or pipeline.
         generation: The number of forks between the first run of this child and this run.
         has_acted: False once it has ended without an effect, also in its descendants.
+        context: The parent step's `Replay.context` if that step has built the child, or b"".
     """
 
     name: str
@@ -645,6 +646,7 @@ class ChildInfo(_Value, frozen=True):
     is_declared: bool
     generation: int = 0
     has_acted: bool = True
+    context: bytes = b""
 
 
 class CallDetails(_Value, frozen=True):
@@ -669,6 +671,7 @@ class CallDetails(_Value, frozen=True):
         entities: The keys of the entities that an effect names, or () if they are not known.
         accepted: The `Impact.accepted` of a child run that has succeeded, or "".
         child: The description of a child run. Release 0.4 has recorded none.
+        extra: The `Impact.extra` of a child run that has ended, or None.
     """
 
     kind: TraceKind
@@ -684,6 +687,7 @@ class CallDetails(_Value, frozen=True):
     entities: tuple[bytes, ...] = ()
     accepted: str = ""
     child: ChildInfo | None = None
+    extra: Cost | None = None
 
 
 class GuardVerdict(_Value, frozen=True):

@@ -74,7 +74,10 @@ def verify(run: Run, attempt: Attempt) -> None:
     if attempt.step in run.state.decisions.by_step and _compare(run, attempt, attempt.payload):
         return
     if finding := run.state.blame_of(attempt.step, attempt.payload.digest):
-        pass_to_human(run, attempt, finding.verdict)
+        if attempt.spec.voters and not run.state.is_last_attempt(attempt.step):
+            reject(run, attempt, finding.verdict)
+        else:
+            pass_to_human(run, attempt, finding.verdict)
         return
     before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
     if before and (
@@ -173,7 +176,7 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
         case _ if target.problem:
             verifier_failed(run, attempt, target.problem)
         case _ if target.is_overruled or (
-            target.is_due and run.state.is_overruled(_certify_attempt(run, attempt, result))
+            target.is_due and _contradicts_human(run, attempt, result)
         ):
             pass_to_human(run, attempt, result)
         case _ if target.is_due:
@@ -186,6 +189,17 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             pass
         case _:
             verifier_failed(run, attempt, result.reasoning, result.failure)
+
+
+def _contradicts_human(run: Run, attempt: Attempt, verdict: VerificationResult) -> bool:
+    """Return True if a human has overruled this verdict, or has entered a different output."""
+    certificate = _certify_attempt(run, attempt, verdict)
+    return run.state.is_overruled(certificate) or any(
+        last.edited_by is not None
+        and last.kind == "accept"
+        and last.output.digest != certificate.output
+        for last in run.state.decisions.of(attempt.step)[-1:]
+    )
 
 
 def _retry_or_propose(

@@ -453,6 +453,7 @@ class StepJournal:
             )
         compiled = self._compiled
         step = compiled.pipeline.step_at(compiled.plan.require_index(ctx.step_name, ctx.run_id))
+        is_local = any(vars(it).get("is_built_in_step") for it in pipeline.block)
         info = ChildInfo(
             name=name or pipeline.name,
             parent=ctx.run_id,
@@ -460,6 +461,7 @@ class StepJournal:
             versions=definition.versions,
             verifier=short_digest(compiled.plan.policies.verifier),
             feedback="",
+            context=self.replay.context if is_local else b"",
             is_declared=any(
                 definition_of(child_pipeline(it)) == definition for it in step.children
             ),

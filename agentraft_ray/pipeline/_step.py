@@ -13,6 +13,7 @@ from functools import cached_property, lru_cache
 from typing import Any, Literal, TypedDict, Unpack, cast, overload
 
 from agentraft_ray._util.blocking import awaited
+from agentraft_ray._util.running_step import running_step
 from agentraft_ray._values.annotations import bare
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.errors import InvalidPipeline
@@ -219,6 +220,8 @@ class Step:
     children: Sequence[Child] = ()
 
     def __post_init__(self) -> None:
+        # The function of such a child may have captured the inputs of the step that builds it.
+        vars(self)["is_built_in_step"] = running_step.get() is not None
         if callable(self.name):
             raise InvalidPipeline(
                 "The first argument of Step must be its name, got a function. Use "

@@ -181,7 +181,9 @@ class QuorumVerifier(CombinedVerifier):
         passes, rejections, others = _tally(list(votes.values()))
         left = len(self._members) - len(votes)
         if self._rule == "veto":
-            return bool(rejections) or others > len(self._members) - self._k
+            # Blame does not end the vote, because a later member may reject the output itself.
+            is_wrong = any(it.kind is VerdictKind.REJECT and not it.blame for it in votes.values())
+            return is_wrong or others > len(self._members) - self._k
         if self._rule == "k_of_n":
             # This many rejections make k passes impossible.
             against = len(self._members) - self._k + 1
@@ -211,6 +213,8 @@ class QuorumVerifier(CombinedVerifier):
             )
         if self._rejected(passes, rejections):
             rejecting = [vote for vote in votes if vote.kind is VerdictKind.REJECT]
+            if self._rule == "veto":
+                rejecting = [vote for vote in rejecting if not vote.blame] or rejecting
             # The rejection is a fact if the factual rejections alone would decide the vote.
             is_fact = self._rejected(passes, sum(vote.is_fact for vote in rejecting))
             return replace(self._rejection(rejecting, cost), is_fact=is_fact)
@@ -309,7 +313,7 @@ def _soonest(silent: list[VerificationResult]) -> VerifierFault | None:
 class AllOf(QuorumVerifier):
     """A panel that passes an output only if every member passes it.
 
-    Members run in the given order until the first rejection, so list cheap ones first.
+    Members run in the given order until one rejects without blame, so list cheap ones first.
 
     >>> from agentraft_ray.verifier import GroundingVerifier, RulesVerifier
     >>> AllOf(RulesVerifier(), GroundingVerifier()).name

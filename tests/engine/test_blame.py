@@ -279,13 +279,17 @@ async def test_blame_of_a_model_counts_only_if_enabled(ledger: Ledger, is_enable
     assert (ledger.hints["read"], ledger.hints["total"]) == expected
 
 
-async def test_hints_of_two_verifiers_keep_their_recipients(ledger: Ledger) -> None:
+@pytest.mark.parametrize("is_list", [False, True])
+async def test_rejection_without_blame_comes_first(ledger: Ledger, is_list: bool) -> None:
     def is_neat(output: str) -> bool:
         """Write neatly."""
         return output != "messy"
 
-    total = ledger.step("total", "messy", "neat", verifier=adds_up)
-    assert (await ledger.run(ledger.step("read", "x", "right"), total, verifier=is_neat)).success
+    total = ledger.step(
+        "total", "messy", "neat", verifier=[adds_up, is_neat] if is_list else adds_up
+    )
+    general = RulesVerifier() if is_list else is_neat
+    assert (await ledger.run(ledger.step("read", "x", "right"), total, verifier=general)).success
     assert ledger.hints == {"read": [None, HINT], "total": [None, "Write neatly.", None]}
 
 
@@ -309,3 +313,25 @@ async def test_fork_cannot_keep_a_repaired_step_with_another_goal(ledger: Ledger
     ledger.steps = ledger.step("read", goal="Edited"), ledger.total()
     with pytest.raises(FingerprintMismatch, match="Fork at 'read' or before it"):
         await ledger.decide("fork", "total")
+
+
+async def test_stage_that_repeats_a_blamed_output_escalates(ledger: Ledger) -> None:
+    read = ledger.step("read", "wrong", "wrong", "right", vote=Vote([["a"], ["b"], ["c"]]))
+    assert (await ledger.run(read, ledger.total())).success
+
+
+async def test_next_model_receives_a_reviewers_note(ledger: Ledger) -> None:
+    await ledger.run(ledger.step("read", "x", "y", vote=Vote([["a"], ["b"]]), needs_approval=True))
+    await ledger.decide("reject", "read", note=HINT)
+    assert ledger.hints["read"] == [None, HINT]
+
+
+async def test_output_that_a_human_has_corrected_before_blames_nobody(ledger: Ledger) -> None:
+    def is_equal(output: str, read: str) -> bool:
+        return adds_up("right" if output == read else "wrong")
+
+    total = ledger.step("total", "1", verifier=is_equal, needs_approval=True)
+    await ledger.run(ledger.step("read", "1", "7"), total)
+    await ledger.decide("accept", "total", "7")
+    assert ((await ledger.wait()).step, ledger.hints["read"]) == ("total", [None, HINT])
+    assert (await ledger.decide("accept", "total", "7")).output == "7"

@@ -233,6 +233,7 @@ def undecided_only_at_the_end(log: LogModel, record: Record, tally: Tally) -> st
         return None
     is_due = record.step in log.picks or not log.retries_left(record.step, after=1)
     is_due |= record.certificate.is_blame or record.step in log.accused
+    is_due |= any(step == record.step for step, _, _ in log.edits)  # It may not blame instead.
     return None if is_due or record.certificate.passed else f"step {record.step} has attempts left"
 
 

@@ -244,7 +244,12 @@ class ChildCall(StepCall):
             [*result.effects, *result.blocked], execution.limits.max_payload_bytes
         )
         accepted = result.totals.accepted if result.success else ""
-        self.details = self.details and replace(self.details, actions=actions, accepted=accepted)
+        self.details = self.details and replace(
+            self.details,
+            actions=actions,
+            accepted=accepted,
+            extra=replace(result.totals.extra, seconds=0.0),
+        )
         self._refer_to(run_id, self.details and self.details.child, has_acted=bool(result.effects))
         return result
 

@@ -102,6 +102,10 @@ class ChildSpec:
         """Return the reason to replace the child with this latest record, if there is one."""
         old, feedback = earlier.child, self.feedback(earlier)
         changed = self._changed_steps(old, in_fork=in_fork)
+        # A fork starts its step without the feedback of its origin, and so does the step's child.
+        has_feedback = feedback.key or self.replay.feedback or self.replay.blamed_child
+        if old and old.feedback and old.parent != self.info.parent and not has_feedback:
+            changed |= {self.pipeline.block[-1].name}
         has_acted = old.has_acted if old else bool(earlier.details and earlier.details.actions)
         is_due = (
             earlier.stage in ("ended", "reused")
@@ -113,7 +117,7 @@ class ChildSpec:
     def _changed_steps(self, old: ChildInfo | None, *, in_fork: bool) -> frozenset[str]:
         """Return the edited steps. Edits elsewhere in their modules count only for a fork."""
         new = self.info
-        if old is None or old.verifier != new.verifier:
+        if old is None or old.verifier != new.verifier or new.context not in (b"", old.context):
             return frozenset(new.versions if old or in_fork else ())
         parts = 2 if in_fork and old.parent != new.parent else 1
         return frozenset(

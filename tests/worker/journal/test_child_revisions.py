@@ -119,6 +119,27 @@ async def test_hint_reaches_only_child_and_children_given_it(
     assert len({ctx.idempotency_key for ctx in pages.calls}) == count
 
 
+@pytest.mark.parametrize(("blame", "right_from"), [("read", 1), ("read/1", 1), ("read/1", 9)])
+async def test_fork_forgets_the_feedback_of_a_removed_check(blame: str, right_from: int) -> None:
+    store, read = InMemoryCheckpointStore(), mapping(Pages(right_from).step(), 1)
+    await run(read, total(blame), store=store)
+    assert (await forked(coordinator_for(read, store=store))).output == [-1]
+
+
+async def test_child_that_captures_an_output_runs_again_after_its_rollback() -> None:
+    async def copy(ctx: StepContext) -> list[int]:
+        amounts = ctx.outputs["read"]
+        return await ctx.run(Step("inner", lambda _: amounts))
+
+    result = await run(mapping(Pages().step(), 1), Step("copy", copy), total("read"))
+    assert [step.output for step in result.steps] == [[1]] * 3
+
+
+async def test_retries_of_children_are_extra_cost() -> None:
+    result = await run(mapping(Pages().step(verifier=lambda output: output > 0)))
+    assert (result.cost.tokens, result.totals.extra.tokens) == (40, 10)
+
+
 async def test_equal_hint_of_a_second_rejection_uses_the_next_stage() -> None:
     pages = Pages(right_from=2)
     page = pages.step(vote=Vote([["small"], ["medium"], ["large"]]))
@@ -227,12 +248,12 @@ async def test_blame_must_name_exactly_one_child(name: str) -> None:
     assert "Valid names: read/last." in str(result.error)
 
 
-async def test_fork_of_the_parent_receives_the_repaired_child() -> None:
+async def test_fork_of_the_parent_repeats_only_the_repaired_child() -> None:
     pages, store = Pages(), InMemoryCheckpointStore()
     steps = mapping(pages.step()), total("read/1")
     await run(*steps, store=store)
     result = await forked(coordinator_for(*steps, store=store))
-    assert (result.output, len(pages.calls)) == ([1, 1, 1], 4)
+    assert (result.output, len(pages.calls)) == ([1, 1, 1], 6)
 
 
 async def test_edited_child_runs_from_its_edited_step() -> None:
