@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.forking import NOTHING
 from agentraft_ray._protocol.journal import enclosing_paths
-from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
     EFFECT_END_STAGES,
     AttemptStarted,
@@ -31,6 +31,7 @@ from agentraft_ray._protocol.records import (
     SampleKept,
     SampleRecorded,
     StepCommitted,
+    decode_record,
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, fold
@@ -39,6 +40,7 @@ from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
 from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
+from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS
 from agentraft_ray.checkpoint._run_store import AppendEntry, NewRun
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults.fault import FaultSite
@@ -64,6 +66,16 @@ class _Logs(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decoder = msgspec.msgpack.Decoder(_Logs)
+
+
+class _Prefix(NamedTuple):
+    """The writes that restore the first `cut` records, and the state after them."""
+
+    cut: int
+    run: NewRun
+    records: tuple[bytes, ...]
+    head: bytes
+    state: RunState
 
 
 class RunRecord(NamedTuple):
@@ -129,14 +141,11 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
     while pending:
         current = pending.pop()
         try:
-            replayed = [pair async for pair in logs.replay(current)]
+            own = records[current] = await _records_of(logs, current, is_simulated=is_simulated)
         except RunNotFound:
             if current == run_id:
                 raise
             continue  # the parent ended before it created this child
-        own = records[current] = [record for _, record in replayed]
-        if current == run_id:
-            state = replayed[-1][0]
         for record in own:
             for digest in (
                 payload.digest
@@ -154,7 +163,19 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
         pending += {
             entry.name for entry in own if isinstance(entry, CallRecorded) and entry.kind == "run"
         } - records.keys()
-    return Recording(_Logs(run_id, records, blobs, is_simulated), state)
+    return Recording(_Logs(run_id, records, blobs, is_simulated))
+
+
+async def _records_of(logs: RunLogs, run_id: str, *, is_simulated: bool) -> list[Record]:
+    """Return a run's records. A sandbox has just validated its own, which are not encrypted."""
+    if not is_simulated:
+        return [record async for _, record in logs.replay(run_id)]
+    starts = range(0, (await logs.meta(run_id)).index, MAX_READ_RECORDS)
+    return [
+        decode_record(stored)
+        for start in starts
+        for stored in await logs.store.read(run_id, start, MAX_READ_RECORDS)
+    ]
 
 
 class Recording:
@@ -168,14 +189,15 @@ class Recording:
         simulated: The calls of simulators in a clean run of this process.
     """
 
-    def __init__(self, logs: _Logs, state: RunState | None = None) -> None:
+    def __init__(self, logs: _Logs) -> None:
         self._logs = logs
         self.run_id = logs.run_id
         self.records = logs.records[logs.run_id]
         self.is_simulated = logs.is_simulated
         self.reverified = logs.reverified
         self.simulated: list[SimulatedCall] = []
-        self._states = {} if state is None else {len(self.records): state}
+        self._states: dict[int, RunState] = {}
+        self._prefixes: dict[Plan, _Prefix] = {}  # The latest one for each plan.
         self._traces: dict[int, tuple[TracedCall, ...]] = {}
 
     @classmethod
@@ -192,6 +214,13 @@ class Recording:
         """The state after the last record."""
         return self.state_at(len(self.records))
 
+    @cached_property
+    def plan(self) -> Plan:
+        """The run's plan, which is known without computing its state."""
+        first = self.records[0]
+        assert isinstance(first, RunAdmitted)
+        return plan_of(first.plan)
+
     def state_at(self, cut: int) -> RunState:
         """Return the state after the first `cut` records."""
         if cut not in self._states:
@@ -206,7 +235,7 @@ class Recording:
         Raises:
             FingerprintMismatch: The steps differ, or the run's log is invalid under this plan.
         """
-        old, admitted = self.state.plan, self.records[0]
+        old, admitted = self.plan, self.records[0]
         if _shape(old) != _shape(plan):
             raise FingerprintMismatch(
                 "the run was recorded with different steps than the evaluated pipeline has",
@@ -247,13 +276,36 @@ class Recording:
 
         The restored run looks as if its owner had crashed, and continues under `plan`.
         """
-        admitted, shared = self.records[0], self.records[1:cut]
+        shared = self.records[1:cut]
         # Blame or a hint forks a child that has finished.
         for name in {it.name for it in shared if isinstance(it, CallRecorded) and it.kind == "run"}:
             if child := self.children.get(name):
                 end = len(child.records) - isinstance(child.records[-1], RunFinished)
                 if await logs.store.meta(name) is None:
                     await child.restore(logs, end, child.state.plan)
+        prefix = self._prefixes.get(plan)
+        # A budget of seconds needs a new start time.
+        if prefix is None or prefix.cut != cut or plan.policies.budget:
+            prefix = self._prefixes[plan] = self._prefix(logs, cut, plan)
+        (_, meta), state = await logs.store.admit(prefix.run), prefix.state
+        blobs = tuple(self._logs.blobs.items())
+        await logs.store.append(
+            AppendEntry(
+                self.run_id,
+                state.token,
+                state.head,
+                1,
+                prefix.head,
+                prefix.records,
+                state.head,
+                meta.token,
+                blobs,
+            )
+        )
+        return state
+
+    def _prefix(self, logs: RunLogs, cut: int, plan: Plan) -> _Prefix:
+        admitted, shared = self.records[0], self.records[1:cut]
         assert isinstance(admitted, RunAdmitted)
         # The attempt at the cut starts again with all its samples, and must not be charged twice.
         at_cut = self.state_at(cut)
@@ -280,24 +332,13 @@ class Recording:
             fingerprint=plan.fingerprint,
         )
         state.apply(first, stored := encode_record(first))
-        head, (_, meta) = (
-            state.head,
-            await logs.store.admit(
-                NewRun(self.run_id, logs.admission_of(state), stored, state.head)
-            ),
-        )
+        run, head = NewRun(self.run_id, logs.admission_of(state), stored, state.head), state.head
         token = OwnerToken(self.state.token.epoch + 1, _OWNER)
         rest = []
         for record in (*shared, OwnerClaimed(token.epoch, token.owner, now)):
             rest.append(encode_record(record))
             state.apply(record, rest[-1])
-        blobs = tuple(self._logs.blobs.items())
-        await logs.store.append(
-            AppendEntry(
-                self.run_id, token, state.head, 1, head, tuple(rest), state.head, meta.token, blobs
-            )
-        )
-        return state
+        return _Prefix(cut, run, tuple(rest), head, state)
 
     # --- reading ---
 
@@ -337,14 +378,16 @@ class Recording:
         return [
             dataclasses.replace(call)
             for call in self.simulated
-            if any(call.is_part_of(self.run_id, self.state.plan.name(it.step), it) for it in ended)
+            if any(call.is_part_of(self.run_id, self.plan.name(it.step), it) for it in ended)
         ]
 
     def commit(self, step: int) -> StepCommitted:
-        """Return the commit of a step."""
-        record = self.records[self.state.position(step)]
-        assert isinstance(record, StepCommitted)
-        return record
+        """Return the latest commit of a step."""
+        return self._commits[step]
+
+    @cached_property
+    def _commits(self) -> dict[int, StepCommitted]:
+        return {it.certificate.step: it for it in self.records if isinstance(it, StepCommitted)}
 
     def output(self, step: int) -> bytes:
         """Return the encoded output of a committed step."""
@@ -427,7 +470,7 @@ class Recording:
             and record.details.kind == "model"
         )
         paid = {it.step for it in self.entries if getattr(it.record, "cost", FREE).tokens}
-        names = map(self.state.plan.name, range(self.state.plan.size))
+        names = map(self.plan.name, range(self.plan.size))
         return [calls[name] or int(name in paid) for name in names]
 
     @cached_property
@@ -436,7 +479,7 @@ class Recording:
 
         No step runs beside them. With a budget or a rollback, the retries so far matter too.
         """
-        plan = self.state.plan
+        plan = self.plan
         if plan.policies.budget or any(isinstance(record, RolledBack) for record in self.records):
             return {}
         ancestors = [{*plan.ancestors(step)} for step in range(plan.size)]
@@ -459,7 +502,7 @@ class Recording:
         }
         for position, record in enumerate(records):
             step = getattr(getattr(record, "certificate", None) or record, "step", -1)
-            name = self.state.plan.name(step) if step >= 0 and run_id == self.run_id else ""
+            name = self.plan.name(step) if step >= 0 and run_id == self.run_id else ""
             if not isinstance(record, CallRecorded):
                 yield position, name, record
             elif effects.isdisjoint((step, outer) for outer in enclosing_paths(record.path)):
@@ -488,7 +531,7 @@ class Recording:
     @cached_property
     def sites(self) -> list[Site]:
         """The places in a successful run where faults can be injected, in step order."""
-        return [site for step in range(self.state.plan.size) for site in self._sites_of(step)]
+        return [site for step in range(self.plan.size) for site in self._sites_of(step)]
 
     def value(self, site: Site) -> bytes:
         """Return the encoded value that a fault changes at a site."""
@@ -529,7 +572,7 @@ class Recording:
             elif call.kind == "call" and call.path in enclosing:
                 yield f"the results of {call.details.name}, which contains other calls"
         if not calls and commit.cost.less(commit.certificate.cost or FREE).tokens:
-            yield f"the unrecorded calls of step {self.state.plan.name(step)}"
+            yield f"the unrecorded calls of step {self.plan.name(step)}"
 
     def _child_of(self, call: CallRecorded) -> Recording | None:
         """Return the child run of a call, unless it has failed or continues an earlier child."""
@@ -570,7 +613,7 @@ class Recording:
         ]
 
     def _sites_of(self, step: int) -> Iterator[Site]:
-        name, calls, counts = self.state.plan.name(step), self._calls(step), Counter[str]()
+        name, calls, counts = self.plan.name(step), self._calls(step), Counter[str]()
         effects = {call.path for _, call in calls if call.kind == "effect"}
         enclosing = {outer for _, call in calls for outer in enclosing_paths(call.path)}
         for position, call in calls:
@@ -614,7 +657,7 @@ class Recording:
             yield dataclasses.replace(site, kind="infrastructure")
         cut = self._cuts[self._first_record_of_output(step)]
         yield Site(kind="step_output", step=step, label=name, cut=cut)
-        if self.state.plan.step(step).votes:
+        if self.plan.step(step).votes:
             yield Site(kind="all_voters", step=step, label=f"{name}/all voters", cut=cut)
         if not calls:
             yield Site(kind="infrastructure", step=step, label=name, cut=cut)

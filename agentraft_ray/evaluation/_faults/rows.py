@@ -566,7 +566,8 @@ class _Work:
         coverage.parts.update(self._parts(clean, candidates))
         coverage.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
         coverage.uncovered = set(self._uncovered(clean))
-        Random(f"{experiment.seed}/{task_id}").shuffle(candidates)
+        if experiment.max_trials:  # Otherwise, consecutive trials share their replayed part.
+            Random(f"{experiment.seed}/{task_id}").shuffle(candidates)
         applicable = (
             (candidate, injection)
             for candidate in candidates

@@ -260,7 +260,7 @@ class Judge:
             _effects_in_force(run.effects) if effects is None else effects,
         )
         values: dict[str, Callable[[], Any]] = {
-            "task": lambda: task_copy(run.state.task),
+            "task": lambda: task_copy(self._clean.state.task),
             "output": lambda: self._output(run, self._last),
             "outputs": lambda: {
                 plan.name(step): self._output(run, step) for step in range(plan.size)
