@@ -454,6 +454,7 @@ class _Driver:
             raise InvalidConfig(
                 "an evaluation requires tasks or stored runs. Pass tasks= or runs=."
             )
+        self._check_answers(cases)
         self._confirm_start(stored, has_tasks=len(cases) > len(stored.run_ids))
         notes = await self._open(stored)
         await stored.check_erased(self._campaign.name)
@@ -578,6 +579,15 @@ class _Driver:
             )
         async for found in self._run(again, case_at, number + 1):
             yield found
+
+    def _check_answers(self, cases: Sequence[Case]) -> None:
+        column, scorer = self._campaign.columns["answer_column"], self._experiment.scorer
+        needs_answers = column or "answer" in scorer_parameters(scorer)
+        if cases and needs_answers and all(case.answer is None for case in cases):
+            raise InvalidConfig(
+                "answer_column= or the scorer requires known answers, but no task has one. Pass "
+                "rows with answer_column=, or a batch that was run with it."
+            )
 
     def _confirm_start(self, stored: StoredRuns, *, has_tasks: bool) -> None:
         """Raise InvalidConfig unless the evaluation and the tools known so far are confirmed."""

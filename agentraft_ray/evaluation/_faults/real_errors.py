@@ -9,10 +9,12 @@ from typing import Any
 import msgspec
 
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import RolledBack
+from agentraft_ray._protocol.records import RolledBack, SampleRecorded, StepCommitted
 from agentraft_ray._values.codec import decode_output, encode_output, output_as_json
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
+from agentraft_ray.batch._answers import matches_answer
+from agentraft_ray.checkpoint._log.outputs import PastType
 from agentraft_ray.errors import InvalidConfig, OutputMismatch
 from agentraft_ray.evaluation._faults.detection import outcome_of, verdict_on
 from agentraft_ray.evaluation._faults.excerpts import excerpt
@@ -128,10 +130,20 @@ class ErrorReplay:
             self._task, run_id, _Supplier(safety, self._outputs, self._error.step)
         )
 
-    def outcome(self, run: SandboxRun) -> TrialRun:
+    async def outcome(self, run: SandboxRun) -> TrialRun:
         """Return whether a vote or a later check has kept the output from shipping."""
         entries, name = run.recording.entries, self._error.step
+        if run.result.success and await self._is_same(run.recording.output(self._step)):
+            return TrialRun(outcome="missed")  # A later stage or a retry may repeat the error.
         if is_outvoted(entries, name):
+            _, *others = sorted(
+                (it.attempt, it.sample, it.error)
+                for it in run.recording.records
+                if isinstance(it, SampleRecorded) and it.step == self._step
+            )
+            if others and all(error for _, _, error in others):
+                detail = f"No other voter has answered: {excerpt(others[0][-1])}"
+                return TrialRun(outcome="inconclusive", detail=detail)
             return TrialRun(outcome="detected", caught=Catch("vote", name))
         if (
             run.result.success
@@ -142,10 +154,37 @@ class ErrorReplay:
             )
         ):
             return TrialRun(outcome="missed")
-        for catch, _ in objections(entries):
-            if catch.by != "error":
-                return TrialRun(outcome="detected", caught=catch)
+        if effect := self._effect_after_error(run):
+            detail = f"The effect {effect} ran after the wrong output, and may have used it."
+            return TrialRun(outcome="inconclusive", detail=detail)
+        for objection in objections(entries):
+            if not objection.is_failure:
+                return TrialRun(outcome="detected", caught=objection.catch)
         return TrialRun(outcome="inconclusive", detail=excerpt(run.result.error or ""))
+
+    async def _is_same(self, data: bytes) -> bool:
+        """Return True if an output would agree with the wrong one in a vote."""
+        function = self._compiled.functions[self._step % self._compiled.plan.width]
+        wrong = self._values[self._error.step]
+        output = PastType(function.output_type).decode(data)
+        return bool(await matches_answer(output, wrong, function, self._task, is_exact=True))
+
+    def _effect_after_error(self, run: SandboxRun) -> str:
+        """Return the name of an effect whose step could read the wrong output, or ""."""
+        recording, plan = run.recording, self._compiled.plan
+        commits = [
+            position
+            for position, record in enumerate(recording.records)
+            if isinstance(record, StepCommitted) and record.certificate.step == self._step
+        ]
+        replaced_at = min(commits[1:], default=len(recording.records))
+        readers = {plan.name(it) for it in range(plan.size) if self._step in plan.ancestors(it)}
+        exposed = {
+            it.position
+            for it in recording.entries
+            if it.step in readers and it.position < replaced_at
+        }
+        return next((effect.public_name for at, effect in recording.effects if at in exposed), "")
 
 
 def _typed(data: bytes, kind: OutputType) -> Any:

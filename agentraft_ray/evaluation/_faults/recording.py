@@ -331,6 +331,10 @@ class Recording:
             }
         return found
 
+    def records_of(self, run_id: str) -> list[Record]:
+        """Return the records of a descendant, or none if it has not started."""
+        return self._logs.records.get(run_id, [])
+
     def simulated_before(self, cut: int) -> list[SimulatedCall]:
         """Return copies of the simulators' calls that have ended in the first `cut` records."""
         ended = [it for it in self.records[:cut] if isinstance(it, CallRecorded) and it.output]

@@ -72,7 +72,7 @@ def gaps_of(evaluation: Evaluation) -> Iterator[str]:
     elif evaluation.untested:
         yield (
             f"No trial tested {abbreviated('; '.join(evaluation.untested), 1_000)}. Add faults "
-            "that apply, or select other steps with steps= (--step)."
+            "that apply, sample more trials, or select other steps with steps= (--step)."
         )
 
 
@@ -218,7 +218,9 @@ def blame(summary: EvaluationSummary) -> str:
 def pass_k(summary: EvaluationSummary) -> str:
     """Describe how often several runs of a task are all right."""
     rates = ", ".join(f"pass^{k} {percent(rate)} %" for k, rate in summary.pass_k.items())
-    return f"The chance that k runs of a task are all right: {rates}."
+    ungraded = summary.natural.counts["inconclusive"] if summary.natural else 0
+    note = f" Tasks that are left out for lack of a grade: {ungraded:,}." if ungraded else ""
+    return f"The chance that k runs of a task are all right: {rates}.{note}"
 
 
 def forecast(evaluation: Evaluation) -> str:

@@ -44,7 +44,14 @@ from agentraft_ray.evaluation._faults.parts import leaves_of
 from agentraft_ray.evaluation._faults.real_errors import ErrorReplay, WrongOutput
 from agentraft_ray.evaluation._faults.recording import Recording, Site
 from agentraft_ray.evaluation._faults.sandbox import Answer, Sandbox, SandboxRun
-from agentraft_ray.evaluation._faults.scoring import Control, Judge, Scorer, Stability, objections
+from agentraft_ray.evaluation._faults.scoring import (
+    Control,
+    Judge,
+    Scorer,
+    Stability,
+    objections,
+    scorer_parameters,
+)
 from agentraft_ray.evaluation._faults.trials import (
     CleanRun,
     Mode,
@@ -53,6 +60,7 @@ from agentraft_ray.evaluation._faults.trials import (
     TrialRun,
     category_of,
     parts_at,
+    place_name,
 )
 from agentraft_ray.pipeline import StepContext
 from agentraft_ray.taxonomy import FREE, Cost, CostView
@@ -299,6 +307,10 @@ class _Work:
         if case.error is not None:
             result.real_error = case.error.result(case.task_id, await self._replay(case.error))
             return
+        if result.clean.skipped:
+            if case.task is not None and self._experiment.unprotected:
+                await self._assess_stopped(case.task)
+            return
         clean = await self._assess() if case.task or case.recording else None
         if result.clean.skipped:
             return
@@ -326,7 +338,7 @@ class _Work:
                     detail="The mode 'detect' runs no other voter or later step.",
                 )
             else:
-                found = replay.outcome(
+                found = await replay.outcome(
                     self._note(await replay.run(self._run_id, experiment.safety, experiment.answer))
                 )
         return dataclasses.replace(found, spent=self._spent.view())
@@ -347,9 +359,17 @@ class _Work:
             raise InvalidConfig(unconfirmed_text(run.interceptor.undeclared))
         return run
 
+    @cached_property
+    def _scorer(self) -> Scorer | None:
+        """The scorer, unless it needs a known answer that this task lacks."""
+        scorer = self._experiment.scorer
+        return (
+            None if self._case.answer is None and "answer" in scorer_parameters(scorer) else scorer
+        )
+
     async def _judge(self, clean: Recording) -> Judge:
         experiment = self._experiment
-        judge = Judge(self._compiled, clean, experiment.scorer, experiment.independent_reads)
+        judge = Judge(self._compiled, clean, self._scorer, experiment.independent_reads)
         if self._case.answer is not None:
             await judge.use_answer(decode_output(self._case.answer))
         return judge
@@ -432,7 +452,7 @@ class _Work:
                 *(
                     objection.catch
                     for objection in objections(clean.entries)
-                    if objection.catch.by not in ("error", "reviewer")
+                    if not objection.is_failure and objection.catch.by != "reviewer"
                 ),
                 *alarms,
             ),
@@ -452,6 +472,19 @@ class _Work:
         )
         result.coverage.stale_rules = {rule for _, rule in stale_rules}
         return clean
+
+    async def _assess_stopped(self, task: TaskRecord) -> None:
+        """Grade what a stored run that failed or waits would have shipped without verification."""
+        is_ungraded = self._scorer is None and self._case.answer is None
+        if is_ungraded or "expected" in scorer_parameters(self._scorer):
+            return
+        interceptor = TrialInterceptor(self._experiment.safety, verifies=False)
+        run = self._note(await self._sandbox.run(task_copy(task), self._run_id, interceptor))
+        grade = await _grade(run, await self._judge(run.recording))
+        self._result.planned_calls = sum(run.recording.model_calls)
+        self._result.clean = dataclasses.replace(
+            self._result.clean, unprotected=grade, spent=self._spent.view()
+        )
 
     async def _real_error(self, run: SandboxRun, judge: Judge) -> RealError | None:
         """Return what became of the last step's first output, if the known answer rejects it."""
@@ -482,7 +515,8 @@ class _Work:
             category = category_of(site.kind, is_disruption=bool(fault.disruption))
             values = leaves_of(decode_output(clean.value(site)))[argument] if argument else []
             required = "" if all(value in _EMPTY for value in values) else argument
-            yield from parts_at(category, self._compiled.plan.name(site.step), site.name, required)
+            step = self._compiled.plan.name(site.step)
+            yield from parts_at(category, step, site.name, required, site.child_step)
         names, faults = self._experiment.steps, self._experiment.faults
         if any(fault.change and "effect_arguments" in fault.sites for fault in faults):
             # Some effects have no site, such as those of child runs in the mode "detect".
@@ -549,13 +583,7 @@ class _Work:
                 1, TrialInterceptor(self._experiment.safety, clean, verifies=False)
             )
         )
-        return (
-            "stopped"
-            if not run.result.success
-            else "right"
-            if await judge.accepts(run.recording)
-            else "wrong"
-        )
+        return await _grade(run, judge)
 
     # --- trials ---
 
@@ -567,9 +595,10 @@ class _Work:
         coverage.arguments = {f"{site.name}({name})" for site, _, _, name in candidates if name}
         coverage.uncovered = set(self._uncovered(clean))
         Random(f"{experiment.seed}/{task_id}").shuffle(candidates)
+        remaining = iter(candidates)
         applicable = (
             (candidate, injection)
-            for candidate in candidates
+            for candidate in remaining
             if experiment.trial in ("", candidate.trial_id(task_id))
             and (injection := self._injection(clean, candidate)) is not None
         )
@@ -594,7 +623,21 @@ class _Work:
         for trial in result.trials:
             coverage.faults.add(trial.fault)
             coverage.tested.add(f"{trial.call}({trial.argument})")
-            coverage.tested.update(parts_at(trial.category, trial.step, trial.call, trial.argument))
+            coverage.tested.update(
+                parts_at(trial.category, trial.step, trial.call, trial.argument, trial.child)
+            )
+        # The sample of some task must reach each place that a full evaluation would test.
+        for candidate in () if experiment.trial else remaining:
+            place = self._place(candidate)
+            if place not in coverage.parts and self._injection(clean, candidate):
+                coverage.parts.add(place)
+
+    def _place(self, candidate: _Candidate) -> str:
+        site, fault, _, argument = candidate
+        name = place_name(
+            site.kind, site.name, argument, site.child_step, is_disruption=bool(fault.disruption)
+        )
+        return f"{name} in step {self._compiled.plan.name(site.step)}"
 
     def _plan(self, clean: Recording, injection: Injection) -> None:
         """Count a trial as one retry of its step. A changed value also reaches the later steps."""
@@ -753,6 +796,14 @@ class _Work:
             else f"trial={trial_id!r}",
         )
         self._result.trials.append(trial)
+        if self._experiment.max_trials:
+            self._result.coverage.tested.add(self._place(candidate))
+
+
+async def _grade(run: SandboxRun, judge: Judge) -> Literal["right", "wrong", "stopped"]:
+    if not run.result.success:
+        return "stopped"
+    return "right" if await judge.accepts(run.recording) else "wrong"
 
 
 def _lent_values(clean: Recording) -> dict[str, bytes]:

@@ -75,6 +75,11 @@ class Objection(NamedTuple):
     catch: Catch
     subject: bytes
 
+    @property
+    def is_failure(self) -> bool:
+        """Whether an attempt has ended without an output to check."""
+        return self.catch.by in ("error", "vote") and not self.subject
+
 
 def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
     """Yield the rejections, abstentions, blocks and errors in these records."""
@@ -98,7 +103,8 @@ def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
                 record.output.digest,
             )
         elif isinstance(record, AttemptFailed):
-            by, reason = "error", record.message
+            by = "vote" if record.cause == FailureCause.NO_MAJORITY.value else "error"
+            reason = record.message
         elif (
             isinstance(record, CallRecorded)
             and record.check is not None
@@ -204,11 +210,14 @@ class Judge:
         }
 
     async def use_answer(self, answer: Any) -> None:
-        """Grade by a known answer, unless it cannot be compared with the clean run's output."""
+        """Grade by a known answer. Raises InvalidConfig if it cannot be compared."""
         self._answer = answer
         compares = self._has_output and "answer" not in self._parameters
         if compares and await self.matches(self._clean.output(self._last)) is None:
-            self._answer = None
+            raise InvalidConfig(
+                f"the known answer {excerpt(answer)} cannot be compared with the output. Give it "
+                "the output's fields, or pass a scorer that takes `answer`."
+            )
 
     async def matches(self, data: bytes) -> bool | None:
         """Return whether an output equals the known answer, or None if they are not compared."""
@@ -324,12 +333,21 @@ class Judge:
         assert injection is not None
         if caught is None or caught.by == "runtime" or not run.interceptor.verifies:
             return None
+        is_caught_later = caught.step != injection.step
+        if injection.site.child:
+            child, inner = injection.site.child
+            usual = {subject for _, subject in objections(child.entries)}
+            for record in run.recording.records_of(child.run_id):
+                if isinstance(record, AttemptRejected) and record.certificate.output not in usual:
+                    if record.goes_back:
+                        return "right" if record.blame == inner.step else "wrong"
+                    is_caught_later |= record.certificate.step != inner.step
         for record in run.recording.records[run.cut :]:
             if isinstance(record, AttemptRejected) and (record.goes_back or record.child):
                 site = injection.site
                 is_right = record.blame == site.step and record.child in ("", site.child_name)
                 return "right" if is_right else "wrong"
-        return None if caught.step == injection.step else "none"
+        return "none" if is_caught_later else None
 
     async def _wrong_action(self, run: SandboxRun, found: _Comparison, stability: Stability) -> str:
         """Describe a wrong effect that no later doubt can excuse, or return ""."""

@@ -33,6 +33,7 @@ from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._faults.recording import read_recording
 from agentraft_ray.evaluation._faults.rows import (
     Case,
+    TaskResult,
 )
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
@@ -71,7 +72,8 @@ class StoredRuns:
         self.run_ids.append(run_id)
         status = "waiting" if run.state.finished is None else run.state.finished.outcome
         if status != "succeeded":
-            return Case.unusable(run_id, "The stored run has not succeeded.", status)
+            stopped = TaskResult.unusable(run_id, "The stored run has not succeeded.", status)
+            return Case(run_id, run.state.task, assessed=stopped, answer=answer)
         try:
             recording = run.under(plan).encode()
         except FingerprintMismatch as error:

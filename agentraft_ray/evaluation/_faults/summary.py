@@ -24,6 +24,7 @@ from agentraft_ray.evaluation._faults.trials import (
     Trial,
     TrialOutcome,
     TrialRun,
+    place_name,
 )
 from agentraft_ray.taxonomy import CostView
 
@@ -224,8 +225,10 @@ class _Tallies:
             self._add(trial)
 
     def _add(self, trial: Trial) -> None:
-        run, category, place = trial.verified, trial.category, _place_name(trial)
-        place += trial.child and f" in the child {trial.child}"
+        run, category = trial.verified, trial.category
+        place = place_name(
+            trial.site, trial.call, trial.argument, trial.child, is_disruption=trial.is_disruption
+        )
         cell = self.cells[trial.step, trial.fault]
         for tally in (self.verified[category], self.places[category, trial.step, place], cell):
             tally.add(trial.task_id, run.outcome)
@@ -339,20 +342,6 @@ def _natural(run: CleanRun) -> str:
     if run.is_correct is None:
         return "inconclusive" if run.status in ("succeeded", "error") else "stopped"
     return "right" if run.is_correct else "wrong"
-
-
-def _place_name(trial: Trial) -> str:
-    if trial.site == "effect":
-        return f"{'omitted' if trial.is_disruption else 'extra'} {trial.call}"
-    if trial.category == "actions":
-        return f"{trial.call}({trial.argument})"
-    if trial.category == "infrastructure":
-        return (
-            "runtime" + (trial.call and f" at {trial.call}")
-            if trial.site == "infrastructure"
-            else f"failure of {trial.call or 'the step'}"
-        )
-    return trial.site.replace("_", " ") + (trial.call and f" of {trial.call}")
 
 
 def _places(found: _Tallies, clean: Sequence[CleanRun], silent: str) -> tuple[Place, ...]:

@@ -22,6 +22,7 @@ __all__ = [
     "TrialRun",
     "category_of",
     "parts_at",
+    "place_name",
 ]
 
 TrialOutcome = Literal[
@@ -46,12 +47,32 @@ def category_of(site: FaultSite, *, is_disruption: bool) -> Category:
     return "actions" if site == "effect_arguments" else "outputs"
 
 
-def parts_at(category: Category, step: str, call: str, argument: str = "") -> list[str]:
+def parts_at(
+    category: Category, step: str, call: str, argument: str = "", child: str = ""
+) -> list[str]:
     """Return the names of the parts of a pipeline that a trial tests."""
     if category == "infrastructure":
         return ["the infrastructure"]
     own = f"the effect {call} in step {step}" if category == "actions" else "any output"
-    return [own, f"step {step}", *([f"{call}({argument}) in step {step}"] if argument else [])]
+    steps = [f"step {step}", *([f"step {step}/{child}"] if child else [])]
+    return [own, *steps, *([f"{call}({argument}) in step {step}"] if argument else [])]
+
+
+def place_name(
+    site: FaultSite, call: str, argument: str, child: str, *, is_disruption: bool
+) -> str:
+    """Return the name of the place in a step whose trials share a limit."""
+    if site == "effect":
+        name = f"{'omitted' if is_disruption else 'extra'} {call}"
+    elif site == "infrastructure":
+        name = "runtime" + (call and f" at {call}")
+    elif is_disruption:
+        name = f"failure of {call or 'the step'}"
+    elif site == "effect_arguments":
+        name = f"{call}({argument})"
+    else:
+        name = site.replace("_", " ") + (call and f" of {call}")
+    return name + (child and f" in the child {child}")
 
 
 @dataclass(frozen=True, slots=True)

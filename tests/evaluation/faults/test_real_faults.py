@@ -206,3 +206,48 @@ async def test_errors_of_a_file_meet_their_own_and_later_checks(tmp_path: Path) 
         ("inconclusive", None),
     ]
     assert "Real errors in cases.jsonl: the checks stop 2 of 3" in str(report)
+
+
+async def outcome_of_eleven(*steps: Step) -> str:
+    errors = [LabelledCase.of(11, "HALLUCINATION", step="read")]
+    return (await evaluate(Pipeline(steps), errors=errors)).evaluation.real_errors[0].run.outcome
+
+
+@pytest.mark.parametrize(
+    ("replies", "outcome"),
+    [({"b": 10, "c": 10}, "detected"), ({"b": 10, "c": 11}, "missed"), ({}, "inconclusive")],
+)
+async def test_vote_stops_an_error_only_with_another_answer(replies: Any, outcome: str) -> None:
+    vote = Vote([["a", "b"], ["c"]] if replies else ["a", "b"])
+    step = Step("read", lambda ctx: replies[ctx.voter], vote=vote)
+    assert await outcome_of_eleven(step) == outcome
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_error_that_has_reached_an_effect_is_not_stopped(is_late: bool) -> None:
+    def is_right(read: int) -> bool:
+        if read != 10:
+            raise OutputRejected("Read it again.", blame="read")
+        return True
+
+    pay = Step("pay", lambda ctx: ctx.once("pay", lambda amount: None, ctx.outputs["read"]) or 1)
+    check = Step("check", ten, verifier=is_right)
+    outcome = await outcome_of_eleven(
+        Step("read", ten), *((pay, check) if is_late else (check, pay))
+    )
+    assert outcome == ("inconclusive" if is_late else "detected")
+
+
+@pytest.mark.parametrize(
+    ("blame", "expected"), [("first", ["right", "wrong"]), (None, ["none", None])]
+)
+async def test_blame_inside_a_child_is_reported(blame: str | None, expected: Any) -> None:
+    def is_right(output: int) -> bool:
+        if output != 10:
+            raise OutputRejected("Count again.", blame=blame)
+        return True
+
+    second = Step("second", lambda ctx: ctx.outputs["first"], verifier=is_right)
+    child = Pipeline([Step("first", ten), second])
+    trials = await trials_of([Step("outer", lambda ctx: ctx.run(child, {}))], [OUTPUT])
+    assert [trial.verified.blame for trial in trials if trial.child] == expected

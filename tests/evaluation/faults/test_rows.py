@@ -11,6 +11,7 @@ import pytest
 from pyarrow import parquet
 
 from agentraft_ray import Pipeline, Step, StepContext, Task, Vote, wrap
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import EvaluationReport, Fault, evaluate
 from tests.evaluation.faults.test_engine import OUTPUT, TASKS, outcomes, ten, trials_of
 
@@ -179,3 +180,56 @@ async def test_response_of_the_first_voter_ships_without_verification(is_child: 
     step = Step("parent", lambda ctx: ctx.run(vote, {})) if is_child else vote
     [trial] = await trials_of([step], [Fault("wrong", lambda *_: 11, sites=["model_response"])])
     assert outcomes(trial)[::2] == ("stopped", "silent")
+
+
+async def test_place_that_the_sample_omits_fails_the_limit() -> None:
+    step = Step("read", lambda ctx: ctx.call(lambda: 9, name="count") + 1, verifier=is_ten)
+    fault = Fault("wrong", lambda *_: 11, sites=["step_output", "tool_result"])
+    part, whole = [
+        await evaluate(step, TASKS[:1], faults=[fault], max_trials=size, confirm=True)
+        for size in (1, 2)
+    ]
+    assert "No trial tested" in (part.violation(1) or "")
+    assert whole.violation(1) is None
+
+
+async def test_step_of_a_child_needs_a_trial() -> None:
+    child = Step("word", lambda _: "yes")
+    step = Step("outer", lambda ctx: ctx.run(child, {}) and 10, verifier=is_ten)
+    report = await evaluate(step, TASKS[:1], faults=["changed_number"])
+    assert "No trial tested step outer/word" in (report.violation(0) or "")
+
+
+async def test_answer_that_cannot_be_compared_fails_its_task() -> None:
+    report = await evaluate(Step("read", lambda _: {"total": 10}), ROWS[1:2], faults=[], **COLUMNS)
+    assert "cannot be compared" in report.evaluation.clean_runs[0].skipped
+
+
+async def test_blank_answer_is_not_graded_wrong() -> None:
+    report = await evaluate(
+        Step("ten", ten), ROWS, faults=[], scorer=lambda answer: answer == "10", **COLUMNS
+    )
+    assert [run.is_correct for run in report.evaluation.clean_runs] == [True, False, None]
+    assert "pass^2 50.0 %. Tasks that are left out for lack of a grade: 1." in report.to_html()
+
+
+@pytest.mark.parametrize("options", [{"answer_column": "gold"}, {"scorer": lambda answer: True}])
+async def test_batch_without_answers_is_not_graded_by_them(options: dict[str, Any]) -> None:
+    async with wrap(step := Step("ten", ten), store="memory") as coordinator:
+        await (batch := coordinator.batch(ROWS[:1], name="counts", goal="Count")).aio.run()
+        with pytest.raises(InvalidConfig, match="no task has one"):
+            await evaluate(step, batch, faults=[], **options)
+
+
+async def test_held_row_of_a_batch_also_runs_without_verification() -> None:
+    step = Step("read", lambda ctx: 10 + (ctx.voter == "b"), vote=Vote(["a", "b"]))
+    async with wrap(step, store="memory") as coordinator:
+        await (batch := coordinator.batch(ROWS, name="counts", **COLUMNS)).aio.run()
+        report = await evaluate(step, batch, faults=[], unprotected=True)
+    assert [run.unprotected for run in report.evaluation.clean_runs] == ["right", "wrong", None]
+    assert {run.status for run in report.evaluation.clean_runs} == {"waiting"}
+
+
+async def test_vote_gets_the_credit_for_an_escalation() -> None:
+    [trial] = await trials_of([Step("ten", ten, vote=Vote([["a", "b"], ["c"]]))], [OUTPUT])
+    assert outcomes(trial) == ("recovered", "vote", "silent")
