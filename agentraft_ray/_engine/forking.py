@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
@@ -425,10 +427,11 @@ async def fork(
         discards,
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
-    admitted, shared = await (
-        runtime_threads.run(_recalled, origin, records, admitted, recall)
-        if recall
-        else runtime_threads.run(_shared, origin, records, admitted, index, changed)
+    select = (
+        partial(_recalled, recall=recall) if recall else partial(_shared, at=index, edited=changed)
+    )
+    admitted, shared = await asyncio.get_running_loop().run_in_executor(
+        runtime_threads, select, origin, records, admitted
     )
     state, (created, meta) = await _admit(logs, admitted)
     if not created:

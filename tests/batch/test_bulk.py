@@ -241,7 +241,8 @@ async def test_retry_with_changed_child_pipeline_does_not_repeat_its_effect() ->
     async with coordinator_of(parent("1")) as coordinator:
         batch = batch_of(coordinator, tickets(1))
         assert (await batch.run()).failed == 1
-        assert (await batch.retry(pipeline=Pipeline([parent("2")], "shop"))).waiting == 1
+        shop.failing = set()
+        assert (await batch.retry(pipeline=Pipeline([parent("2")], "shop"))).succeeded == 1
         assert [effect.name for effect in (await batch.rows())[0].effects] == ["refund"]
     assert shop.refunds.total() == 1
 

@@ -72,18 +72,10 @@ class ChildCall(StepCall):
         """Start, resume or retry the child run, or reuse its result if it has already finished."""
         return await self.bridge.on_host(self._perform())
 
-    async def _replayed(self) -> CallOutcome | None:
-        position = self.execution.inherited_position(self.scope.path)
-        if position is not None:
-            await self.bridge.on_host(self._discard_if_outdated(position))
-        return await super()._replayed()
-
-    async def _discard_if_outdated(self, position: int) -> None:
-        """Discard an earlier attempt's result. Only blame does so if an effect has followed it."""
-        record = await self.execution.read(position)
+    def is_outdated(self, record: CallRecorded, position: int) -> bool:
+        """Return True if the child may run again. After a later effect, only blame counts."""
         revision = self._revision(record) if record.kind == "run" else None
-        if revision and (revision.blame or not self._history.has_effect_after(position)):
-            self.execution.discard(record)
+        return bool(revision and (revision.blame or not self._history.has_effect_after(position)))
 
     def _revision(self, earlier: CallRecorded) -> Revision | None:
         return self._child.revision(earlier, in_fork=bool(self.ctx.keys_of))

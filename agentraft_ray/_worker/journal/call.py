@@ -221,6 +221,10 @@ class StepCall:
             **fields,
         )
 
+    def is_outdated(self, record: CallRecorded, position: int) -> bool:
+        """Return True if the outcome that an earlier attempt has recorded must not be replayed."""
+        return False
+
     def adopt(self, record: CallRecorded) -> CallOutcome:
         """Return the outcome of an earlier effect or child run, and copy its trace details."""
         if self.details is not None and (earlier := record.details) is not None:
@@ -394,7 +398,7 @@ class StepCall:
         execution = self.execution
         if not execution.is_recorded(self.scope.path):
             return None
-        record = await self.bridge.on_host(execution.replay(self.scope))
+        record = await self.bridge.on_host(execution.replay(self.scope, self.is_outdated))
         if record is None:
             return None
         if record.is_generated:

@@ -298,11 +298,6 @@ class Execution:
         """Return True if the outcome at `path` is still to be replayed."""
         return path in self._entries
 
-    def inherited_position(self, path: bytes) -> int | None:
-        """Return the log position of an outcome that is to be replayed from an earlier attempt."""
-        entry = self._entries.get(path)
-        return entry.position if entry and entry.is_inherited else None
-
     def has_result(self, path: bytes) -> bool:
         """Return True if the call at `path` will be replayed instead of run.
 
@@ -310,7 +305,9 @@ class Execution:
         """
         return path in self._entries and not self._entries[path].is_cancelled
 
-    async def replay(self, scope: Scope) -> CallRecorded | None:
+    async def replay(
+        self, scope: Scope, is_outdated: Callable[[CallRecorded, int], bool]
+    ) -> CallRecorded | None:
         """Return the record of a call once all earlier outcomes have been delivered.
 
         This must run on the host's event loop.
@@ -319,13 +316,18 @@ class Execution:
         the call is cancelled. If it holds a result, the result is returned, and a cancellation
         applies to the caller's next `await`. If it holds a cancellation, this method waits for the
         step to cancel the call again and then raises. If the step does not cancel the call, it
-        returns None.
+        returns None. It also does so if an earlier attempt's record, given with its log position,
+        `is_outdated`.
         """
         path = scope.path
         entry, cancellation = self._entries.pop(path), DeferredCancellation(lambda: self.is_closed)
         lapsed_before_s = self._lapsed_s
         with self._order.requested(path):
             record = await cancellation.repeat(lambda: self.read(entry.position))
+            if entry.is_inherited and is_outdated(record, entry.position):
+                self.write_later(_as_discarded(record))
+                cancellation.pass_on()
+                return None
             turn = self._new_wait()
             self._order.replay(path, turn)
             await cancellation.wait(turn)
@@ -399,9 +401,7 @@ class Execution:
         """Remove an outcome that the step will not request. Runs on the host's event loop."""
         if self._entries.pop(record.path, None) is not None:
             self._order.exempt([record.path])
-            self.write_later(
-                CallEvent(b"", "call", "discarded", record.public_name, b"", path=record.path)
-            )
+            self.write_later(_as_discarded(record))
 
     async def read(self, position: int) -> CallRecorded:
         """Return the record at a log position. Runs on the host's event loop."""
@@ -933,6 +933,10 @@ class Execution:
 
 def _as_outcome(scope: Scope, event: CallEvent) -> CallEvent:
     return replace(event, is_delivered=not scope.is_in_guard, is_pinned=scope.is_pinned)
+
+
+def _as_discarded(record: CallRecorded) -> CallEvent:
+    return CallEvent(b"", "call", "discarded", record.public_name, b"", path=record.path)
 
 
 def _as_reused(record: CallRecorded) -> CallEvent:

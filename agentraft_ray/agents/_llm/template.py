@@ -8,10 +8,11 @@ from pathlib import PurePath
 from typing import Any
 
 from agentraft_ray._util.throttled_log import warn_once
-from agentraft_ray._values.annotations import bare, field_types, is_data_class
+from agentraft_ray._values.annotations import bare, field_types
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.file import FILE_TYPES, File, as_file
+from agentraft_ray._values.instances import is_data_class
 from agentraft_ray._values.media_types import type_by_name
 from agentraft_ray.agents._prompts import labelled, written
 from agentraft_ray.errors import InvalidConfig, NonRetryableError

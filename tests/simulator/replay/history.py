@@ -273,7 +273,10 @@ class History:
             case AttemptRejected(goes_back=True):  # The accuser keeps its calls and its hint.
                 self._last_error = None
                 return
-            case AttemptRejected() | RunReopened(steps=(_, *_)):
+            case AttemptRejected():
+                self._rewind()
+                self._release_only_child()
+            case RunReopened(steps=(_, *_)):
                 self._rewind()
         if isinstance(record, RolledBack | AttemptRejected) or (
             isinstance(record, RunReopened) and record.steps
@@ -339,6 +342,12 @@ class History:
             keep=lambda entry: is_protected(entry) and not entry.has_failed,
             discard=self._follows_all_effects,
         )
+
+    def _release_only_child(self) -> None:
+        """Allow another outcome for an only child, which may run again with the hint."""
+        children = [key for key, item in self._entries.items() if item.request.kind == "child"]
+        if len(current := [key for key in children if key in self.trace.requested]) == 1:
+            del self._entries[current[0]]
 
     def _protected(self) -> Callable[[_Entry], bool]:
         """Return a predicate that selects the entries up to the last effect, or beside one."""

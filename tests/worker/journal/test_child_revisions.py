@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,7 +19,9 @@ from agentraft_ray import (
     StepContext,
     Vote,
 )
+from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.errors import OutputRejected
+from tests.stores import InterceptedStore
 from tests.worker.helpers import TASK, Service, coordinator_for
 
 HINT = "Mind the sign."
@@ -225,6 +228,25 @@ async def test_blame_must_name_exactly_one_child(name: str) -> None:
 
     result = await run(Step("read", read), Step("total", accuse))
     assert "Valid names: read/last." in str(result.error)
+
+
+@pytest.mark.parametrize("blame", ["read", "read/1"])
+async def test_child_is_forked_once_despite_a_crash_before_any_append(blame: str) -> None:
+    survivors: list[InMemoryCheckpointStore] = []
+
+    class Copying(InterceptedStore):
+        async def append(self, entry: AppendEntry) -> Answer:
+            survivors.append(survivor := InMemoryCheckpointStore())
+            survivor.table = copy.deepcopy(self.table)
+            survivor.table.leases.clear()
+            return await super().append(entry)
+
+    steps = mapping(Pages().step(), 1), total(blame)
+    await run(*steps, store=Copying())
+    assert len(survivors) > 5
+    for store in survivors:
+        result = await run(*steps, store=store)
+        assert (result.output, result.cost.tokens, len(store.table.runs)) == ([1], 20, 3)
 
 
 async def test_fork_of_the_parent_receives_the_repaired_child() -> None:
