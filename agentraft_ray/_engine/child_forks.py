@@ -6,6 +6,8 @@ import contextlib
 import time
 from functools import partial
 
+from msgspec.structs import replace
+
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._protocol import blame
 from agentraft_ray._protocol.messages import Finding
@@ -53,9 +55,11 @@ async def fork_child(
                 child.run_id,
                 child.limited(plan, origin.cost),
                 owner.id,
-                task=child.record(compiled.limits),
+                # Only an equal task completes an interrupted copy, and a new task has a random id.
+                task=replace(child.record(compiled.limits), id=origin.task.id),
                 changed=set(map(plan.name, changed)),
                 amend=partial(decisions_for_child, logs, child.task.parent, child.replaced, plan),
                 recall=recall,
             )
+    await logs.admitted(child.run_id)  # The parent would wait forever for an incomplete copy.
     return True

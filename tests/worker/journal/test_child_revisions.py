@@ -13,6 +13,7 @@ import pytest
 from agentraft_ray import (
     Coordinator,
     InMemoryCheckpointStore,
+    OutputRejected,
     Pipeline,
     RunResult,
     Step,
