@@ -60,7 +60,7 @@ async def read_all(ctx: StepContext) -> list[str]:
     inputs = dict(ctx.task.inputs)
     documents = inputs.pop("documents")
     return await asyncio.gather(
-        *(ctx.run(SUMMARY, inputs | {"document": name}) for name in documents)
+        *(ctx.run(SUMMARY, inputs | {"document": name}, returns=str) for name in documents)
     )
 
 

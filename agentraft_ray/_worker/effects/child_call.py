@@ -242,7 +242,9 @@ class ChildCall(StepCall):
             accepted=accepted,
             extra=replace(result.totals.extra, seconds=0.0),
         )
-        self._refer_to(run_id, self.details and self.details.child, has_acted=bool(result.effects))
+        self._refer_to(
+            run_id, self.details.child if self.details else None, has_acted=bool(result.effects)
+        )
         return result
 
     def event(
