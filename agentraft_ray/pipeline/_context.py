@@ -24,10 +24,10 @@ from agentraft_ray.pipeline._operations import (
     CallOptions,
     Child,
     ChildInputs,
+    ChildOptions,
     EffectDeclaration,
     EffectGuard,
     KeyedEffect,
-    RunOptions,
 )
 from agentraft_ray.pipeline._rejection import Rejection
 from agentraft_ray.pipeline._task import Task
@@ -425,7 +425,7 @@ class StepContext(BaseContext):
         inputs: ChildInputs = None,
         *,
         returns: type[T],
-        **options: Unpack[RunOptions],
+        **options: Unpack[ChildOptions],
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def run(
@@ -434,7 +434,7 @@ class StepContext(BaseContext):
         inputs: ChildInputs = None,
         *,
         returns: object = Any,
-        **options: Unpack[RunOptions],
+        **options: Unpack[ChildOptions],
     ) -> Coroutine[Any, Any, Any]: ...
     def run(
         self,

@@ -82,7 +82,7 @@ Child = ChildStep | ChildPipeline
 ChildInputs = Mapping[str, Any] | Task | None
 
 
-class RunOptions(TypedDict, total=False):
+class ChildOptions(TypedDict, total=False):
     """The keyword arguments that all forms of `StepContext.run` share."""
 
     name: str | None

@@ -12,9 +12,9 @@ from agentraft_ray.pipeline._operations import (
     CallOptions,
     Child,
     ChildInputs,
+    ChildOptions,
     EffectGuard,
     KeyedEffect,
-    RunOptions,
 )
 
 T = TypeVar("T")
@@ -161,7 +161,7 @@ if TYPE_CHECKING:
             inputs: ChildInputs = None,
             *,
             returns: type[T],
-            **options: Unpack[RunOptions],
+            **options: Unpack[ChildOptions],
         ) -> T: ...
         @overload
         def run(
@@ -170,7 +170,7 @@ if TYPE_CHECKING:
             inputs: ChildInputs = None,
             *,
             returns: object = Any,
-            **options: Unpack[RunOptions],
+            **options: Unpack[ChildOptions],
         ) -> Any: ...
         def run(self, *_: Any, **__: Any) -> Any:
             """Run a step or pipeline and return its output. See `StepContext.run`."""

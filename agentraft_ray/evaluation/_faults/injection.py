@@ -123,6 +123,7 @@ class TrialInterceptor:
         undeclared: The tools that the run needed but was not allowed to call. The run has then
             failed.
         tools: The tools that have run.
+        stubs: The effects and stubbed tools that were called.
         verdicts: With `stops_at_guard`, the verdicts that can block the effect.
         invalid_stub: Why a stub could not be used, or "". The run has then failed.
         replayed: The recorded cost of the work that was replaced.
@@ -154,6 +155,7 @@ class TrialInterceptor:
         self.is_quiet = injection is not None
         self.undeclared: set[str] = set()
         self.tools: set[str] = set()
+        self.stubs: set[str] = set()
         self.verdicts: list[RuleVerdict] | None = None
         self.invalid_stub = ""
         self.replayed = FREE
@@ -358,6 +360,7 @@ class TrialInterceptor:
         if is_effect:
             self._effects[trace.name if trace else "", call.spec.arguments] += 1
         if is_effect or (trace is not None and trace.name in self.safety.stubs):
+            self.stubs.add(trace.name if trace else "")
             receipt = None if trace and self.simulates(trace.name) else self._receipt(call)
             return receipt or await self._stub(call)
         if recorded := self._child_result(call):

@@ -134,6 +134,10 @@ class Results:
             for fault in experiment.faults
             if any(experiment.injects(fault, kind) for kind in fault.sites)
         }
+        if omitted := {fault.name for fault in experiment.faults} - wanted:
+            yield f"The mode {experiment.mode!r} cannot test these faults: {_listed(omitted)}."
+        if stubs := experiment.safety.stubs.keys() - coverage.stubs:
+            yield f"These stubs were never called: {_listed(stubs)}. Check their names."
         if unused := wanted - coverage.faults:
             reason = "found nothing to change"
             reason += " or were not sampled" if experiment.max_trials else ""

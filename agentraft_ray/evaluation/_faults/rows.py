@@ -136,6 +136,7 @@ class Coverage(msgspec.Struct, omit_defaults=True):
         faults: The faults that have a trial.
         uncovered: The parts in which no fault can be injected.
         tools: The tools that have run.
+        stubs: The effects and stubbed tools that were called.
         stale_rules: See `Stability`.
     """
 
@@ -145,6 +146,7 @@ class Coverage(msgspec.Struct, omit_defaults=True):
     faults: set[str] = set()
     uncovered: set[str] = set()
     tools: set[str] = set()
+    stubs: set[str] = set()
     stale_rules: set[str] = set()
 
     def update(self, other: Coverage) -> None:
@@ -352,6 +354,7 @@ class _Work:
     def _note(self, run: SandboxRun) -> SandboxRun:
         self._charge(run.spent)
         self._result.coverage.tools |= run.interceptor.tools
+        self._result.coverage.stubs |= run.interceptor.stubs
         self._result.undeclared |= run.interceptor.undeclared
         if run.interceptor.invalid_stub:
             raise InvalidConfig(run.interceptor.invalid_stub)

@@ -102,3 +102,11 @@ async def test_stored_run_keeps_its_receipts() -> None:
             step, runs=["t1"], source=coordinator.client, faults=[ARGUMENTS], stubs=stubs
         )
     assert stubbed == [11]
+
+
+async def test_unused_stub_and_undetectable_fault_are_reported() -> None:
+    faults, stubs = ["wrong_argument", "omitted_action"], {"pay": "paid", "pya": "paid"}
+    report = await evaluate(Pipeline([direct]), TASKS, faults=faults, stubs=stubs, mode="detect")
+    warnings = " ".join(report.evaluation.warnings)
+    assert "never called: pya." in warnings
+    assert "cannot test these faults: omitted_action." in warnings
