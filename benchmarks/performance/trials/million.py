@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import multiprocessing
 import os
 import re
@@ -29,10 +30,17 @@ from benchmarks.harness.results import Results, keep_data_on_failure
 from benchmarks.harness.terminal import progress_on, table
 from benchmarks.performance.trials.work import tasks
 
-_TRIALS_PER_TASK = 20
+_FAULTS_PER_SEED = 10  # At least this many faults apply to the step's output.
 _MAX_DRIVER_MIB = 500
 _POLL_S = 0.5
 _MAX_STALL_S = 1_800
+
+
+class _Workload(msgspec.Struct):
+    tasks: int
+    per_task: int
+    latency_s: float
+    detects: bool
 
 
 class _Summary(msgspec.Struct):
@@ -48,15 +56,16 @@ def _peak_mib(pid: int) -> float:
     return int(found[1]) / 1024 if found else 0.0
 
 
-def _drive(address: str, count: int, latency_s: float, directory: Path, done: Any) -> None:
+def _drive(address: str, work: _Workload, directory: Path, done: Any) -> None:
     """Run or resume the evaluation, and write its reports and its table."""
     with Cluster.connect(address) as cluster:
         report = asyncio.run(
             evaluate(
                 "benchmarks.performance.trials.work:one_step",
-                tasks(count, latency_s=latency_s),
-                repeats=2,
-                max_trials=_TRIALS_PER_TASK,
+                tasks(work.tasks, latency_s=work.latency_s),
+                mode="detect" if work.detects else "full",
+                repeats=math.ceil(work.per_task / _FAULTS_PER_SEED),
+                max_trials=work.per_task,
                 verifier=RulesVerifier(),
                 name="million",
                 cluster=cluster,
@@ -108,7 +117,7 @@ def _cpu_s() -> float:
     return total
 
 
-def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Results:
+def _run(directory: Path, work: _Workload, *, kills: bool) -> Results:
     cluster = Cluster.launch(
         name=f"trials-{os.getpid()}",
         store="embedded",
@@ -117,8 +126,8 @@ def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Resul
     )
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.shutdown)
-        watcher = _Watcher(count, stack.enter_context(progress_on("tasks")))
-        arguments = ray.get_runtime_context().gcs_address, count, latency_s, directory, watcher.done
+        watcher = _Watcher(work.tasks, stack.enter_context(progress_on("tasks")))
+        arguments = ray.get_runtime_context().gcs_address, work, directory, watcher.done
 
         def start() -> BaseProcess:
             driver = multiprocessing.get_context("spawn").Process(target=_drive, args=arguments)
@@ -128,17 +137,17 @@ def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Resul
 
         started, idle_s, peak_mib, driver = time.monotonic(), _cpu_s(), 0.0, start()
         if kills:
-            watcher.wait(driver, count / 4)
+            watcher.wait(driver, work.tasks / 4)
             worker = next(it["pid"] for name, it in cluster.stats().items() if "/worker/" in name)
             os.kill(worker, signal.SIGKILL)
-            watcher.wait(driver, count / 2)
+            watcher.wait(driver, work.tasks / 2)
             peak_mib = _peak_mib(driver.pid or 0)
             driver.kill()
             driver = start()
         watcher.wait(driver)
         seconds, used_s = time.monotonic() - started, _cpu_s() - idle_s
     summary = msgspec.json.decode((directory / "summary.json").read_bytes(), type=_Summary)
-    figures = _counted(directory / "trials.parquet", count) | {
+    figures = _counted(directory / "trials.parquet", work) | {
         "trials in the report": summary.trials,
         "trials per second": summary.trials / seconds,
         "trials per CPU second": summary.trials / used_s,
@@ -148,7 +157,7 @@ def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Resul
     problems = {
         "Trials are missing or counted twice.": figures["missing"]
         or figures["duplicates"]
-        or summary.trials != count * _TRIALS_PER_TASK,
+        or summary.trials != work.tasks * work.per_task,
         f"The driver exceeded {_MAX_DRIVER_MIB} MiB.": max(peak_mib, summary.peak_mib)
         > _MAX_DRIVER_MIB,
         "The second driver did not resume the evaluation.": kills and not summary.is_resumed,
@@ -156,23 +165,27 @@ def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Resul
     return Results(figures, [problem for problem, occurs in problems.items() if occurs])
 
 
-def _counted(path: Path, count: int) -> dict[str, float]:
+def _counted(path: Path, work: _Workload) -> dict[str, float]:
     rows = parquet.read_table(path, columns=["id", "task_id"])
     groups = rows.group_by("task_id").aggregate([("id", "count_distinct")]).to_pydict()
     found = dict(zip(groups["task_id"], groups["id_count_distinct"], strict=True))
     return {
         "trials in the table": len(rows),
-        "missing": sum(max(0, _TRIALS_PER_TASK - found.get(task.id, 0)) for task in tasks(count)),
+        "missing": sum(max(0, work.per_task - found.get(task.id, 0)) for task in tasks(work.tasks)),
         "duplicates": len(rows) - sum(found.values()),
     }
 
 
 @benchmark(quick={"trials": 6_000})
 @click.option("--trials", type=click.IntRange(1_000), default=1_000_000, help="One-step trials.")
+@click.option("--per-task", type=click.IntRange(1, 100), default=20, help="Trials for each task.")
+@click.option("--detect", is_flag=True, help="Only verify each fault, without continuing its run.")
 @click.option("--latency", type=click.FloatRange(0), default=0.0, help="Seconds per model call.")
 @click.option("--kill/--no-kill", default=True, help="Kill a worker, and then the driver.")
 @options.directory()
-def main(trials: int, latency: float, directory: Path, *, kill: bool) -> Results:
+def main(
+    trials: int, per_task: int, latency: float, directory: Path, *, detect: bool, kill: bool
+) -> Results:
     """Check that no trial is lost or repeated, and measure the driver's peak memory."""
-    count = trials // _TRIALS_PER_TASK
-    return keep_data_on_failure(lambda own: _run(own, count, latency, kills=kill), directory)
+    work = _Workload(trials // per_task, per_task, latency, detect)
+    return keep_data_on_failure(lambda own: _run(own, work, kills=kill), directory)
