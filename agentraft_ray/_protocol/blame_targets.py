@@ -44,7 +44,8 @@ def target_of(state: RunState, accuser: int, verdict: VerificationResult) -> Bla
         end = name.rfind("/", 0, end)
     step = nearest.get(name[:end], plan.index_of(name[:end])) if end > 0 else None
     if step is None or not (step == accuser or plan.depends_on(accuser, step)):
-        return _invalid(name, "an earlier step", [plan.name(step) for step in steps[1:]])
+        earlier = islice(plan.ancestors(accuser), _MAX_LISTED_NAMES + 1)
+        return _invalid(name, "an earlier step", [*map(plan.name, earlier)])
     if (child := name[end + 1 :]) and child not in (children := state.children_of(step)):
         return _invalid(name, "exactly one child run", [f"{name[:end]}/{it}" for it in children])
     if step == accuser and not child:

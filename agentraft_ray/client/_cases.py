@@ -153,6 +153,8 @@ class _Reader:
                     self._labels.setdefault(key, (ErrorType(verdict.error_type), "log:rejected"))
             case StepCommitted():
                 await self._commit(state, record)
+            case AttemptRejected(goes_back=True):  # The accuser's own output may be right.
+                self._decisions.pop(record.certificate.step, None)
             case AttemptRejected():
                 await self._reject(state, record.certificate)
             case RolledBack():

@@ -438,6 +438,10 @@ SETTINGS: dict[str, dict[str, Runs | Reaches | ShownBy]] = {
             "engine/test_blame.py",
             "test_fork_cannot_keep_a_repaired_step_with_another_goal",
         ),
+        "children": ShownBy(
+            "worker/journal/test_child_revisions.py",
+            "test_annotation_of_a_parent_decides_about_empty_outputs",
+        ),
         "criticality": ShownBy("verifier/test_tiered.py", "test_criticality_selects_the_tier"),
         "max_retries": Runs(attempts_with_a_step_limit, {}, 1, None),
         "after": ShownBy("engine/test_dag.py", "test_independent_steps_run_concurrently"),

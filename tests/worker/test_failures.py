@@ -530,12 +530,11 @@ async def test_verifier_receives_task_step_output_attempt_and_history() -> None:
 @pytest.mark.parametrize(
     "number", ["\u00b2", "9" * 5_000, "7", ""], ids=["superscript", "endless", "too large", "none"]
 )
-async def test_verdict_blaming_a_nonexistent_repetition_causes_plain_retry(number: str) -> None:
+async def test_verdict_blaming_a_nonexistent_repetition_is_a_fault(number: str) -> None:
     blames = VerificationResult.fail(ErrorType.CONTRADICTION, blame=f"s[{number}]")
     verifier = MockVerifier({"s[1]": [blames, ErrorType.NONE]})
     result = await run(Pipeline.repeat(Step("s", lambda ctx: ctx.attempt), 2), verifier=verifier)
-    assert result.success, result.error
-    assert [step_result.attempts for step_result in result.steps] == [1, 2]
+    assert "Valid names: s[0]." in result.error
 
 
 async def test_long_verdict_texts_are_bounded() -> None:

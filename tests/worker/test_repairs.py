@@ -85,7 +85,6 @@ async def test_rolled_back_output_can_be_read() -> None:
     verdicts = [
         VerificationResult.ok(),
         VerificationResult.fail(ErrorType.HALLUCINATION, blame="first"),
-        VerificationResult.fail(ErrorType.HALLUCINATION),
     ]
     coordinator = coordinator_for(
         Step("first", lambda ctx: f"not {ctx.rejection.output}" if ctx.rejection else "this"),

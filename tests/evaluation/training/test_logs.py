@@ -94,27 +94,25 @@ async def test_case_has_the_history_that_the_verifier_saw() -> None:
     assert asked["c"] == "Do\nb: 2"
 
 
-async def test_rollback_does_not_override_human_approval_label() -> None:
+async def test_blame_labels_neither_an_approved_output_nor_the_accuser() -> None:
     store, drafts = InMemoryCheckpointStore(), iter(["in Rome", "in Oslo"])
-    is_known = False
 
     def judge(request: VerifyInput) -> VerificationResult:
         if request.step.name == "check" and "Rome" in dict(request.history)["draft"]:
             return VerificationResult.fail(ErrorType.CONTRADICTION, blame="draft")
-        return reject_rome(request) if is_known else VerificationResult.ok()
+        return VerificationResult.ok()
 
     steps = [
         Step("draft", lambda ctx: next(drafts), needs_approval=True),
         Step("check", lambda ctx: "checked"),
     ]
-    coordinator = wrap(Pipeline(steps), verifier=CallableVerifier(judge), store=store)
+    coordinator = wrap(
+        Pipeline(steps), verifier=CallableVerifier(judge), store=store, keep_rejected=True
+    )
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
-    is_known = True
     await coordinator.accept("r", "draft", by="ann")
-    # Waits for approval of the second draft.
-    assert (await coordinator.resume("r")).status == "waiting"
-    await coordinator.accept("r", "draft", by="ann")
-    assert (await coordinator.resume("r")).success
+    assert "blamed by check" in (await coordinator.resume("r")).error
+    assert all(output != "checked" for output, _, _ in await cases_in(store))
     assert ("in Rome", "NONE", "log:approved") in await cases_in(store)
 
 
