@@ -197,7 +197,8 @@ class Operators:
             if rng.random() < 0.25:
                 self._send(log.run, "answer", step, question, "something else", is_checked=False)
             else:
-                self._send(log.run, "answer", step, question, rng.choice(ANSWERS))
+                answers = ("yes", "yes", "no") if step in log.accusers else ANSWERS
+                self._send(log.run, "answer", step, question, rng.choice(answers))
         return times
 
     def _send_invalid_command(self, log: LogModel) -> None:

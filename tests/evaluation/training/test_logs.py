@@ -112,6 +112,7 @@ async def test_blame_labels_neither_an_approved_output_nor_the_accuser() -> None
     assert (await coordinator.run(Task("Where", id="r"))).status == "waiting"
     await coordinator.accept("r", "draft", by="ann")
     assert "blamed by check" in (await coordinator.resume("r")).error
+    await coordinator.client.cancel("r")
     assert all(output != "checked" for output, _, _ in await cases_in(store))
     assert ("in Rome", "NONE", "log:approved") in await cases_in(store)
 
