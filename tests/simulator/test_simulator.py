@@ -21,7 +21,7 @@ from tests.simulator.world import World
 
 ROOT = Path(__file__).resolve().parents[2]
 # The last seeds add rare events with effects, questions and decisions.
-SMOKE_SEEDS = (*range(200), 207, 211, 243, 434, 511, 519, 1187, 1599, 1927, 2019)
+SMOKE_SEEDS = (*range(200), 207, 211, 243, 434, 473, 511, 519, 1187, 1599, 1927, 2019)
 QUICK_BUGS = (
     "act_before_persist",
     "no_owner_check",
@@ -119,6 +119,7 @@ def test_smoke_seeds_cover_all_faults_records_and_outcomes(
         "effect of an earlier attempt awaited",
         "effect of unknown outcome",
     }
+    expected.remove("SuspectCleared")  # Only release 0.4 wrote it.
     expected.remove("SampleKept")  # Only a fork writes it. `tests/operations` runs forks.
     assert sorted(expected - (+seen).keys()) == []
 

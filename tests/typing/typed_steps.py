@@ -64,7 +64,8 @@ async def async_step(ctx: StepContext) -> None:
     await ctx.call(fetch, "url", timeout=1.0)  # error
     await ctx.call(fetch, kwargs={"url": "url"}, timeout=1.0)  # error
     await ctx.ask("Why?", timeout=1.0)  # error
-    await ctx.run(Step("a", async_step), Task("goal"))  # error
+    await ctx.run(Step("a", async_step), {"page": 1}, name="1", hint=ctx.hint)
+    await ctx.run(async_step, {"page": 1})  # error
     await ctx.once("h", extract, "text")  # error
     await ctx.once("i", refund, 1)  # error
     await ctx.once("j", refund, "one", keyed=True)  # error
