@@ -80,7 +80,8 @@ class World:
     def draw_faults(seed: int, rng: Random | None = None) -> Faults:
         """Return the faults of a seed."""
         faults = Faults.drawn(rng or Random(seed))
-        if seed % 32 == 11:  # Otherwise, few runs get as far as a rollback past an effect.
+        # Otherwise, few runs get as far as a rollback past an effect.
+        if seed % 32 == 11 and faults != NO_FAULTS:
             faults = Faults(
                 bad_output=0.5, blame=1.0, crash_after_append=faults.crash_after_append / 4
             )
