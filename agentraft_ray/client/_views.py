@@ -685,8 +685,10 @@ def _children(fold: RunFold) -> dict[int, list[ChildView]]:
         if child.step is not None:
             run_id = fold.children[key]
             status: ChildStatus = "waiting" if run_id in waiting else "unfinished"
-            if child.is_over:
-                status = "failed" if child.has_failed else "succeeded"
+            if child.has_failed or key not in state.effects:  # A failure voids the call.
+                status = "failed"
+            elif child.is_over:
+                status = "succeeded"
             found[child.step % state.plan.width].append(
                 ChildView(name=child.name, run_id=run_id, status=status)
             )

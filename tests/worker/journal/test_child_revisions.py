@@ -21,6 +21,7 @@ from agentraft_ray import (
     Vote,
 )
 from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
+from agentraft_ray.client import Client
 from tests.stores import InterceptedStore
 from tests.worker.helpers import TASK, Service, coordinator_for
 
@@ -336,3 +337,22 @@ async def test_annotation_of_a_parent_decides_about_empty_outputs(
 async def test_child_that_reads_the_goal_receives_that_of_its_parent() -> None:
     child = Step("child", lambda ctx: f"Done: {ctx.task.goal}")
     assert (await run(Step("read", lambda ctx: ctx.run(child)))).output == f"Done: {TASK.goal}"
+
+
+async def test_view_shows_a_failed_child_until_its_retry_succeeds() -> None:
+    store = InMemoryCheckpointStore()
+
+    async def statuses() -> dict[str, str]:
+        [node] = (await Client(store).view(TASK.id)).graph
+        return {child.name: child.status for child in node.children}
+
+    divisors = iter([1, 0, 1])
+    page = Step("page", lambda _: 1 // next(divisors), max_retries=0)
+    async with coordinator_for(
+        mapping(page, 2, loops=True), store=store, max_retries=0
+    ) as coordinator:
+        assert not (await coordinator.run(TASK)).success
+        assert await statuses() == {"1": "succeeded", "2": "failed"}
+        await coordinator.retry(TASK.id)
+        assert (await coordinator.resume(TASK.id)).success
+        assert await statuses() == {"1": "succeeded", "2": "succeeded"}
