@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import logging
-import threading
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Generic
-from weakref import WeakSet
+from typing import Generic
 
 from agentraft_ray._engine.append_queue import AppendQueue
 from agentraft_ray._engine.managed_run import ManagedRun, P, PendingRun, RunRequest
@@ -23,10 +21,6 @@ from agentraft_ray.result import Commits
 from agentraft_ray.telemetry._tracing import RunTrace
 
 _log = logging.getLogger("agentraft_ray")
-
-# A child run and its parent usually have different managers in the same process.
-_starters: WeakSet[RunStarter[Any]] = WeakSet()
-_starters_lock = threading.Lock()
 
 
 class RunStarter(Generic[P]):
@@ -60,8 +54,6 @@ class RunStarter(Generic[P]):
         self._on_start = on_start
         self._listening = listening
         self._collects_commits = collects_commits
-        with _starters_lock:
-            _starters.add(self)
 
     def start_new(
         self, request: RunRequest[P], admission: PendingSubmission, *, is_missed: bool
@@ -135,19 +127,9 @@ class RunStarter(Generic[P]):
         run.commits, run.lapses = commits, self._owner.lapses
         self._on_start()
         # A user may retry a child after its parent has ended.
-        if (parent := state.task.parent) and not state.was_reopened and not self._is_live(parent):
+        if (parent := state.task.parent) and not state.was_reopened:
             self._tasks.spawn_write(partial(cancel_if_abandoned, self._logs, run.run_id, parent))
         return run
-
-    def _is_live(self, run_id: str) -> bool:
-        """Return True if this process owns a run whose `cancel_children` is still to come."""
-        with _starters_lock:
-            starters = [it for it in _starters if it._logs.store is self._logs.store]
-        for starter in starters:
-            run, owner = starter._scheduler.runs.get(run_id), starter._owner
-            if run and run.lapses == owner.lapses and not (owner.is_late or owner.is_revoked):
-                return run.state.finished is None and run.state.parked is None
-        return False
 
     def new_commits(self) -> Commits | None:
         """Return a collector of commits, or None if reports do not include them."""
