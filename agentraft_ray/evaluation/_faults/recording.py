@@ -31,7 +31,6 @@ from agentraft_ray._protocol.records import (
     SampleKept,
     SampleRecorded,
     StepCommitted,
-    decode_record,
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState, fold
@@ -40,7 +39,6 @@ from agentraft_ray._util.identity import OwnerToken
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.run_log import RunLogs, payloads_of
 from agentraft_ray.checkpoint._log.traces import build_trace, traced_call
-from agentraft_ray.checkpoint._log_reader import MAX_READ_RECORDS
 from agentraft_ray.checkpoint._run_store import AppendEntry, NewRun
 from agentraft_ray.errors import FingerprintMismatch, LogCorrupted, RunNotFound
 from agentraft_ray.evaluation._faults.fault import FaultSite
@@ -66,16 +64,6 @@ class _Logs(msgspec.Struct, frozen=True, array_like=True):
 
 
 _decoder = msgspec.msgpack.Decoder(_Logs)
-
-
-class _Prefix(NamedTuple):
-    """The writes that restore the first `cut` records, and the state after them."""
-
-    cut: int
-    run: NewRun
-    records: tuple[bytes, ...]
-    head: bytes
-    state: RunState
 
 
 class RunRecord(NamedTuple):
@@ -119,7 +107,7 @@ class Site:
     @property
     def child_step(self) -> str:
         """The name of the child run's step that contains the site, or an empty string."""
-        return "" if self.child is None else self.child[0].state.plan.name(self.child[1].step)
+        return "" if self.child is None else self.child[0].plan.name(self.child[1].step)
 
     @property
     def name(self) -> str:
@@ -141,7 +129,7 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
     while pending:
         current = pending.pop()
         try:
-            own = records[current] = await _records_of(logs, current, is_simulated=is_simulated)
+            own = records[current] = [record async for _, record in logs.replay(current)]
         except RunNotFound:
             if current == run_id:
                 raise
@@ -166,18 +154,6 @@ async def read_recording(logs: RunLogs, run_id: str, *, is_simulated: bool) -> R
     return Recording(_Logs(run_id, records, blobs, is_simulated))
 
 
-async def _records_of(logs: RunLogs, run_id: str, *, is_simulated: bool) -> list[Record]:
-    """Return a run's records. A sandbox has just validated its own, which are not encrypted."""
-    if not is_simulated:
-        return [record async for _, record in logs.replay(run_id)]
-    starts = range(0, (await logs.meta(run_id)).index, MAX_READ_RECORDS)
-    return [
-        decode_record(stored)
-        for start in starts
-        for stored in await logs.store.read(run_id, start, MAX_READ_RECORDS)
-    ]
-
-
 class Recording:
     """The logs of a run and its descendants.
 
@@ -197,7 +173,6 @@ class Recording:
         self.reverified = logs.reverified
         self.simulated: list[SimulatedCall] = []
         self._states: dict[int, RunState] = {}
-        self._prefixes: dict[Plan, _Prefix] = {}  # The latest one for each plan.
         self._traces: dict[int, tuple[TracedCall, ...]] = {}
 
     @classmethod
@@ -276,36 +251,13 @@ class Recording:
 
         The restored run looks as if its owner had crashed, and continues under `plan`.
         """
-        shared = self.records[1:cut]
+        admitted, shared = self.records[0], self.records[1:cut]
         # Blame or a hint forks a child that has finished.
         for name in {it.name for it in shared if isinstance(it, CallRecorded) and it.kind == "run"}:
             if child := self.children.get(name):
                 end = len(child.records) - isinstance(child.records[-1], RunFinished)
                 if await logs.store.meta(name) is None:
-                    await child.restore(logs, end, child.state.plan)
-        prefix = self._prefixes.get(plan)
-        # A budget of seconds needs a new start time.
-        if prefix is None or prefix.cut != cut or plan.policies.budget:
-            prefix = self._prefixes[plan] = self._prefix(logs, cut, plan)
-        (_, meta), state = await logs.store.admit(prefix.run), prefix.state
-        blobs = tuple(self._logs.blobs.items())
-        await logs.store.append(
-            AppendEntry(
-                self.run_id,
-                state.token,
-                state.head,
-                1,
-                prefix.head,
-                prefix.records,
-                state.head,
-                meta.token,
-                blobs,
-            )
-        )
-        return state
-
-    def _prefix(self, logs: RunLogs, cut: int, plan: Plan) -> _Prefix:
-        admitted, shared = self.records[0], self.records[1:cut]
+                    await child.restore(logs, end, child.plan)
         assert isinstance(admitted, RunAdmitted)
         # The attempt at the cut starts again with all its samples, and must not be charged twice.
         at_cut = self.state_at(cut)
@@ -332,13 +284,22 @@ class Recording:
             fingerprint=plan.fingerprint,
         )
         state.apply(first, stored := encode_record(first))
-        run, head = NewRun(self.run_id, logs.admission_of(state), stored, state.head), state.head
+        head = state.head
+        _, meta = await logs.store.admit(
+            NewRun(self.run_id, logs.admission_of(state), stored, head)
+        )
         token = OwnerToken(self.state.token.epoch + 1, _OWNER)
         rest = []
         for record in (*shared, OwnerClaimed(token.epoch, token.owner, now)):
             rest.append(encode_record(record))
             state.apply(record, rest[-1])
-        return _Prefix(cut, run, tuple(rest), head, state)
+        blobs = tuple(self._logs.blobs.items())
+        await logs.store.append(
+            AppendEntry(
+                self.run_id, token, state.head, 1, head, tuple(rest), state.head, meta.token, blobs
+            )
+        )
+        return state
 
     # --- reading ---
 
@@ -362,9 +323,7 @@ class Recording:
             calls = [it for it in reversed(child.records) if isinstance(it, CallRecorded)]
             enclosing = {outer for call in calls for outer in enclosing_paths(call.path)}
             found |= child.child_calls | {
-                (run_id, child.state.plan.name(it.step), it.path, it.arguments): self._with_blobs(
-                    it
-                )
+                (run_id, child.plan.name(it.step), it.path, it.arguments): self._with_blobs(it)
                 for it in calls
                 if (it.kind, it.stage, it.error) == ("call", "ended", None)
                 and it.details is not None
@@ -569,7 +528,7 @@ class Recording:
         for call in calls:
             assert call.details is not None
             if enters_children and (child := self._child_of(call)):
-                for inner in range(child.state.plan.size):
+                for inner in range(child.plan.size):
                     yield from child.uncovered(inner, enters_children=True)
             elif call.details.kind == "child_run":
                 yield f"the child run {call.details.name}"
