@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -28,6 +29,13 @@ def cpu_s(pid: int) -> float:
 def rss_bytes(pid: int | None = None) -> int:
     """Return the resident bytes of a process, by default of this one."""
     return int(Path(f"/proc/{pid or 'self'}/statm").read_text().split()[1]) * _PAGE_BYTES
+
+
+def peak_rss_bytes(pid: int | None = None) -> int:
+    """Return the peak resident bytes of a running process, by default of this one."""
+    found = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid or 'self'}/status").read_text())
+    assert found is not None
+    return int(found[1]) * 1024
 
 
 class CpuMeter:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import os
-import re
 import signal
 import tempfile
 import time
@@ -25,7 +24,7 @@ from agentraft_ray.batch import Batch, BatchStatus
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster._ray_data import BLOCKS_PER_ACTOR, in_blocks
-from benchmarks.harness.processes import CpuMeter
+from benchmarks.harness.processes import CpuMeter, peak_rss_bytes
 from benchmarks.harness.rounds import in_rounds
 from benchmarks.performance.batch.work import STEP_S, STEPS, PlainStage
 
@@ -98,12 +97,6 @@ def _check_output(folder: Path, rows: int) -> None:
         )
 
 
-def _peak_bytes(pid: int | str) -> int:
-    found = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_text())
-    assert found is not None
-    return int(found[1]) * 1024
-
-
 def _instant(cluster: Cluster) -> Coordinator:
     path = "benchmarks.performance.batch.work:instant"
     return wrap(path, cluster=cluster, verifier=RulesVerifier())
@@ -166,15 +159,15 @@ def measure_memory(rows: int, concurrency: int, through: str) -> Memory:
         stats = cluster.stats()
 
         def peak(role: str) -> int:
-            return max(_peak_bytes(stats[name]["pid"]) for name in stats if f"/{role}" in name)
+            return max(peak_rss_bytes(stats[name]["pid"]) for name in stats if f"/{role}" in name)
 
         found = Memory(
             rows,
             time.monotonic() - started,
-            _peak_bytes("self"),
+            peak_rss_bytes(),
             peak("coordinator"),
             peak("worker"),
-            _peak_bytes(server),
+            peak_rss_bytes(server),
             sum(meter.used(before, meter.read()).values()),
         )
         _check_output(folder, rows)

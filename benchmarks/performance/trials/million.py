@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 import multiprocessing
 import os
-import re
 import signal
 import time
 from collections.abc import Callable
@@ -25,22 +23,15 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import evaluate
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
-from benchmarks.harness.processes import cpu_s, descendants
+from benchmarks.harness.processes import cpu_s, descendants, peak_rss_bytes
 from benchmarks.harness.results import Results, keep_data_on_failure
 from benchmarks.harness.terminal import progress_on, table
 from benchmarks.performance.trials.work import tasks
 
-_FAULTS_PER_SEED = 10  # At least this many faults apply to the step's output.
+_TRIALS_PER_TASK = 20
 _MAX_DRIVER_MIB = 500
 _POLL_S = 0.5
 _MAX_STALL_S = 1_800
-
-
-class _Workload(msgspec.Struct):
-    tasks: int
-    per_task: int
-    latency_s: float
-    detects: bool
 
 
 class _Summary(msgspec.Struct):
@@ -51,21 +42,15 @@ class _Summary(msgspec.Struct):
     peak_mib: float
 
 
-def _peak_mib(pid: int) -> float:
-    found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())
-    return int(found[1]) / 1024 if found else 0.0
-
-
-def _drive(address: str, work: _Workload, directory: Path, done: Any) -> None:
+def _drive(address: str, count: int, latency_s: float, directory: Path, done: Any) -> None:
     """Run or resume the evaluation, and write its reports and its table."""
     with Cluster.connect(address) as cluster:
         report = asyncio.run(
             evaluate(
                 "benchmarks.performance.trials.work:one_step",
-                tasks(work.tasks, latency_s=work.latency_s),
-                mode="detect" if work.detects else "full",
-                repeats=math.ceil(work.per_task / _FAULTS_PER_SEED),
-                max_trials=work.per_task,
+                tasks(count, latency_s=latency_s),
+                repeats=2,
+                max_trials=_TRIALS_PER_TASK,
                 verifier=RulesVerifier(),
                 name="million",
                 cluster=cluster,
@@ -78,7 +63,7 @@ def _drive(address: str, work: _Workload, directory: Path, done: Any) -> None:
     summary = _Summary(
         sum(sum(found.counts.values()) for found in report.summary.verified.values()),
         any("were reused" in warning for warning in report.evaluation.warnings),
-        _peak_mib(os.getpid()),
+        peak_rss_bytes() / 2**20,
     )
     (directory / "summary.json").write_bytes(msgspec.json.encode(summary))
 
@@ -117,7 +102,7 @@ def _cpu_s() -> float:
     return total
 
 
-def _run(directory: Path, work: _Workload, *, kills: bool) -> Results:
+def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Results:
     cluster = Cluster.launch(
         name=f"trials-{os.getpid()}",
         store="embedded",
@@ -126,8 +111,8 @@ def _run(directory: Path, work: _Workload, *, kills: bool) -> Results:
     )
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.shutdown)
-        watcher = _Watcher(work.tasks, stack.enter_context(progress_on("tasks")))
-        arguments = ray.get_runtime_context().gcs_address, work, directory, watcher.done
+        watcher = _Watcher(count, stack.enter_context(progress_on("tasks")))
+        arguments = ray.get_runtime_context().gcs_address, count, latency_s, directory, watcher.done
 
         def start() -> BaseProcess:
             driver = multiprocessing.get_context("spawn").Process(target=_drive, args=arguments)
@@ -137,17 +122,17 @@ def _run(directory: Path, work: _Workload, *, kills: bool) -> Results:
 
         started, idle_s, peak_mib, driver = time.monotonic(), _cpu_s(), 0.0, start()
         if kills:
-            watcher.wait(driver, work.tasks / 4)
+            watcher.wait(driver, count / 4)
             worker = next(it["pid"] for name, it in cluster.stats().items() if "/worker/" in name)
             os.kill(worker, signal.SIGKILL)
-            watcher.wait(driver, work.tasks / 2)
-            peak_mib = _peak_mib(driver.pid or 0)
+            watcher.wait(driver, count / 2)
+            peak_mib = peak_rss_bytes(driver.pid) / 2**20
             driver.kill()
             driver = start()
         watcher.wait(driver)
         seconds, used_s = time.monotonic() - started, _cpu_s() - idle_s
     summary = msgspec.json.decode((directory / "summary.json").read_bytes(), type=_Summary)
-    figures = _counted(directory / "trials.parquet", work) | {
+    figures = _counted(directory / "trials.parquet", count) | {
         "trials in the report": summary.trials,
         "trials per second": summary.trials / seconds,
         "trials per CPU second": summary.trials / used_s,
@@ -157,7 +142,7 @@ def _run(directory: Path, work: _Workload, *, kills: bool) -> Results:
     problems = {
         "Trials are missing or counted twice.": figures["missing"]
         or figures["duplicates"]
-        or summary.trials != work.tasks * work.per_task,
+        or summary.trials != count * _TRIALS_PER_TASK,
         f"The driver exceeded {_MAX_DRIVER_MIB} MiB.": max(peak_mib, summary.peak_mib)
         > _MAX_DRIVER_MIB,
         "The second driver did not resume the evaluation.": kills and not summary.is_resumed,
@@ -165,27 +150,23 @@ def _run(directory: Path, work: _Workload, *, kills: bool) -> Results:
     return Results(figures, [problem for problem, occurs in problems.items() if occurs])
 
 
-def _counted(path: Path, work: _Workload) -> dict[str, float]:
+def _counted(path: Path, count: int) -> dict[str, float]:
     rows = parquet.read_table(path, columns=["id", "task_id"])
     groups = rows.group_by("task_id").aggregate([("id", "count_distinct")]).to_pydict()
     found = dict(zip(groups["task_id"], groups["id_count_distinct"], strict=True))
     return {
         "trials in the table": len(rows),
-        "missing": sum(max(0, work.per_task - found.get(task.id, 0)) for task in tasks(work.tasks)),
+        "missing": sum(max(0, _TRIALS_PER_TASK - found.get(task.id, 0)) for task in tasks(count)),
         "duplicates": len(rows) - sum(found.values()),
     }
 
 
 @benchmark(quick={"trials": 6_000})
 @click.option("--trials", type=click.IntRange(1_000), default=1_000_000, help="One-step trials.")
-@click.option("--per-task", type=click.IntRange(1, 100), default=20, help="Trials for each task.")
-@click.option("--detect", is_flag=True, help="Only verify each fault, without continuing its run.")
 @click.option("--latency", type=click.FloatRange(0), default=0.0, help="Seconds per model call.")
 @click.option("--kill/--no-kill", default=True, help="Kill a worker, and then the driver.")
 @options.directory()
-def main(
-    trials: int, per_task: int, latency: float, directory: Path, *, detect: bool, kill: bool
-) -> Results:
+def main(trials: int, latency: float, directory: Path, *, kill: bool) -> Results:
     """Check that no trial is lost or repeated, and measure the driver's peak memory."""
-    work = _Workload(trials // per_task, per_task, latency, detect)
-    return keep_data_on_failure(lambda own: _run(own, work, kills=kill), directory)
+    count = trials // _TRIALS_PER_TASK
+    return keep_data_on_failure(lambda own: _run(own, count, latency, kills=kill), directory)
