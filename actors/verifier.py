@@ -50,7 +50,6 @@ from agentraft_ray.verifier.base import Spending, VerifyInput
 
 __all__ = ["VerifierActor", "VerifierSettings"]
 
-# A placeholder for a committed output, which is read from the log.
 _GRACE_S = 0.25  # Lets a verifier that enforces its own deadline return its verdict and cost.
 
 

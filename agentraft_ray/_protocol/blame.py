@@ -1,7 +1,7 @@
 """Rules for blame: going back to the earlier step that a rejection names as its cause.
 
 `verification.reject` records the blame, and the accuser's next attempt begins with `resolve`. See
-decision record 0132 for the table of cases.
+docs/concepts/index.md for the table of cases.
 """
 
 from __future__ import annotations
@@ -147,7 +147,9 @@ def recall(state: RunState, finding: Finding, output: Payload | None, now: float
 
 
 def _warning(effects: list[Effect]) -> str:
-    names = ["the effects of the child run " * it.is_child + it.name for it in effects]
+    names = [
+        f"the effects of the child run {it.name}" if it.is_child else it.name for it in effects
+    ]
     if (more := len(names) - _MAX_LISTED_EFFECTS) > 0:
         names[_MAX_LISTED_EFFECTS:] = [f"and {more} more"]
     return f"A rollback does not undo the effects that have started: {'; '.join(names)}."

@@ -187,7 +187,7 @@ class Certificate(_Value, frozen=True):
 
     @property
     def is_blame(self) -> bool:
-        """Whether the verdict comes from a later step or its check."""
+        """True if a later step or its verifier issued this verdict."""
         return self.verifier.startswith(BLAME)
 
     @property
@@ -822,6 +822,15 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
     def generation(self) -> int:
         """See `ChildInfo`. All generations of a child run have the same `id`."""
         return self.child.generation if self.child else 0
+
+    @property
+    def has_acted(self) -> bool:
+        """False only for a child run that is known to have started no effect."""
+        if self.child:
+            return self.child.has_acted
+        if self.kind == "run" and self.stage in ("ended", "reused", "void"):  # Written by 0.4.
+            return bool(self.details and self.details.actions)
+        return True
 
     @property
     def is_performed(self) -> bool:

@@ -1177,11 +1177,7 @@ class RunState:
             record.outer,
             record.path,
             name=child.name if child else record.public_name if is_child else record.name,
-            has_acted=child.has_acted
-            if child
-            else not is_child
-            or record.stage not in ("ended", "void")
-            or bool(record.details and record.details.actions),
+            has_acted=record.has_acted,
             result=record.output.digest if record.output else b"",
             generation=record.generation,
         )
@@ -1382,6 +1378,13 @@ class RunState:
         self._charge(record.late)
         self.finished = record
 
+    def _discard_progress(self) -> None:
+        """Forget the calls, questions and unfinished votes of all open steps."""
+        for step, progress in self.progress.items():
+            progress.journal, progress.questions = None, {}
+            if progress.proposal is None:
+                self._end_poll(step)
+
     def _reopened(self, record: RunReopened) -> None:
         if record.is_completion and (failed := self.failed_step) is not None:
             self._open(failed).unfilled = self.index
@@ -1403,10 +1406,8 @@ class RunState:
                 self.effects[name] = effect._replace(is_over=False)
         if record.may_skip_effects and not self._is_copied():
             self.skippable_before = self.index
-        for step, progress in self.progress.items() if record.is_fresh else ():
-            progress.journal, progress.questions = None, {}
-            if progress.proposal is None:
-                self._end_poll(step)
+        if record.is_fresh:
+            self._discard_progress()
         self.impact.repeated |= {*filter(self.has_started, self.plan.covered & {*record.steps})}
         for step in record.steps:
             self._restart(step)

@@ -106,11 +106,10 @@ class ChildSpec:
         has_feedback = feedback.key or self.replay.feedback or self.replay.blamed_child
         if old and old.feedback and old.parent != self.info.parent and not has_feedback:
             changed |= {self.pipeline.block[-1].name}
-        has_acted = old.has_acted if old else bool(earlier.details and earlier.details.actions)
         is_due = (
             earlier.stage in ("ended", "reused")
             and feedback.key not in ("", old and old.feedback)
-            and (feedback.blame or not has_acted)
+            and (feedback.blame or not earlier.has_acted)
         )
         return Revision(earlier.name, changed, feedback.blame) if changed or is_due else None
 

@@ -178,7 +178,7 @@ class ErrorReplay:
             if isinstance(record, StepCommitted) and record.certificate.step == self._step
         ]
         replaced_at = min(commits[1:], default=len(recording.records))
-        readers = {plan.name(it) for it in range(plan.size) if self._step in plan.ancestors(it)}
+        readers = {plan.name(it) for it in plan.descendants(self._step)}
         exposed = {
             it.position
             for it in recording.entries
