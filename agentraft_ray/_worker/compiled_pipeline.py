@@ -234,7 +234,7 @@ class CompiledPipeline:
 
     @property
     def needs_goal(self) -> bool:
-        """Whether a step or check reads the task's goal, or a judge would have no other goal."""
+        """True if a step, a check or a model-based verifier requires the task's goal."""
         steps = self.pipeline.block
         is_stated = any(step.is_prompt or step.children for step in steps)
         return reads_goal(self.pipeline) or any(

@@ -143,7 +143,7 @@ def wrap(
             a `Path` for that data, or the URL of a Redis or Valkey server. Defaults to the
             configured store, and to "memory" if none is configured.
         max_retries: The number of retries for each step. Defaults to 2. `Step(max_retries=)`
-            overrides it.
+            overrides it. Child runs do not inherit it.
         failure_threshold: The number of consecutive rejections, from at least three runs, that
             opens a step's breaker. By default, it opens when nearly all of 60 consecutive runs
             end the step without passing.

@@ -163,7 +163,7 @@ class Step:
         fn: A sync or async function that takes a `StepContext` and returns the step's output.
         goal: A description of what the step should achieve. Verifiers check the output against it.
         criticality: How thoroughly a tiered verifier checks the output.
-        max_retries: The number of retries. Defaults to `wrap(max_retries=)`.
+        max_retries: The number of retries. Defaults to `wrap(max_retries=)`, or 2 in a child run.
         after: The names of the steps that this step depends on. Defaults to the step listed before
             it. Pass `()` for no dependencies.
         timeout_s: The time limit for one attempt, in seconds.
@@ -319,7 +319,7 @@ class Step:
 
     @cached_property
     def may_have_no_result(self) -> bool:
-        """Whether the step has `children`, and an annotation that decides about None and `[]`."""
+        """True if the step has `children` and its return type determines if None or `[]` passes."""
         return bool(self.children) and bare(OutputType(self.fn).annotation) not in (
             str,
             Any,

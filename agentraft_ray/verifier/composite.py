@@ -456,7 +456,7 @@ def _joined(verdicts: Sequence[VerificationResult]) -> VerificationResult:
     """Merge verdicts in order of precedence: rejection, fault, abstention, pass."""
     kind = next(kind for kind in _DECIDE if any(verdict.kind is kind for verdict in verdicts))
     deciding = [verdict for verdict in verdicts if verdict.kind is kind]
-    # A hint has one recipient. An output that is wrong in itself is no evidence against its inputs.
+    # Only one step receives the hint, so a rejection without blame takes precedence.
     deciding = [verdict for verdict in deciding if verdict.blame is None] or deciding[:1]
     first, cost = deciding[0], sum((verdict.cost for verdict in verdicts), FREE)
     if len(deciding) == 1:

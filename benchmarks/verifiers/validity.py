@@ -44,7 +44,7 @@ _LEGEND = (
 
 @dataclass
 class Validity:
-    """Whether a check stops each injected fault, and each real error with its document."""
+    """The results of one check on injected faults and on real errors."""
 
     check: str
     data: str

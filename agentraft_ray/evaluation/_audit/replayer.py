@@ -96,7 +96,7 @@ class Replayer:
     async def record(self, row: AuditRow, entry: Entry, *, has_answers: bool) -> None:
         """Set a row's `draws`, or its `results` to an empty list if it cannot certify.
 
-        A row that did not reach the step by itself has no draws, and every policy holds it.
+        A row that stopped at an earlier step has no draws, and counts as held under every policy.
         """
         logs = await self._generations(entry, row.run_id)
         log, latest = await self._first_pass(entry, logs), logs[-1]

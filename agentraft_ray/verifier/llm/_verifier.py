@@ -145,8 +145,8 @@ class LLMVerifier(ThresholdVerifier):
         window_chars: The size of a window of the output, in characters.
         window_overlap_chars: The overlap between windows. Must be less than half of `window_chars`.
         max_windows: The verifier abstains on an output that needs more windows than this.
-        blame: Whether the model may roll back an earlier step. Recorded judges locate fewer than
-            half of the first errors, so by default the judged step is retried with a generic hint.
+        blame: Whether the model may roll back an earlier step. By default, the judged step is
+            retried with a generic hint.
 
     Raises:
         InvalidConfig: An argument is invalid.
