@@ -17,8 +17,6 @@ from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
 from benchmarks.harness.results import Results
 from benchmarks.harness.terminal import table
-from examples.addresses import job
-from examples.addresses.data import records
 from examples.local_model import SMALL
 
 _UNVERIFIED, _LOOP = "two steps, unverified", "two steps, retries and blame"
@@ -31,6 +29,10 @@ _UNVERIFIED, _LOOP = "two steps, unverified", "two steps, retries and blame"
 @click.option("--cache", type=Path, default="build/chains.jsonl", help="The file of past replies.")
 def main(start: int, rows: int, model: str, cache: Path) -> Results:
     """Count the right, wrong and held addresses. Needs the packages that `make run` installs."""
+    # The example is imported late, so that --help works without its packages.
+    from examples.addresses import job  # noqa: PLC0415
+    from examples.addresses.data import records  # noqa: PLC0415
+
     addresses = sorted(records()[start : start + rows], key=lambda row: len(row["text"]))
     if not addresses:
         raise click.UsageError(f"--start must be below {len(records())}, got {start}.")
@@ -49,6 +51,12 @@ def main(start: int, rows: int, model: str, cache: Path) -> Results:
 
 
 async def _measure(addresses: list[dict[str, Any]], replies: Replies) -> dict[str, BatchReport]:
+    from examples.addresses import job  # noqa: PLC0415
+
+    def is_right(output: job.Address | job.Parts, answer: dict[str, str]) -> bool:
+        expected = job.Address(**answer)
+        return job.same_address(output, Task("")) == job.same_address(expected, Task(""))
+
     reports = {}
     async with ModelServer(replies) as server:
         loop = job.build(f"openai:small@{server.base_url('openai')}").block
@@ -72,9 +80,5 @@ async def _measure(addresses: list[dict[str, Any]], replies: Replies) -> dict[st
                     max_failure_rate=1,
                 ).aio
                 await batch.run()
-                reports[name] = await batch.report(compare=_is_right)
+                reports[name] = await batch.report(compare=is_right)
     return reports
-
-
-def _is_right(output: job.Address | job.Parts, answer: dict[str, str]) -> bool:
-    return job.same_address(output, Task("")) == job.same_address(job.Address(**answer), Task(""))
