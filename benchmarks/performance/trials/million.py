@@ -28,10 +28,16 @@ from benchmarks.harness.results import Results, keep_data_on_failure
 from benchmarks.harness.terminal import progress_on, table
 from benchmarks.performance.trials.work import tasks
 
-_TRIALS_PER_TASK = 20
+_TRIALS_PER_TASK = 50
 _MAX_DRIVER_MIB = 500
 _POLL_S = 0.5
 _MAX_STALL_S = 1_800
+
+
+class _Load(msgspec.Struct, frozen=True):
+    tasks: int
+    latency_s: float
+    has_unverified_runs: bool
 
 
 class _Summary(msgspec.Struct):
@@ -42,14 +48,15 @@ class _Summary(msgspec.Struct):
     peak_mib: float
 
 
-def _drive(address: str, count: int, latency_s: float, directory: Path, done: Any) -> None:
+def _drive(address: str, load: _Load, directory: Path, done: Any) -> None:
     """Run or resume the evaluation, and write its reports and its table."""
     with Cluster.connect(address) as cluster:
         report = asyncio.run(
             evaluate(
                 "benchmarks.performance.trials.work:one_step",
-                tasks(count, latency_s=latency_s),
-                repeats=2,
+                tasks(load.tasks, latency_s=load.latency_s),
+                unverified=load.has_unverified_runs,
+                repeats=10,
                 max_trials=_TRIALS_PER_TASK,
                 verifier=RulesVerifier(),
                 name="million",
@@ -102,7 +109,8 @@ def _cpu_s() -> float:
     return total
 
 
-def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Results:
+def _run(directory: Path, load: _Load, *, kills: bool) -> Results:
+    count = load.tasks
     cluster = Cluster.launch(
         name=f"trials-{os.getpid()}",
         store="embedded",
@@ -112,7 +120,7 @@ def _run(directory: Path, count: int, latency_s: float, *, kills: bool) -> Resul
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.shutdown)
         watcher = _Watcher(count, stack.enter_context(progress_on("tasks")))
-        arguments = ray.get_runtime_context().gcs_address, count, latency_s, directory, watcher.done
+        arguments = ray.get_runtime_context().gcs_address, load, directory, watcher.done
 
         def start() -> BaseProcess:
             driver = multiprocessing.get_context("spawn").Process(target=_drive, args=arguments)
@@ -165,8 +173,9 @@ def _counted(path: Path, count: int) -> dict[str, float]:
 @click.option("--trials", type=click.IntRange(1_000), default=1_000_000, help="One-step trials.")
 @click.option("--latency", type=click.FloatRange(0), default=0.0, help="Seconds per model call.")
 @click.option("--kill/--no-kill", default=True, help="Kill a worker, and then the driver.")
+@click.option("--unverified/--no-unverified", default=True, help="Make the unverified runs.")
 @options.directory()
-def main(trials: int, latency: float, directory: Path, *, kill: bool) -> Results:
+def main(trials: int, latency: float, directory: Path, *, kill: bool, unverified: bool) -> Results:
     """Check that no trial is lost or repeated, and measure the driver's peak memory."""
-    count = trials // _TRIALS_PER_TASK
-    return keep_data_on_failure(lambda own: _run(own, count, latency, kills=kill), directory)
+    load = _Load(trials // _TRIALS_PER_TASK, latency, unverified)
+    return keep_data_on_failure(lambda own: _run(own, load, kills=kill), directory)
