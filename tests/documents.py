@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import base64
 import io
+import json
+import re
 from typing import Any
 
 from PIL import Image
@@ -25,7 +28,40 @@ def form(value: str, trailer: str = "") -> bytes:
         "/Type/Page/Parent 2 0 R/MediaBox[0 0 200 841.89]/Annots[4 0 R]",
         f"/Subtype/Widget/FT/Tx/T(total)/V({value})/Rect[10 10 190 50]/F 4/DA(/Helv 20 Tf 0 g)",
     ]
-    body = "".join(f"{at} 0 obj\n<<{text}>>\nendobj\n" for at, text in enumerate(objects, 1))
+    return _pdf([f"<<{text}>>" for text in objects], trailer)
+
+
+def text_pdf(
+    *pages: str, font: str = "/Subtype/Type1/BaseFont/Helvetica", page: str = "", catalog: str = ""
+) -> bytes:
+    """Return an A4 PDF. A line that ends with an operator is inserted unchanged."""
+    kids = " ".join(f"{4 + 2 * at} 0 R" for at in range(len(pages)))
+    objects = [
+        f"<</Type/Catalog/Pages 2 0 R{catalog}>>",
+        f"<</Type/Pages/Kids[{kids}]/Count {len(pages)}>>",
+        f"<</Type/Font{font}>>",
+    ]
+    for text in pages:
+        lines = " T* ".join(it if it.endswith("Tj") else f"({it}) Tj" for it in text.splitlines())
+        content = f"BT /F 12 Tf 20 TL 50 780 Td {lines} ET"
+        objects += [
+            (
+                f"<</Type/Page/Parent 2 0 R/MediaBox[0 0 595 842]/Contents {len(objects) + 2} 0 R"
+                f"/Resources<</Font<</F 3 0 R>>>>{page}>>"
+            ),
+            f"<</Length {len(content)}>>\nstream\n{content}\nendstream",
+        ]
+    return _pdf(objects, "")
+
+
+def images_in(request: Any) -> list[Image.Image]:
+    """Return the images of a request in OpenAI's format."""
+    found = re.findall(r'"url": "data:image/\w+;base64,([^"]+)', json.dumps(request.body))
+    return [Image.open(io.BytesIO(base64.b64decode(data))) for data in found]
+
+
+def _pdf(objects: list[str], trailer: str) -> bytes:
+    body = "".join(f"{at} 0 obj\n{text}\nendobj\n" for at, text in enumerate(objects, 1))
     return f"%PDF-1.4\n{body}trailer\n<</Root 1 0 R{trailer}>>\n%%EOF\n".encode()
 
 

@@ -8,9 +8,8 @@ from typing import Any
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.sdk_client import SdkClient
-from agentraft_ray._values.media_types import PDF
+from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["AnthropicClient", "open_client"]
@@ -54,12 +53,12 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     output: dict[str, Any] = {}
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        output["format"] = {"type": "json_schema", "schema": reply.schema(traits)}
+        output["format"] = {"type": "json_schema", "schema": reply.schema}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
         tool = {
             "name": reply.name,
             "description": reply.purpose,
-            "input_schema": reply.schema(traits),
+            "input_schema": reply.schema,
         }
         options["tools"] = [
             {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool

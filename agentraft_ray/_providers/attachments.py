@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import math
-from collections.abc import AsyncIterator, Sequence
+import shlex
+from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import NamedTuple
 
 from agentraft_ray._providers.base import ProviderConfig
-from agentraft_ray._providers.pages import Attachment, attachments_of
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._values.file import File, is_text, read_text
-from agentraft_ray._values.media_types import EXTENSIONS, PDF, TEXT, has_pages
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._values.encoded_media import split_encoded
+from agentraft_ray._values.file import File, is_text, read_parts
+from agentraft_ray._values.mail import MailFile
+from agentraft_ray._values.media_types import EXTENSIONS, MAIL, PDF, TEXT, Attachment, has_pages
 from agentraft_ray.errors import InvalidFile
 
 Content = str | Sequence[str | Attachment]
@@ -21,6 +23,8 @@ Content = str | Sequence[str | Attachment]
 
 _MAX_LOADED_BYTES = 64_000_000  # A request in flight holds several copies of these bytes.
 _MAX_LOADING = 4
+_MAX_FILE_BYTES = 1_000_000_000
+_MAX_LARGE_IMAGES = 20  # Anthropic accepts more images only if they have at most 2,000 pixels.
 _PAGE_TOKENS = 3_000  # Providers charge for both the image and the text of a page.
 
 
@@ -29,19 +33,18 @@ class FileLimits(NamedTuple):
 
     total_bytes: int = 50_000_000
     pages: int = 1_000
-    image_bytes: float = math.inf
-    side_pixels: float = math.inf
-    images: float = math.inf
-    pdfs: float = math.inf
-    accepts_pdf: bool = True
+    images: int = 500
+    pdfs: int = 1_000
 
 
 # Where a provider's models differ, these are the higher limits.
 _LIMITS = {
-    "anthropic": FileLimits(24_000_000, 600, 3_932_160, 8_000),
-    "bedrock": FileLimits(18_750_000, 600, 3_932_160, 8_000, images=20, pdfs=5),
+    "anthropic": FileLimits(24_000_000, pages=600, images=600),
+    "bedrock": FileLimits(18_750_000, pages=100, images=20, pdfs=5),
 }
-_COMPATIBLE_LIMITS = FileLimits(pages=100, accepts_pdf=False)
+_COMPATIBLE_LIMITS = FileLimits(pages=100, pdfs=0)
+ANY_MODEL = _COMPATIBLE_LIMITS._replace(total_bytes=_LIMITS["bedrock"].total_bytes)
+"""The limits for an agent, whose model is not known to read the scanned pages of a PDF."""
 
 
 def _limits_of(config: ProviderConfig) -> FileLimits:
@@ -49,7 +52,7 @@ def _limits_of(config: ProviderConfig) -> FileLimits:
         return _COMPATIBLE_LIMITS
     limits = _LIMITS.get(config.provider, FileLimits())
     if config.provider == "bedrock" and not any(it in config.model for it in ("claude", "nova")):
-        return limits._replace(accepts_pdf=False)  # They would get only the text, without scans.
+        return limits._replace(pdfs=0)  # They would get only the text, without scans.
     return limits
 
 
@@ -83,57 +86,91 @@ def _attachments_in(content: Content) -> list[Attachment]:
     return [] if isinstance(content, str) else [it for it in content if isinstance(it, Attachment)]
 
 
-def load(parts: Sequence[str | File], limits: FileLimits) -> Content:
-    """Read and check the files of a prompt. This call blocks.
+def unpacked(file: File) -> list[str | File]:
+    """Return the content of any file as text, PDFs and images. This call blocks.
+
+    Raises:
+        InvalidFile: The file or one of its attachments is empty, unsupported or too large.
+        FileUnavailable: The file cannot be read.
+    """
+    if file.size_bytes > _MAX_FILE_BYTES or (file.media_type == TEXT and not is_text(file)):
+        raise InvalidFile(f"{file!r} is too large for a model. Divide it into several files.")
+    if has_pages(file.media_type):
+        return [file]
+    if file.media_type not in (TEXT, MAIL):
+        raise InvalidFile(
+            f"{file!r} must be a PDF, an image, a mail or UTF-8 text, got an unsupported type "
+            f"({EXTENSIONS.get(file.media_type, 'unknown')}). Convert an Office file with: soffice "
+            f"--headless --convert-to pdf {shlex.quote(file.location or 'FILE')}"
+        )
+    parts = [it for part in read_parts(file) for it in _embedded(part, file)]
+    if all(isinstance(part, str) and not part.strip() for part in parts):
+        raise InvalidFile(f"{file!r} is empty. Replace it.")
+    return parts
+
+
+def _embedded(part: str | MailFile, outer: File) -> Iterator[str | File]:
+    try:
+        for inner in split_encoded(part) if isinstance(part, str) else [File(part.data)]:
+            yield from [inner] if isinstance(inner, str) else unpacked(inner)
+    except InvalidFile as error:
+        name = "an encoded file" if isinstance(part, str) else f"the attachment {part.name!r}"
+        raise InvalidFile(f"{outer!r} has {name} that cannot be shown: {error}") from None
+
+
+def load(files: Sequence[File], limits: FileLimits) -> list[list[str | Attachment]]:
+    """Return the content of each file, at the best quality that fits one request. This blocks.
 
     Raises:
         InvalidFile: A file is empty, corrupt, encrypted, unsupported or too large.
         FileUnavailable: A file cannot be read.
     """
-    loaded: list[str | Attachment] = []
-    for part in parts:
-        if isinstance(part, str):
-            loaded.append(part)
-        else:
-            loaded += _read(part, limits)
-            _check_request(part, loaded, limits)
-    return joined(loaded)
+    contents = list(map(unpacked, files))
+    paged = [part for parts in contents for part in parts if isinstance(part, File)]
+    name = ", ".join(map(repr, files[:3])) + (", ..." if files[3:] else "")
+    fitted = iter(_fit(paged, limits, name) if paged else ())
+    return [
+        [it for part in parts for it in ([part] if isinstance(part, str) else next(fitted))]
+        for parts in contents
+    ]
 
 
-def _read(file: File, limits: FileLimits) -> Sequence[str | Attachment]:
-    _check(file, "bytes", file.size_bytes, limits.total_bytes)
-    if has_pages(file.media_type):
-        return attachments_of(file, limits.pages, accepts_pdf=limits.accepts_pdf)
-    if file.media_type != TEXT:
-        raise InvalidFile(
-            f"{file!r} must be a PDF, an image or UTF-8 text, got an unsupported type "
-            f"({EXTENSIONS.get(file.media_type, 'unknown')}). Convert it."
-        )
-    if not is_text(file):
-        raise InvalidFile(f"{file!r} is too large for the context of a model. Split it.")
-    if not (text := read_text(file)).strip():
-        raise InvalidFile(f"{file!r} is empty. Replace it.")
-    return [text]
+def _fit(files: list[File], limits: FileLimits, name: str) -> list[Sequence[Attachment]]:
+    """Return the attachments for each file. A PDF becomes images unless it can be sent itself."""
+    with importing_extra("Sending a PDF or an image to a model", "files"):
+        from agentraft_ray._providers import pages  # noqa: PLC0415
+
+    counts = [len(pages.page_numbers(file)) for file in files]
+    if sum(counts) > limits.pages:
+        raise _too_large(name, "pages", limits.pages, sum(counts))
+    pdfs: dict[int, Attachment] = {}
+    free_bytes = limits.total_bytes
+    for at, file in enumerate(files):
+        if (
+            len(pdfs) < limits.pdfs
+            and file.size_bytes <= free_bytes
+            and pages.is_portable_pdf(file)
+        ):
+            pdfs[at] = Attachment(pages.content_of(file), PDF, counts[at])
+            free_bytes -= file.size_bytes
+    count = sum(counts) - sum(pdf.pages for pdf in pdfs.values())
+    if count > limits.images:
+        raise _too_large(name, "images", limits.images, count)
+    for fit in pages.FITS[1:] if count > _MAX_LARGE_IMAGES else pages.FITS:
+        images = {at: pages.page_images(it, fit) for at, it in enumerate(files) if at not in pdfs}
+        sizes = [len(image.data) for own in images.values() for image in own]
+        if sum(sizes) <= free_bytes and max(sizes, default=0) <= pages.MAX_IMAGE_BYTES:
+            return [[pdfs[at]] if at in pdfs else images[at] for at in range(len(files))]
+    if pdfs:
+        return _fit(files, limits._replace(pdfs=0), name)
+    raise _too_large(name, "bytes", limits.total_bytes, sum(sizes))
 
 
-def _check_request(file: File, content: Content, limits: FileLimits) -> None:
-    attached = _attachments_in(content)
-    images = [part for part in attached if part.media_type != PDF]
-    _check(file, "bytes", _size_of(content), limits.total_bytes)
-    _check(file, "pages", sum(part.pages for part in attached), limits.pages)
-    _check(file, "images", len(images), limits.images)
-    _check(file, "PDFs", len(attached) - len(images), limits.pdfs)
-    for image in images:
-        _check(file, "bytes per image", len(image.data), limits.image_bytes)
-        _check(file, "pixels per side", image.side_pixels, limits.side_pixels)
-
-
-def _check(file: File, unit: str, amount: int, limit: float) -> None:
-    if amount > limit:
-        raise InvalidFile(
-            f"{file!r} is too large: a request to this model must have at most {limit:,} {unit}, "
-            f"got {amount:,}. Reduce or split it."
-        )
+def _too_large(name: str, unit: str, limit: int, amount: int) -> InvalidFile:
+    return InvalidFile(
+        f"{name} is too large: a request to this model must have at most {limit:,} {unit}, got "
+        f"{amount:,}. Read it in parts with File.split(pages=N)."
+    )
 
 
 def _size_of(content: Content) -> int:
@@ -148,16 +185,24 @@ class FileLoader:
         self._released = asyncio.Event()
         self._loading = asyncio.Semaphore(_MAX_LOADING)
 
-    @contextlib.asynccontextmanager
-    async def loaded(
-        self, config: ProviderConfig, parts: Sequence[str | File]
-    ) -> AsyncIterator[Content]:
-        """Wait until earlier requests leave room, and yield the result of `load`."""
+    async def load(self, parts: Sequence[str | File], limits: FileLimits) -> list[Content]:
+        """Wait until earlier requests leave room, and return each part's content; see `load`."""
         async with self._loading:
             while self._loaded_bytes >= _MAX_LOADED_BYTES:
                 self._released.clear()
                 await self._released.wait()
-            content = await runtime_threads.run(load, parts, _limits_of(config))
+            text_bytes = sum(len(part) for part in parts if isinstance(part, str))
+            limits = limits._replace(total_bytes=limits.total_bytes - text_bytes)
+            files = [part for part in parts if isinstance(part, File)]
+            loaded = iter(await runtime_threads.run(load, files, limits))
+        return [part if isinstance(part, str) else joined(next(loaded)) for part in parts]
+
+    @contextlib.asynccontextmanager
+    async def loaded(
+        self, config: ProviderConfig, parts: Sequence[str | File]
+    ) -> AsyncIterator[Content]:
+        """Yield the content of a request, and count its bytes until the request has ended."""
+        content = joined(*await self.load(parts, _limits_of(config)))
         self._loaded_bytes += (size := _size_of(content))
         try:
             yield content

@@ -40,6 +40,7 @@ __all__ = [
     "completion_of",
     "fault_of",
     "is_shared_context_full",
+    "merged",
     "read",
 ]
 
@@ -57,22 +58,26 @@ class ReplyFormat:
     Attributes:
         schema_json: A JSON Schema of an object, or "" for any text.
         is_strict: Whether every provider's strict mode accepts the schema.
-        plain_json: The schema without string formats, or "" if it has none.
     """
 
     name: str
     purpose: str
     schema_json: str
     is_strict: bool = True
-    plain_json: str = ""
-
-    def schema(self, traits: ModelTraits) -> dict[str, Any]:
-        """Return the schema for a request with these options."""
-        return self._schemas[bool(self.plain_json) and not traits.string_formats]
 
     @cached_property
-    def _schemas(self) -> list[dict[str, Any]]:
-        return [json.loads(text) for text in (self.schema_json, self.plain_json) if text]
+    def schema(self) -> Any:
+        """The parsed schema."""
+        return json.loads(self.schema_json)
+
+
+def merged(request: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a request with further options. Nested mappings are merged."""
+    found = dict(request)
+    for name, value in options.items():
+        is_nested = isinstance(value, Mapping) and isinstance(found.get(name), Mapping)
+        found[name] = merged(found[name], value) if is_nested else value
+    return found
 
 
 @dataclass(frozen=True)
@@ -80,6 +85,7 @@ class ProviderConfig:
     """The settings for requests to one model at one provider.
 
     `base_url` overrides the provider's default address. `api_key` is excluded from the repr.
+    `options_json` holds the user's own fields of the request.
     """
 
     provider: str
@@ -92,6 +98,12 @@ class ProviderConfig:
     limits: ProviderLimits = field(default_factory=ProviderLimits)
     is_probe: bool = False  # True if the request is sent only to learn the prompt's token count.
     reply: ReplyFormat = field(default_factory=lambda: VERDICT)
+    options_json: str = field(default="{}", repr=False)
+
+    @cached_property
+    def options(self) -> Any:
+        """The parsed `options_json`."""
+        return json.loads(self.options_json)
 
     @cached_property
     def is_third_party(self) -> bool:
@@ -109,7 +121,9 @@ class ProviderConfig:
     @cached_property
     def traits_key(self) -> str:
         """The key of the learned request options. A server may reject only some schemas."""
-        return self.endpoint + ("" if self.reply == VERDICT else f" {self.reply.schema_json}")
+        if self.reply == VERDICT:
+            return self.endpoint
+        return f"{self.endpoint} {self.reply.schema_json} {self.options_json}"
 
     @cached_property
     def limit_names(self) -> tuple[str, ...]:

@@ -15,13 +15,13 @@ from agentraft_ray._providers.base import (
     Completion,
     ProviderConfig,
     completion_of,
+    merged,
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.registry import BEDROCK_REGION, is_default_server
 from agentraft_ray._util.thread_pool import ThreadPool
-from agentraft_ray._values.media_types import EXTENSIONS, PDF
+from agentraft_ray._values.media_types import EXTENSIONS, PDF, Attachment
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = ["BedrockClient", "open_client"]
@@ -151,13 +151,13 @@ def _request(
     request["messages"] = [{"role": "user", "content": _blocks(user, config.model)}]
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        structure = {"jsonSchema": {"schema": json.dumps(reply.schema(traits)), "name": reply.name}}
+        structure = {"jsonSchema": {"schema": json.dumps(reply.schema), "name": reply.name}}
         request["outputConfig"] = {"textFormat": {"type": "json_schema", "structure": structure}}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
         tool: dict[str, Any] = {
             "name": reply.name,
             "description": reply.purpose,
-            "inputSchema": {"json": reply.schema(traits)},
+            "inputSchema": {"json": reply.schema},
         }
         tool = {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool
         request["toolConfig"] = {
@@ -168,7 +168,10 @@ def _request(
         request["additionalModelRequestFields"] = {"thinking": {"type": "disabled"}}
     elif traits.thinking is Thinking.LEAST:
         request.setdefault("outputConfig", {})["effort"] = "low"
-    return request
+    whole = merged(request, config.options)
+    if system and "system" in config.options:  # A cache point follows the system prompt.
+        whole["system"] = [*request["system"], *whole["system"]]
+    return whole
 
 
 def _blocks(user: Content, model: str) -> list[dict[str, Any]]:

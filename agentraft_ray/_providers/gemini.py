@@ -14,8 +14,8 @@ from agentraft_ray._providers.base import (
     read,
 )
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.registry import api_key_for
+from agentraft_ray._values.media_types import Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["GeminiClient", "open_client"]
@@ -76,21 +76,25 @@ class GeminiClient:
 
     def _settings(self, config: ProviderConfig, traits: ModelTraits, system: str) -> Any:
         """Return cached SDK settings, because validating them is slower than a request."""
-        key = (traits, config.reply, system, config.temperature, config.output_token_limit(traits))
+        key = (traits, config, system)
         found = self._configs.get(key)
         if found is None:
-            found = self._configs[key] = self._types.GenerateContentConfig(
+            own = self._types.GenerateContentConfig(
                 system_instruction=system or None,
                 max_output_tokens=config.output_token_limit(traits),
                 temperature=config.temperature if traits.temperature else None,
                 response_mime_type=None
                 if traits.mechanism is Mechanism.PROMPT
                 else "application/json",
-                response_json_schema=config.reply.schema(traits)
+                response_json_schema=config.reply.schema
                 if traits.mechanism is Mechanism.SCHEMA
                 else None,
                 thinking_config=self._thinking(traits),
                 automatic_function_calling=self._types.AutomaticFunctionCallingConfig(disable=True),
+            )
+            given = self._types.GenerateContentConfig(**config.options)
+            found = self._configs[key] = own.model_copy(
+                update={name: getattr(given, name) for name in given.model_fields_set}
             )
         return found
 

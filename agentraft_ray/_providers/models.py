@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from enum import Enum
 from typing import NamedTuple
 
+from agentraft_ray._providers.output_limits import rejects_output_limit
+
 __all__ = [
     "DEFAULT_MODELS",
     "TOOL_PROVIDERS",
@@ -64,7 +66,6 @@ class ModelTraits(NamedTuple):
             `thinking`.
         template_options: Whether the server may accept ``chat_template_kwargs``, as llama.cpp and
             vLLM do.
-        string_formats: Whether to send a schema with the keyword ``format``.
     """
 
     mechanism: Mechanism
@@ -74,7 +75,6 @@ class ModelTraits(NamedTuple):
     new_limit: bool = False
     ran_out_thinking: bool = False
     template_options: bool = False
-    string_formats: bool = False
 
     @property
     def needs_thinking_tokens(self) -> bool:
@@ -183,6 +183,8 @@ def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | N
     They omit the option that the error message names, or else have a weaker output format.
     """
     message = _FIELD_PATH.sub("", message)  # A field of the schema may be named like an option.
+    if rejects_output_limit(message):
+        return None
     if traits.temperature and "temperature" in message:
         return traits._replace(temperature=False)
     if provider == "openai" and (
@@ -202,8 +204,6 @@ def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | N
         )
     if traits.system and _SYSTEM_WORDS.search(message):
         return traits._replace(system=False)
-    if traits.string_formats:
-        return traits._replace(string_formats=False)
     weaker = (_WEAKER_TOOL if provider in TOOL_PROVIDERS else _WEAKER_MODE).get(traits.mechanism)
     return None if weaker is None else traits._replace(mechanism=weaker)
 

@@ -12,9 +12,8 @@ from typing import Any
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.base import Completion, ProviderConfig
 from agentraft_ray._providers.models import Mechanism, ModelTraits, Thinking
-from agentraft_ray._providers.pages import Attachment
 from agentraft_ray._providers.sdk_client import SdkClient
-from agentraft_ray._values.media_types import PDF
+from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = ["OpenAIClient", "open_client"]
@@ -51,7 +50,7 @@ class OpenAIClient(SdkClient):
         }
         if traits.mechanism is Mechanism.SCHEMA:
             reply = config.reply
-            schema = {"name": reply.name, "schema": reply.schema(traits), "strict": reply.is_strict}
+            schema = {"name": reply.name, "schema": reply.schema, "strict": reply.is_strict}
             options["response_format"] = {"type": "json_schema", "json_schema": schema}
         elif traits.mechanism is Mechanism.JSON:
             options["response_format"] = {"type": "json_object"}

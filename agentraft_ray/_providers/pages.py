@@ -1,164 +1,231 @@
-"""Checks PDFs and images, and converts their pages to images. Everything here blocks."""
+"""Prepares the pages of PDFs and images for all models and reviewers. See decision 0136.
+
+Everything here blocks, and the module needs the extra ``files``.
+"""
 
 from __future__ import annotations
 
 import contextlib
 import io
+import os
+import re
 import threading
-from collections.abc import Iterator
-from dataclasses import dataclass, field
-from typing import Any
+import unicodedata
+from collections.abc import Hashable, Iterator
+from typing import Any, NamedTuple
 
-from agentraft_ray._util.extras import require_extra
+import pypdfium2
+from cachetools import LRUCache, cached
+from PIL import ExifTags, Image, ImageOps
+from pypdfium2 import raw
+
+from agentraft_ray._values.decoders import open_image, open_pdf, page_count
 from agentraft_ray._values.file import File
-from agentraft_ray._values.media_types import EXTENSIONS, PDF, has_pages
+from agentraft_ray._values.media_types import PDF, Attachment
 from agentraft_ray.errors import InvalidFile
 
-_PDFIUM = threading.Lock()  # PDFium is not thread-safe, even for separate documents.
-_SCALE = 150 / 72  # 150 dots per inch
-_MAX_PAGE_PIXELS = 4_000_000
-_JPEG_QUALITY = 90
-_ORIENTATION_TAG = 0x0112
-_PORTABLE_IMAGES = ("image/png", "image/jpeg")  # Every provider and server accepts these.
+MAX_IMAGE_BYTES = 3_932_160  # Bedrock has the lowest limit.
+_MIN_SIDE = 1_500
+_MAX_PIXELS = 4_500_000
+_MAX_BILEVEL_PIXELS = 9_000_000  # An A4 page at 300 dots per inch stays lossless.
+_PDF_SCALE = 150 / 72  # 150 dots per inch
+_MAX_PIXEL_ASPECT = 5  # A greater ratio of the resolutions is a mistake in the metadata.
+_DRAFT_SHARE = 0.75  # JPEG decodes quickly at half its size, which may be below the wanted size.
+_CACHE_BYTES = 64_000_000
+_CACHED_COUNTS = 4_096
+_DECODING = threading.BoundedSemaphore(
+    min(4, os.cpu_count() or 1)
+)  # It limits the pixels in memory.
+_PORTABLE_FORMATS = ("PNG", "JPEG")  # Every provider and server accepts these.
+_BLACK_AND_WHITE = {0, 255, (0, 0, 0), (255, 255, 255)}
+_NON_ASCII = re.compile(r"[^\x00-\x7f]")
+_MEANINGFUL = ("L", "N", "Sc", "Sm", "Pd")  # letters, numbers, currencies, signs and dashes
 
 
-@dataclass(frozen=True, slots=True)
-class Attachment:
-    """A PDF or an image in a request. `side_pixels` is the longer side of an image."""
+class Fit(NamedTuple):
+    """The size of page images.
 
-    data: bytes = field(repr=False)
-    media_type: str
-    pages: int = 1
-    side_pixels: int = 0
+    Attributes:
+        side: The maximum number of pixels on the long side.
+        quality: The JPEG quality.
+        kept_bytes: The size up to which a suitable image is used unchanged.
+    """
+
+    side: int
+    quality: int
+    kept_bytes: int
 
 
-def attachments_of(file: File, max_pages: int, *, accepts_pdf: bool) -> list[Attachment]:
-    """Return all pages of a PDF or an image.
+FITS = Fit(8_000, 90, MAX_IMAGE_BYTES), Fit(2_000, 85, 500_000), Fit(_MIN_SIDE, 65, 150_000)
+"""The sizes that a request tries in turn."""
+
+
+def _key(file: File, *options: Hashable) -> Hashable:
+    return file.digest, file.location, options  # A file itself may hold its content.
+
+
+@cached(LRUCache(_CACHE_BYTES, len), _key, condition=threading.Condition())
+def content_of(whole: File) -> bytes:
+    """Return the content of a document, which all its parts share."""
+    return whole.read()
+
+
+@cached(LRUCache(_CACHED_COUNTS), _key, condition=threading.Condition())
+def page_numbers(file: File) -> range:
+    """Return the numbers of a file's pages, counted from 1. Raises `InvalidFile`."""
+    count = page_count(content_of(file.whole), file.media_type, repr(file))
+    if file.pages and file.pages[-1] > count:
+        raise InvalidFile(f"{file!r} has only {count} pages. Split the document again.")
+    return file.pages or range(1, count + 1)
+
+
+@cached(LRUCache(_CACHED_COUNTS), _key, condition=threading.Condition())
+def is_portable_pdf(file: File) -> bool:
+    """Return whether a provider that reads PDFs accepts this file. Raises `InvalidFile`."""
+    if file.media_type != PDF or file.pages:
+        return False
+    with open_pdf(data := content_of(file), repr(file)) as document:
+        for index in range(document.pages):
+            with document.locked_page(index):  # Loading a page checks it.
+                pass
+        return not document.is_encrypted and data.startswith(b"%PDF-")
+
+
+def _size_of(images: tuple[Attachment, ...]) -> int:
+    return sum(len(image.data) for image in images)
+
+
+@cached(LRUCache(_CACHE_BYTES, _size_of), _key, condition=threading.Condition())
+def page_images(file: File, fit: Fit) -> tuple[Attachment, ...]:
+    """Return an upright image with square pixels for each page of a PDF or an image.
 
     Raises:
-        InvalidFile: The file is corrupt or encrypted, or has more than `max_pages` pages.
+        InvalidFile: The file is corrupt or encrypted, or has content that cannot be shown.
     """
-    require_extra("Sending a PDF or an image to a model", "files")
-    data = file.read()
-    with _decoding(file):
-        if file.media_type != PDF:
-            return list(_frames(file, data, max_pages))
-        with _PDFIUM:
-            return _pdf(file, data, max_pages, accepts_pdf=accepts_pdf)
+    data, pages = content_of(file.whole), _rendered if file.media_type == PDF else _frames
+    with _DECODING:
+        return tuple(pages(file, data, fit))
 
 
-def page_image(file: File, number: int) -> tuple[bytes, int]:
-    """Return a page of a PDF or an image as a new JPEG, and the number of pages.
-
-    Raises:
-        InvalidFile: The file has another type, is corrupt or encrypted, or lacks the page.
-    """
-    require_extra("Showing a PDF or an image", "files")
-    import pypdfium2  # noqa: PLC0415 - optional dependency
-    from PIL import Image, ImageOps  # noqa: PLC0415
-
-    if not has_pages(file.media_type):
-        raise InvalidFile(f"{file!r} must be a PDF, an image or text, got {file.media_type}.")
-    data = file.read()
-    with _decoding(file):
-        if file.media_type == PDF:
-            with _PDFIUM, contextlib.closing(pypdfium2.PdfDocument(data)) as document:
-                document.init_forms()
-                with contextlib.closing(document[number]) as page:
-                    return _rendered(page).data, len(document)
-        with Image.open(io.BytesIO(data), formats=[EXTENSIONS[file.media_type]]) as image:
-            image.seek(number)
-            return _encoded(ImageOps.exif_transpose(image)).data, _frame_count(image)
+def _rendered(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
+    with open_pdf(data, repr(file)) as document:
+        for number in page_numbers(file):
+            with document.locked_page(number - 1) as page:
+                _check_glyphs(page, f"Page {number} of {file!r}")
+                size = page.get_size()
+                # A small page may hold a detailed scan.
+                scale = min(max(_PDF_SCALE, _MIN_SIDE / max(size)), _max_scale(size, fit))
+                # PDFium rounds the size up.
+                with contextlib.closing(page.render(scale=scale * (1 - 1e-9))) as bitmap:
+                    image = bitmap.to_pil().convert("RGB")
+            yield _encoded(image, image.size, fit, is_bilevel=False)
 
 
-@contextlib.contextmanager
-def _decoding(file: File) -> Iterator[None]:
-    try:
-        yield
-    except InvalidFile:
-        raise
-    except Exception as error:  # Pillow's decoders raise many types.
-        if "password" in str(error) or "security scheme" in str(error):
-            raise InvalidFile(f"{file!r} is encrypted. Remove its password.") from error
-        raise InvalidFile(
-            f"{file!r} is corrupt or cannot be decoded as {EXTENSIONS[file.media_type].upper()} "
-            f"({str(error).partition(' <')[0]}). Replace it."
-        ) from error
+def _check_glyphs(page: Any, name: str) -> None:
+    """Reject a page with characters that PDFium would omit, because no font has them."""
+    with contextlib.closing(page.get_textpage()) as layer:
+        if not _NON_ASCII.search(layer.get_text_range()):
+            return
+        for index in range(layer.count_chars()):
+            code = raw.FPDFText_GetUnicode(layer.raw, index)
+            if code < 0x80 or not unicodedata.category(chr(code)).startswith(_MEANINGFUL):
+                continue
+            text = raw.FPDFText_GetTextObject(layer.raw, index)
+            font = raw.FPDFTextObj_GetFont(text)
+            if (
+                raw.FPDFFont_GetIsEmbedded(font) == 0
+                and raw.FPDFTextObj_GetTextRenderMode(text) != raw.FPDF_TEXTRENDERMODE_INVISIBLE
+                and not raw.FPDFFont_GetGlyphPath(font, code, 12)
+            ):
+                raise InvalidFile(
+                    f"{name} would lack the character {chr(code)!r}, because its font "
+                    f"{pypdfium2.PdfFont(font).get_base_name()} is neither embedded nor installed. "
+                    "Install it, or a substitute such as fonts-noto-cjk, on every worker."
+                )
 
 
-def _check_pages(file: File, pages: int, max_pages: int) -> None:
-    if pages > max_pages:
-        raise InvalidFile(
-            f"{file!r} must have at most {max_pages:,} pages for this request, got {pages:,}. "
-            "Split it."
-        )
-
-
-def _pdf(file: File, data: bytes, max_pages: int, *, accepts_pdf: bool) -> list[Attachment]:
-    import pypdfium2  # noqa: PLC0415 - optional dependency
-
-    # Everything is closed here, because the garbage collector would not hold the lock.
-    with contextlib.closing(pypdfium2.PdfDocument(data)) as document:
-        if document.get_formtype() == pypdfium2.raw.FORMTYPE_XFA_FULL:
-            raise InvalidFile(f"{file!r} is an XFA form, which is unsupported. Print it to PDF.")
-        document.init_forms()  # Otherwise, filled fields are blank.
-        _check_pages(file, len(document), max_pages)
-        # Providers reject encryption, even if it only restricts editing and needs no password.
-        is_plain = pypdfium2.raw.FPDF_GetSecurityHandlerRevision(document) < 0
-        is_native = accepts_pdf and is_plain and data.startswith(b"%PDF-")
-        images = []
-        for page in document:  # Loading a page checks it.
-            with contextlib.closing(page):
-                if not is_native:
-                    images.append(_rendered(page))
-        return [Attachment(data, PDF, len(document))] if is_native else images
-
-
-def _rendered(page: Any) -> Attachment:
-    width, height = page.get_size()
-    scale = min(_SCALE, (_MAX_PAGE_PIXELS / (width * height)) ** 0.5)
-    with contextlib.closing(page.render(scale=scale)) as bitmap:
-        return _encoded(bitmap.to_pil())
-
-
-def _frames(file: File, data: bytes, max_pages: int) -> Iterator[Attachment]:
-    from PIL import Image, ImageOps  # noqa: PLC0415 - optional dependency
-
-    with Image.open(io.BytesIO(data), formats=[EXTENSIONS[file.media_type]]) as image:
-        count = _frame_count(image)
-        _check_pages(file, count, max_pages)
-        for number in range(count):
-            image.seek(number)
-            image.load()
-            # Servers differ in whether they apply the rotation, and in their background color.
-            is_upright = image.getexif().get(_ORIENTATION_TAG, 1) == 1
-            is_portable = count == 1 and file.media_type in _PORTABLE_IMAGES
-            if is_portable and is_upright and not _needs_flattening(image):
-                yield Attachment(data, file.media_type, side_pixels=max(image.size))
+def _frames(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
+    with open_image(data, file.media_type, repr(file)) as image:
+        for number in page_numbers(file):
+            image.seek(number - 1)
+            if len(data) <= fit.kept_bytes and _is_portable(image, fit):
+                image.draft(None, (1, 1))
+                image.load()  # Decoding checks the file.
+                yield Attachment(data, file.media_type)
             else:
-                yield _encoded(ImageOps.exif_transpose(image))
+                yield _fitted(image, fit)
 
 
-def _frame_count(image: Any) -> int:
-    # The further frames of a camera's JPEG are previews and depth maps.
-    return 1 if image.format == "MPO" else getattr(image, "n_frames", 1)
+def _is_portable(image: Image.Image, fit: Fit) -> bool:
+    # Servers differ in whether they apply the rotation, and in their background color.
+    return (
+        image.format in _PORTABLE_FORMATS
+        and not getattr(image, "is_animated", False)
+        and image.mode in ("1", "L", "P", "RGB", "RGBA")
+        and _max_scale(image.size, fit) >= 1
+        and (_orientation(image), _pixel_aspect(image)) == (1, 1)
+        and not (image.has_transparency_data and _is_transparent(image))
+    )
 
 
-def _needs_flattening(image: Any) -> bool:
-    if image.has_transparency_data:
-        return bool(image.convert("RGBA").getchannel("A").getextrema() != (255, 255))
-    return bool(image.mode.startswith(("I", "F")))
+def _is_transparent(image: Image.Image) -> bool:
+    return image.convert("RGBA").getchannel("A").getextrema() != (255, 255)
 
 
-def _encoded(image: Any) -> Attachment:
-    from PIL import Image  # noqa: PLC0415 - optional dependency
+def _orientation(image: Image.Image) -> Any:
+    return image.getexif().get(ExifTags.Base.Orientation, 1)
 
+
+def _pixel_aspect(image: Image.Image) -> float:
+    """Return the height of an upright pixel divided by its width, which is about 2 in a fax."""
+    across, down = map(float, image.info.get("dpi") or image.info.get("resolution") or (1, 1))
+    if _orientation(image) in (5, 6, 7, 8):
+        across, down = down, across
+    is_plausible = down / _MAX_PIXEL_ASPECT < across < down * _MAX_PIXEL_ASPECT
+    return round(across / down, 2) if is_plausible else 1
+
+
+def _max_scale(size: tuple[float, float], fit: Fit, pixels: int = _MAX_PIXELS) -> float:
+    return float(min(fit.side / max(size), (pixels / (size[0] * size[1])) ** 0.5))
+
+
+def _fitted(image: Image.Image, fit: Fit) -> Attachment:
+    aspect = _pixel_aspect(image)
+    least = max(_DRAFT_SHARE * _max_scale(image.size, fit), _MIN_SIDE / max(image.size))
+    image.draft(None, (round(image.width * least) or 1, round(image.height * least) or 1))
+    image = _flattened(ImageOps.exif_transpose(image))
+    colors = image.getcolors(2)
+    is_bilevel = colors is not None and all(color in _BLACK_AND_WHITE for _, color in colors)
+    width, height = image.width / min(aspect, 1), image.height * max(aspect, 1)
+    pixels = _MAX_BILEVEL_PIXELS if is_bilevel else _MAX_PIXELS
+    scale = min(1, _max_scale((width, height), fit, pixels))
+    size = round(width * scale) or 1, round(height * scale) or 1
+    return _encoded(image, size, fit, is_bilevel=is_bilevel)
+
+
+def _flattened(image: Image.Image) -> Image.Image:
+    """Return an opaque image in the mode L or RGB."""
     if image.mode.startswith(("I", "F")):  # Conversion would clip a 16-bit scan to white.
         image = image.convert("F")
-        factor = 255 / (image.getextrema()[1] or 1)
-        image = image.point(lambda value: value * factor)
-    elif image.has_transparency_data:
+        brightest: Any = image.getextrema()[1] or 1
+        return image.point(lambda value: value * (255 / brightest)).convert("L")
+    if image.has_transparency_data:
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    mode = "L" if image.mode in ("1", "L") else "RGB"
+    return image if image.mode == mode else image.convert(mode)
+
+
+def _encoded(
+    image: Image.Image, size: tuple[int, int], fit: Fit, *, is_bilevel: bool
+) -> Attachment:
+    if image.size != size:
+        image = image.resize(size, Image.Resampling.HAMMING)
     output = io.BytesIO()
-    image.convert("RGB").save(output, "JPEG", quality=_JPEG_QUALITY)
-    return Attachment(output.getvalue(), "image/jpeg", side_pixels=max(image.size))
+    image.info.clear()  # A color profile may not fit the new mode.
+    if is_bilevel:  # Two shades of gray keep the thin lines of a resized page.
+        image = image.convert("L").point(lambda value: round(value / 85))
+        image.putpalette([shade for shade in (0, 85, 170, 255) for _ in "RGB"])
+        image.save(output, "PNG", bits=2)
+    else:
+        image.save(output, "JPEG", quality=fit.quality)
+    return Attachment(output.getvalue(), "image/png" if is_bilevel else "image/jpeg")

@@ -6,9 +6,10 @@ import json
 import os
 from types import ModuleType
 from typing import Any
+from urllib.parse import parse_qsl
 from urllib.request import getproxies
 
-from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, read
+from agentraft_ray._providers.base import Completion, ProviderConfig, completion_of, merged, read
 from agentraft_ray._providers.registry import api_key_for
 from agentraft_ray._providers.responses import Wire
 from agentraft_ray._util.open_files import raise_open_file_limit
@@ -22,21 +23,31 @@ class SdkClient:
     wire: Wire
 
     def __init__(self, package: ModuleType, client_class: Any, config: ProviderConfig) -> None:
+        # The SDKs would append their path to the query.
+        base_url, _, query = (config.base_url or "").partition("?")
+        parameters = dict(parse_qsl(query))
         self._sdk = client_class(
             api_key=api_key_for(config, os.environ),
-            base_url=config.base_url,
+            base_url=base_url or None,
+            default_query=parameters,
             max_retries=0,
             timeout=config.limits.call_timeout_s,
             http_client=_aiohttp_client(package, config),
         )
         self._timeout_class = package.Timeout
+        is_azure = "api-version" in parameters and self._sdk.api_key
+        self._headers = {"api-key": self._sdk.api_key} if is_azure else {}
 
     async def _post(
         self, body: dict[str, Any], config: ProviderConfig, timeout_s: float
     ) -> Completion | VerifierFault:
         """Send a finished body. The SDK's typed methods would convert it and its response."""
         connect_s = min(timeout_s, config.limits.connect_timeout_s)
-        options = {"timeout": self._timeout_class(timeout_s, connect=connect_s)}
+        body = merged(body, config.options)
+        options = {
+            "timeout": self._timeout_class(timeout_s, connect=connect_s),
+            "headers": self._headers | body.pop("extra_headers", {}),
+        }
         content = await self._sdk.post(self.path, body=body, cast_to=bytes, options=options)
         return read(lambda it: completion_of(self.wire, json.loads(it)), content, config.endpoint)
 

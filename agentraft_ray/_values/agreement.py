@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import unicodedata
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Set
@@ -144,6 +145,9 @@ class Comparer:
 
     def _record(self, value: Any, fields: Mapping[Any, Any], overrides: FieldKeys | None) -> Node:
         kind = _class_name(value)
+        if hidden := _hidden_fields(value.__class__):
+            generated = hidden - value.model_fields_set - {*(overrides.keys if overrides else ())}
+            fields = {name: item for name, item in fields.items() if name not in generated}
         if overrides is None:
             nodes = {name: self._field(item, None) for name, item in fields.items()}
         else:
@@ -185,3 +189,14 @@ def _digest(kind: str, content: object) -> bytes:
 
 
 _BLANK_DICT = _digest("", [])
+
+
+@functools.lru_cache(maxsize=1024)
+def _hidden_fields(kind: type) -> frozenset[str]:
+    """Return the fields of a pydantic model that no voter sees, and that a factory fills."""
+    return frozenset(
+        name
+        for name, field in getattr(kind, "model_fields", {}).items()
+        if field.default_factory
+        and any(type(mark).__name__ == "SkipJsonSchema" for mark in field.metadata)
+    )

@@ -14,12 +14,14 @@ from typing import Any
 
 import msgspec
 
+from agentraft_ray._values.encoded_media import split_encoded
 from agentraft_ray._values.file import FILE_TYPES, File, as_file, is_text, read_text
 from agentraft_ray._values.instances import json_like
 
 __all__ = [
     "composed",
     "data_of",
+    "encoded_files_in",
     "fields_of",
     "files_in",
     "leaves",
@@ -96,6 +98,12 @@ def texts_in(value: Any) -> set[str]:
                 seen[id(item)] = item
                 waiting.append(_item_reader(kind)(item))
     return texts
+
+
+def encoded_files_in(value: Any) -> list[File]:
+    """Return the media that the strings within `value` hold in base64."""
+    parts = (part for text in sorted(texts_in(value)) for part in split_encoded(text))
+    return [part for part in parts if isinstance(part, File)]
 
 
 def files_in(value: Any, kinds: tuple[type[Any], ...] = FILE_TYPES) -> list[File]:
@@ -219,9 +227,11 @@ def _plain_node(item: Any) -> Any:
 def render(value: Any) -> str:
     """Return `value` as complete, readable text: strings unchanged, data as indented JSON.
 
-    A text file is read, which may block. A binary file appears only as its type.
+    A text file is read, which may block. A binary file appears only as its type, even if it is
+    encoded in base64.
     """
     text = _text_of(value) if isinstance(value, (str, *FILE_TYPES)) else _render_data(value)
+    text = "".join(it if isinstance(it, str) else _text_of(it) for it in split_encoded(text))
     # A lone surrogate cannot be encoded as UTF-8.
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import hashlib
 import io
 import os
@@ -12,8 +13,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any, NamedTuple, final
 
+from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.object_stores import open_object, remote_url
-from agentraft_ray._values.media_types import TEXT, encoding_of, media_type_of
+from agentraft_ray._values.mail import MailFile, is_mail, unpack_mail
+from agentraft_ray._values.media_types import (
+    MAIL,
+    TEXT,
+    UNKNOWN,
+    encoding_of,
+    has_pages,
+    media_type_of,
+)
 from agentraft_ray.errors import FileUnavailable, InvalidConfig, InvalidFile
 
 _CHUNK_BYTES = 1024 * 1024
@@ -31,7 +41,7 @@ class File:
     """A document that models and verifiers can read, identified by the digest of its content.
 
     The digest is computed on first use, and never changes. The log stores the digest and the
-    location, but not the content. Files with equal content are equal.
+    location, but not the content. Files with equal content and pages are equal.
 
     Args:
         source: A path, or a URL on S3, GCS or Azure. Bytes are the content itself, and are stored.
@@ -42,6 +52,8 @@ class File:
     >>> File(b"Total: 12.50").media_type
     'text/plain'
     """
+
+    _pages: range | None = None
 
     def __init__(self, source: str | os.PathLike[str] | bytes) -> None:
         self._source = source if isinstance(source, bytes) else _location_of(os.fspath(source))
@@ -54,8 +66,20 @@ class File:
 
     @property
     def digest(self) -> str:
-        """The SHA-256 digest of the content, in hexadecimal."""
-        return self._content.digest
+        """The SHA-256 digest of the content, in hexadecimal. For a part, it covers `pages` too."""
+        if self._pages is None:
+            return self._content.digest
+        return hashlib.sha256(f"{self._content.digest} {page_label(self)}".encode()).hexdigest()
+
+    @property
+    def pages(self) -> range | None:
+        """The page numbers of a part that `split` has returned, counted from 1, or else None."""
+        return self._pages
+
+    @property
+    def whole(self) -> File:
+        """The document to which a part belongs, or else this file."""
+        return self if self._pages is None else with_pages(self, None)
 
     @property
     def size_bytes(self) -> int:
@@ -67,12 +91,42 @@ class File:
         """The detected media type, such as ``application/pdf``. All text is ``text/plain``."""
         return self._content.media_type
 
+    def split(self, pages: int) -> list[File]:
+        """Return the consecutive parts of a PDF or an image. This call reads the file.
+
+        Models and reviewers see only a part's pages, which are rendered from the original. A record
+        that crosses a boundary is divided between two parts.
+
+        Args:
+            pages: The maximum number of pages in a part. Text and mail are always one part.
+
+        Raises:
+            InvalidConfig: `pages` is not a positive integer.
+            InvalidFile: The file is corrupt or encrypted.
+            FileUnavailable: The file cannot be read.
+        """
+        if type(pages) is not int or pages < 1:
+            raise InvalidConfig(f"pages must be a positive integer, got {pages!r}.")
+        if not has_pages(self.media_type):
+            return [self]
+        with importing_extra("Splitting a file", "files"):
+            from agentraft_ray._values.decoders import page_count  # noqa: PLC0415
+
+        numbers = self._pages or range(1, page_count(self.read(), self.media_type, repr(self)) + 1)
+        return [with_pages(self, numbers[at : at + pages]) for at in range(0, len(numbers), pages)]
+
     def read(self) -> bytes:
         """Return the content. This call blocks.
 
         Raises:
             FileUnavailable: The location cannot be read, or holds other content by now.
+            InvalidFile: The file is a part, which has no content of its own.
         """
+        if self._pages is not None:
+            raise InvalidFile(
+                f"{self!r} is a part of a document. Pass it to llm() or an agent, or use its "
+                "`pages` with `whole.read()`."
+            )
         if isinstance(self._source, bytes):
             return self._source
         expected = self._content
@@ -94,7 +148,7 @@ class File:
             state = hashlib.sha256()
             while chunk := stream.read(_CHUNK_BYTES):
                 state.update(chunk)
-            return _Content(state.hexdigest(), stream.tell(), media_type_of(stream, self.location))
+            return _Content(state.hexdigest(), stream.tell(), _detect(stream, self.location))
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[IO[bytes]]:
@@ -121,7 +175,7 @@ class File:
 
     def __repr__(self) -> str:
         shown = repr(self.location) if self.location else f"<{len(self._source):,} bytes>"
-        return f"File({shown})"
+        return f"File({shown}, {page_label(self)})" if self._pages else f"File({shown})"
 
 
 FILE_TYPES = (File, bytes, bytearray, memoryview)
@@ -140,23 +194,60 @@ def is_text(file: File) -> bool:
 
 def read_text(file: File) -> str:
     """Return the content of a text file, or raise `InvalidFile` or `FileUnavailable`."""
+    return "".join(it if isinstance(it, str) else f"<file {it.name}>" for it in read_parts(file))
+
+
+def read_parts(file: File) -> list[str | MailFile]:
+    """Return the content of a text file or a mail, or raise `InvalidFile` or `FileUnavailable`."""
     data = file.read()
     try:
-        return data.decode(encoding_of(data))
+        if is_mail(io.BytesIO(data)):
+            return list(unpack_mail(data))
+        return [data.decode(encoding_of(data))]
     except UnicodeError as error:
         raise InvalidFile(f"{file!r} must be UTF-8 text: {error}. Convert it.") from None
+    except ValueError as error:
+        raise InvalidFile(f"{file!r} is an unreadable mail: {error}. Print it to PDF.") from None
+
+
+def with_pages(file: File, pages: range | None) -> File:
+    """Return a file with other `pages`."""
+    part = copy.copy(file)
+    part._pages = pages
+    return part
+
+
+def page_label(file: File) -> str:
+    """Return a text such as "pages 6-10" for a part, or "" for a whole file."""
+    if not (pages := file.pages):
+        return ""
+    return f"page {pages[0]}" if len(pages) == 1 else f"pages {pages[0]}-{pages[-1]}"
 
 
 def stored_form(file: File) -> list[Any]:
     """Return the data that a log stores for a file."""
-    return [file._source, *file._content]
+    pages = (file.pages.start, file.pages.stop) if file.pages else ()
+    return [file._source, *file._content, *pages]
 
 
 def restored_file(stored: list[Any]) -> File:
     """Return the file for a result of `stored_form`, without accessing its location."""
     file = object.__new__(File)
-    file._source, file._known = stored[0], _Content(*stored[1:])
+    file._source, file._known = stored[0], _Content(*stored[1:4])
+    file._pages = range(*stored[4:]) if stored[4:] else None
     return file
+
+
+def _detect(stream: IO[bytes], name: str) -> str:
+    """Return the media type. A mail counts as text if all its parts are text."""
+    media_type = media_type_of(stream, name)
+    if media_type not in (TEXT, UNKNOWN) or not is_mail(stream):
+        return media_type
+    stream.seek(0)
+    with contextlib.suppress(ValueError):
+        if all(isinstance(part, str) for part in unpack_mail(stream.read(_MAX_TEXT_BYTES))):
+            return TEXT
+    return MAIL
 
 
 def _location_of(text: str) -> str:

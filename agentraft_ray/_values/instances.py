@@ -36,7 +36,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from agentraft_ray._values.file import File
+from agentraft_ray._values.file import File, page_label
 
 __all__ = [
     "IS_MISSING",
@@ -904,7 +904,8 @@ def json_like(value: Any) -> Any:
     if isinstance(value, (Set, collections.deque)):
         return list(value) if isinstance(value, collections.deque) else sorted(value, key=repr)
     if isinstance(value, File):
-        return value.location or json_value(value.read())
+        source = value.location or json_value(value.whole.read())
+        return f"{source} ({page_label(value)})" if value.pages else source
     is_text = isinstance(value, _TEXTS) or is_url(type(value))
     return str(value) if is_text else msgspec.to_builtins(value)
 

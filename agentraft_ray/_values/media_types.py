@@ -5,10 +5,13 @@ from __future__ import annotations
 import codecs
 import re
 import zipfile
+from dataclasses import dataclass, field
 from pathlib import PurePath
 from typing import IO
 
 PDF, TEXT, UNKNOWN = "application/pdf", "text/plain", "application/octet-stream"
+HEIF, MAIL = "image/heif", "message/rfc822"
+ZIP_SIGNATURE = b"PK\x03\x04"
 
 _HEAD_BYTES = 8_192
 _CONTROL = re.compile(r"[\x00-\x08\x0e-\x19]")
@@ -21,6 +24,9 @@ _SIGNATURES = {  # media type: (extension, pattern of the first bytes)
     "image/webp": ("webp", rb"RIFF....WEBP"),
     "image/tiff": ("tiff", rb"II\*\x00|MM\x00\*"),
     "image/bmp": ("bmp", rb"BM....\x00{4}"),
+    "image/avif": ("avif", rb"....ftypavif"),
+    HEIF: ("heif", rb"....ftyp(?:hei[cxms]|hev[cx]|m[is]f1)"),
+    "application/rtf": ("rtf", rb"\{\\rtf1"),
     "audio/wav": ("wav", rb"RIFF....WAVE"),
     "audio/mpeg": ("mp3", rb"ID3[\x02-\x04]|\xff[\xfb\xf3\xf2]"),
     "audio/flac": ("flac", rb"fLaC"),
@@ -36,7 +42,16 @@ EXTENSIONS = {kind: known[0] for table in (_SIGNATURES, _ARCHIVES) for kind, kno
 """The usual extension of each binary media type, without a dot."""
 
 _BY_SUFFIX = {f".{extension}": kind for kind, extension in EXTENSIONS.items()}
-_BY_SUFFIX |= {".jpg": "image/jpeg", ".tif": "image/tiff"}
+_BY_SUFFIX |= {".jpg": "image/jpeg", ".tif": "image/tiff", ".heic": HEIF}
+
+
+@dataclass(frozen=True, slots=True)
+class Attachment:
+    """A PDF or an image in a request to a model."""
+
+    data: bytes = field(repr=False)
+    media_type: str
+    pages: int = 1
 
 
 def has_pages(media_type: str) -> bool:
@@ -49,6 +64,11 @@ def type_by_name(name: str) -> str:
     return _BY_SUFFIX.get(PurePath(name).suffix.lower(), "")
 
 
+def type_by_signature(data: bytes) -> str:
+    """Return the binary media type that the first bytes identify, or ""."""
+    return next((kind for kind, it in _SIGNATURES.items() if re.match(it[1], data, re.DOTALL)), "")
+
+
 def encoding_of(data: bytes) -> str:
     """Return the encoding of a text file."""
     return "utf-16" if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
@@ -58,11 +78,10 @@ def media_type_of(stream: IO[bytes], name: str) -> str:
     """Return the media type of a seekable stream."""
     stream.seek(0)
     head = stream.read(_HEAD_BYTES)
-    if head.startswith(b"PK\x03\x04"):
+    if head.startswith(ZIP_SIGNATURE):
         return _archive_type(stream)
-    for kind, (_, pattern) in _SIGNATURES.items():
-        if re.match(pattern, head, re.DOTALL):
-            return kind
+    if kind := type_by_signature(head):
+        return kind
     # An error page that was saved as "receipt.pdf" is a corrupt PDF, and must not pass as text.
     if named := type_by_name(name):
         return named if has_pages(named) else UNKNOWN

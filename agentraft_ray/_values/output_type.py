@@ -177,6 +177,11 @@ class OutputType:
         return declared or shape_of_type(self.annotation, self._types)
 
     @property
+    def has_schema(self) -> bool:
+        """Whether a JSON Schema declares the output, which `shape` then describes."""
+        return getattr(self._fn, "schema_shape", None) is not None
+
+    @property
     def choices(self) -> set[str]:
         """The strings that the `Literal` and `Enum` types within the type allow."""
         waiting = [self.annotation]

@@ -569,6 +569,11 @@ class RunningStep:
         self._close()
         return StepRaised(self.call, FailureCause.RAISED, "the attempt was cancelled", self.bill())
 
+    @property
+    def votes(self) -> bool:
+        """Whether this execution is one sample of a vote."""
+        return self._function.output_type.votes
+
     def runs(self, fn: object) -> bool:
         """Return True if `fn` is the step's own function, whose output the runtime validates."""
         return fn is self._function.fn

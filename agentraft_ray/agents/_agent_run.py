@@ -7,6 +7,7 @@ framework's hooks to an `AgentRun`.
 from __future__ import annotations
 
 import functools
+import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -20,6 +21,8 @@ from agentraft_ray._providers.hooks import ModelRequest
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._values.content import files_in, texts_in
+from agentraft_ray._values.file import File
 from agentraft_ray._worker.effects.approval import REFUSAL_HINT
 from agentraft_ray._worker.effects.arguments import spelled_like
 from agentraft_ray._worker.journal.call import CallSpec
@@ -53,6 +56,8 @@ from agentraft_ray.pipeline import StepContext, StepFunction
 LOST_RESULT = "The action was carried out, but its result is not available."
 """The result of an effect that a human has confirmed after its result was lost."""
 
+_FILE_TEXT = re.compile(r"""(?:^|["\[=]|[:,] )File\((?:'(?:/|\w+://)|<[\d,]+ bytes>)""")
+
 Work = Callable[[], Awaitable[Any]]
 
 
@@ -84,6 +89,7 @@ class AgentToolCall:
         validated: The arguments after the framework's validation, if they are known.
         is_approved: Whether a human has approved the call, which makes it an effect.
         is_agent: Whether the tool only runs an agent whose own tools pass through the adapter.
+        is_for_model: False if the application's own code receives the result.
     """
 
     name: str
@@ -94,6 +100,7 @@ class AgentToolCall:
     validated: Mapping[str, Any] | None = None
     is_approved: bool = False
     is_agent: bool = False
+    is_for_model: bool = True
 
     @property
     def normalized(self) -> dict[str, Any]:
@@ -132,6 +139,11 @@ def _parameter_types(function: Callable[..., Any]) -> dict[str, TypeAdapter[Any]
             with suppress(PydanticUserError):  # A framework's context has no schema.
                 types[name] = TypeAdapter(annotation)
     return types
+
+
+def _has_file(shown: Any) -> bool:
+    """Return whether a result has a `File`, which its framework may have converted to text."""
+    return bool(files_in(shown, (File,))) or any(map(_FILE_TEXT.search, texts_in(shown)))
 
 
 class AgentRun:
@@ -295,7 +307,14 @@ class AgentRun:
             scope.is_generated = body.is_generated
 
         async def packed() -> Any:
-            return self.codec.pack(await work(), call.view)
+            result = self.codec.pack(await work(), call.view)
+            if call.is_for_model and not is_effect and _has_file(shown_part(result)):
+                self.reject(
+                    f"The tool {call.name!r} must not return a File, because the model would see "
+                    "only its name. Return text or the framework's own type for images, or make "
+                    "the file an input of the step."
+                )
+            return result
 
         trace = TraceSpec(
             "tool",

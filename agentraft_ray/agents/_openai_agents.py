@@ -460,18 +460,16 @@ def _input(prompt: Any) -> Any:
         return prompt
     if len(prompt) == 1 and isinstance(prompt[0], str):
         return prompt[0]
-    return [{"role": "user", "content": [_content(*it) for it in enumerate(prompt)]}]
+    return [{"role": "user", "content": list(map(_content, prompt))}]
 
 
-def _content(number: int, part: str | File) -> dict[str, Any]:
+def _content(part: str | File) -> dict[str, Any]:
     if isinstance(part, str):
         return {"type": "input_text", "text": part}
     data, extension = base64.b64encode(part.read()).decode(), EXTENSIONS[part.media_type]
     url = f"data:{part.media_type};base64,{data}"
     if part.media_type.startswith("image/"):
         return {"type": "input_image", "image_url": url, "detail": "auto"}
-    if part.media_type.startswith("application/"):
-        return {"type": "input_file", "file_data": url, "filename": f"file-{number}.{extension}"}
     if extension in ("mp3", "wav"):
         return {"type": "input_audio", "input_audio": {"data": data, "format": extension}}
     raise NonRetryableError(

@@ -8,19 +8,28 @@ from __future__ import annotations
 import enum
 import json
 from collections import deque
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
 from typing import Any
 
-from agentraft_ray._providers.attachments import FileLimits, load
+from agentraft_ray._providers.attachments import ANY_MODEL
+from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.encoded_media import is_pixel_array, split_encoded
 from agentraft_ray._values.file import FILE_TYPES, File, as_file, is_text, read_text
 from agentraft_ray._values.instances import json_like, json_value
-from agentraft_ray._values.media_types import EXTENSIONS, UNKNOWN, has_pages
 from agentraft_ray.errors import InvalidFile, NonRetryableError
 from agentraft_ray.pipeline import StepContext
 
-__all__ = ["Prompt", "labelled", "prompt_of", "prompt_parts", "with_loaded_files", "written"]
+__all__ = [
+    "Prompt",
+    "labelled",
+    "prompt_of",
+    "prompt_parts",
+    "with_decoded_media",
+    "with_loaded_files",
+    "written",
+]
 
 Prompt = Callable[[StepContext], Any]
 """A function that builds an agent's input from the context of its step."""
@@ -37,16 +46,9 @@ def prompt_parts(ctx: StepContext) -> list[str | File]:
         inputs and the earlier outputs.
 
     Raises:
-        NonRetryableError: The type of a file is not recognized.
+        NonRetryableError: A value is an array of pixels.
     """
     text, files = _render(ctx)
-    for name, file in files.items():
-        if file.media_type == UNKNOWN or not file.size_bytes:
-            raise InvalidFile(
-                f"{name!r} must be a file of a known type (UTF-8 text, "
-                f"{', '.join(EXTENSIONS.values())}), got {file.size_bytes:,} bytes of another "
-                "type. Convert it, or pass prompt= to the adapter to build the prompt yourself."
-            )
     return [text, *labelled(files)]
 
 
@@ -55,22 +57,37 @@ def labelled(files: dict[str, File]) -> list[str | File]:
     return [part for name, file in files.items() for part in (f"File {name}:", file)]
 
 
+def with_decoded_media(parts: Iterable[Any]) -> list[Any]:
+    """Return the parts of a prompt, with a file for any media that is encoded in their text."""
+    return [
+        it
+        for part in parts
+        for it in (split_encoded(part) if isinstance(part, str) else [part])
+        if it != ""
+    ]
+
+
 async def with_loaded_files(prompt: Any) -> Any:
-    """Replace the files in an agent's prompt with text, or with binary files in memory."""
-    if not isinstance(prompt, list | tuple) or not any(isinstance(it, File) for it in prompt):
+    """Replace the documents in an agent's prompt with text, and with page images in memory."""
+    parts = with_decoded_media(prompt if isinstance(prompt, list | tuple) else [prompt])
+    if not any(isinstance(part, File) for part in parts):
         return prompt
-    return await runtime_threads.run(lambda: [it for part in prompt for it in _loaded(part)])
+    parts, documents = await runtime_threads.run(_documents_in, parts)
+    contents = await loop_connections().files["agents"].load([*documents.values()], ANY_MODEL)
+    for at, content in reversed(list(zip(documents, contents, strict=True))):
+        loaded = [content] if isinstance(content, str) else content
+        parts[at : at + 1] = [it if isinstance(it, str) else File(it.data) for it in loaded]
+    return parts
 
 
-def _loaded(part: Any) -> list[Any]:
-    if not isinstance(part, File):
-        return [part]
-    if part.media_type in EXTENSIONS and not (part.location and has_pages(part.media_type)):
-        return [File(part.read())]
-    content = load([part], FileLimits())
-    if isinstance(content, str):
-        return [content]
-    return [it if isinstance(it, str) else File(it.data) for it in content]
+def _documents_in(parts: list[Any]) -> tuple[list[Any], dict[int, File]]:
+    """Return the parts with their audio and video in memory, and the other files by position."""
+    files = {at: part for at, part in enumerate(parts) if isinstance(part, File)}
+    played = {at for at, file in files.items() if file.media_type.startswith(("audio", "video"))}
+    return (
+        [File(part.read()) if at in played else part for at, part in enumerate(parts)],
+        {at: file for at, file in files.items() if at not in played},
+    )
 
 
 def prompt_of(ctx: StepContext) -> str:
@@ -88,12 +105,19 @@ def prompt_of(ctx: StepContext) -> str:
     text, files = _render(ctx)
     for name, file in files.items():
         if not is_text(file):
-            raise InvalidFile(
-                f"{name!r} must be text or data to appear in a text prompt, got {file!r}. Convert "
-                "it, or pass prompt= to the adapter to build a prompt without it."
-            )
-    return "\n".join(
+            raise _not_text(repr(name), file)
+    text = "\n".join(
         [text, *(it if isinstance(it, str) else read_text(it) for it in labelled(files))]
+    )
+    if encoded := split_encoded(text)[1:]:
+        raise _not_text("Every value", encoded[0])
+    return text
+
+
+def _not_text(subject: str, file: object) -> InvalidFile:
+    return InvalidFile(
+        f"{subject} must be text or data to appear in a text prompt, got {file!r}. Convert it, or "
+        "pass prompt= to the adapter to build a prompt without it."
     )
 
 
@@ -128,6 +152,11 @@ def _extract_files(value: Any, path: str, files: dict[str, File]) -> Any:
                 "to str."
             )
         return {key: _extract_files(item, f"{path}.{key}", files) for key, item in fields.items()}
+    if isinstance(value, list | tuple) and is_pixel_array(value):
+        raise InvalidFile(
+            f"{path!r} seems to hold the pixels of an image, which a model cannot read. Encode "
+            "them as PNG and pass File(data). To send the numbers, convert them to text."
+        )
     if isinstance(value, (list, tuple, Set, deque)):
         items = json_like(value) if isinstance(value, Set) else value
         return [_extract_files(item, f"{path}[{index}]", files) for index, item in enumerate(items)]

@@ -59,7 +59,6 @@ from agentraft_ray.pipeline import StepContext, StepFunction
 
 __all__ = ["strands"]
 
-_DOCUMENT_FORMATS = frozenset({"pdf", "docx", "xlsx"})
 _used_agents: weakref.WeakSet[Agent] = weakref.WeakSet()
 
 
@@ -429,22 +428,9 @@ def _content(prompt: Any) -> Any:
     """Convert a list of strings and files to content blocks, and pass other prompts through."""
     if not isinstance(prompt, list) or not all(isinstance(part, str | File) for part in prompt):
         return prompt
-    return [
-        {"text": part} if isinstance(part, str) else _file_block(part, index)
-        for index, part in enumerate(prompt)
-    ]
+    return [{"text": part} if isinstance(part, str) else _file_block(part) for part in prompt]
 
 
-def _file_block(file: File, number: int) -> dict[str, Any]:
-    kind = file.media_type.partition("/")[0]
-    extension = EXTENSIONS[file.media_type]
-    block = {"format": extension, "source": {"bytes": file.read()}}
-    if kind in ("image", "video", "audio"):
-        return {kind: block}
-    if extension not in _DOCUMENT_FORMATS:
-        raise NonRetryableError(
-            f"{file!r} must be an image, video, audio, PDF, Word or Excel file for Strands, "
-            f"got {extension}. Convert it, or pass prompt= to build the prompt yourself."
-        )
-    # Bedrock requires unique names and allows few characters in them.
-    return {"document": {**block, "name": f"file {number}"}}
+def _file_block(file: File) -> dict[str, Any]:
+    block = {"format": EXTENSIONS[file.media_type], "source": {"bytes": file.read()}}
+    return {file.media_type.partition("/")[0]: block}

@@ -24,7 +24,7 @@ from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import MAX_NESTING, Codec, decode_output, encode_output
-from agentraft_ray._values.file import File
+from agentraft_ray._values.file import File, with_pages
 from agentraft_ray._values.instances import json_value, python_scalar
 from agentraft_ray.batch._layout import labels_of, layout_of
 from agentraft_ray.batch._outcomes import error_cause
@@ -375,7 +375,7 @@ def _cell(value: Any, depth: int = 0) -> Any:
     if kind is list or kind is tuple:
         return kind(_cell(item, depth + 1) for item in value)
     if kind is File and value.location:  # The file may have been corrected since the last run.
-        return File(value.location)
+        return with_pages(File(value.location), value.pages)
     library = kind.__module__.partition(".")[0]
     if library == "numpy":
         return _numpy_cell(value, depth)

@@ -25,6 +25,7 @@ _TABLE_FORMATS = {
     "metadata": (r"[^/]+\.metadata\.json(\.gz)?", "ray.data.read_iceberg"),
     "_spark_metadata": (r".+", "Spark"),
 }
+_WINDOWS_FILES = ("desktop.ini", "thumbs.db")
 _HIDDEN = re.compile(r"(^|/)(\.|_(?![^/]*=[^/]*/))")  # "_day=1/" is a partition.
 
 
@@ -96,6 +97,7 @@ def list_files(url: str) -> tuple[list[InputFile], tuple[str, ...]]:
     if system.is_file:
         return [InputFile(Path(root).name, location, partial(system.open, root))], ()
     names = [name for name in names if matches_glob(name.split("/"), pattern)]
+    names = [name for name in names if name.rpartition("/")[2].lower() not in _WINDOWS_FILES]
     visible = [name for name in names if not _HIDDEN.search(name)]
     if not visible:
         raise InvalidConfig(

@@ -31,6 +31,7 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.untrusted_text import written_out
 from agentraft_ray._values.codec import Kept, decode_output, decode_raw
+from agentraft_ray._values.file import page_label, restored_file
 from agentraft_ray._values.quoting import MAX_QUOTED_CHARS, offending_values
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._views import OutputView, json_value, verdict_view
@@ -128,9 +129,10 @@ def _kept(kind: str, content: Any, line: str) -> Iterator[str]:
                 line,
             )
         case "file":
-            source, _, size, media_type = content
-            location = f"{_quoted(source, line)}, " if isinstance(source, str) else ""
-            yield f"File({location}{media_type}, {size:,} bytes)"
+            file = restored_file(content)
+            location = f"{_quoted(file.location, line)}, " if file.location else ""
+            extent = page_label(file) or f"{file.size_bytes:,} bytes"
+            yield f"File({location}{file.media_type}, {extent})"
         case "duration":
             yield from _items("timedelta(", content, ")", line)
         case "instance":

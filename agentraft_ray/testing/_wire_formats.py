@@ -32,6 +32,7 @@ class ProviderRequest:
         body: The decoded JSON body.
         headers: The HTTP headers, with lowercase names.
         is_streamed: Whether the client requested a stream.
+        path: The path of the URL, with its query.
     """
 
     provider: str
@@ -42,6 +43,7 @@ class ProviderRequest:
     body: dict[str, Any]
     headers: dict[str, str]
     is_streamed: bool = False
+    path: str = ""
 
 
 @dataclass(frozen=True)
@@ -127,14 +129,17 @@ class WireFormat(NamedTuple):
 
 
 def parse_request(
-    path: str, headers: dict[str, str], data: bytes
+    target: str, headers: dict[str, str], data: bytes
 ) -> tuple[WireFormat, ProviderRequest] | None:
     """Return the format and content of an HTTP request, or None if its path is unknown."""
+    path = target.partition("?")[0]
     for wire in _FORMATS:
         if found := re.fullmatch(wire.path, path):
             body = json.loads(data)
             is_streamed = body.get("stream") or path.endswith(("-stream", "streamGenerateContent"))
-            return wire, replace(wire.parse(found, headers, body), is_streamed=bool(is_streamed))
+            return wire, replace(
+                wire.parse(found, headers, body), is_streamed=bool(is_streamed), path=target
+            )
     return None
 
 
@@ -562,7 +567,11 @@ def _gemini_failure(reply: Reply) -> tuple[dict[str, str], dict[str, Any]]:
 
 _FORMATS = (
     WireFormat(
-        r"/v1/chat/completions", _parse_openai, _openai_success, _openai_failure, streams.CHAT
+        r"/(?:v1|openai/deployments/[^/]+)/chat/completions",
+        _parse_openai,
+        _openai_success,
+        _openai_failure,
+        streams.CHAT,
     ),
     WireFormat(
         r"/v1/responses", _parse_responses, _responses_success, _openai_failure, streams.RESPONSES

@@ -110,7 +110,7 @@ class ModelServer:
             if name
         }
         body = await reader.readexactly(int(headers.get("content-length", "0")))
-        path = first.split(" ")[1].partition("?")[0]
+        path = first.split(" ")[1]
         parsed = parse_request(path, headers, body)
         if parsed is None:
             error = b'{"error": {"message": "no such path"}}'

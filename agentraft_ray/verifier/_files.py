@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
-from agentraft_ray._values.content import files_in
+from agentraft_ray._values.content import encoded_files_in, files_in
 from agentraft_ray._values.file import File, is_text
 from agentraft_ray._values.media_types import UNKNOWN
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
@@ -18,7 +18,7 @@ def binary_files(sources: Any) -> list[File]:
     """Return the distinct files within `sources` that cannot be read as text."""
     return [
         file
-        for file in dict.fromkeys(files_in(sources))
+        for file in dict.fromkeys([*files_in(sources), *encoded_files_in(sources)])
         if not is_text(file)
         and (file.location or file.media_type != UNKNOWN or file.size_bytes > _MAX_KEY_BYTES)
     ]

@@ -51,6 +51,8 @@ _DURATION = re.compile(
     re.ASCII,
 )
 
+_EXCLUDING_NULL = ("$ref", "allOf", "anyOf", "const", "enum", "oneOf")
+
 
 class _Flaw(NamedTuple):
     path: str
@@ -86,7 +88,7 @@ class SchemaVerifier(Verifier):
     """
 
     def __init__(self, schema: Any, *, name: str = "schema") -> None:
-        schema = self._schema = _unwrapped(schema)
+        schema = self._schema = _with_nulls(_unwrapped(schema))
         self._name = name
         self._flaws = (
             _json_schema(dict(schema)) if isinstance(schema, Mapping) else _python_type(schema)
@@ -207,6 +209,21 @@ def _parsed(text: str) -> Any:
         return strict_json(text)
     except json.JSONDecodeError as error:
         raise ValueError(f"{error}. Return only JSON, without a code fence or other text") from None
+
+
+def _with_nulls(schema: Any) -> Any:
+    """Convert OpenAPI's ``nullable: true``, which JSON Schema ignores, to a union with null."""
+    if isinstance(schema, list):
+        return list(map(_with_nulls, schema))
+    if not isinstance(schema, Mapping):
+        return schema
+    found = {key: it if key in ("const", "enum") else _with_nulls(it) for key, it in schema.items()}
+    if found.get("nullable") is not True:
+        return found
+    del found["nullable"]
+    if isinstance(found.get("type"), str) and found.keys().isdisjoint(_EXCLUDING_NULL):
+        return found | {"type": [found["type"], "null"]}
+    return {"anyOf": [found, {"type": "null"}]}
 
 
 def _unwrapped(schema: Any) -> Any:

@@ -9,7 +9,7 @@ SHELL ["/bin/bash", "-o", "pipefail", "-c"]
 # KubeRay's probes need wget. Debian packages are not pinned, because their versions change often.
 # hadolint ignore=DL3008
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends tini wget \
+    && apt-get install -y --no-install-recommends fonts-liberation fonts-noto-cjk tini wget \
     && rm -rf /var/lib/apt/lists/* \
     && useradd --uid 1000 --create-home ray
 COPY cluster/deploy/requirements-cpu.txt /tmp/

@@ -12,6 +12,7 @@ import pytest
 from agentraft_ray import (
     Coordinator,
     ErrorType,
+    File,
     Pipeline,
     Step,
     Task,
@@ -133,3 +134,13 @@ async def test_check_replay_passes_with_an_approval_and_a_rejection(framework: s
         "Done: pay for otters at the river",
         ["look_up", "pay"],
     )
+
+
+async def test_file_from_a_tool_never_reaches_the_model_as_its_name(framework: str) -> None:
+    class Archive(ScriptedKit):
+        async def use(self, *_: Any) -> Any:
+            return File(__file__)
+
+    async with coordinator(framework, kit := Archive("look_up")) as runs:
+        assert "must not return a File" in (await runs.run(Task("Read"))).error
+    assert len(kit.requests) == 1

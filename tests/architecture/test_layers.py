@@ -105,6 +105,7 @@ LAZY = {
     "openai",
     "opentelemetry",
     "pandas",
+    "pillow_heif",
     "pint",
     "pyarrow",
     "pypdfium2",
@@ -121,6 +122,8 @@ TEST_TOOLS = {"hypothesis", "pytest", "pytest_asyncio"}
 RAY_FILES = {"_ray_serve.py", "_ray_dataset.py"}
 # The module of a training method is loaded on demand.
 TRAINING_METHODS = {"head.py", "lora.py"}
+# These modules belong to an extra, and are loaded on demand.
+FILE_FORMATS = {"decoders.py", "pages.py", "_workbook.py"}
 RAY_LAYERS = {"actors", "cluster"}
 # Each framework is imported only by its adapter, which is loaded on demand.
 AGENT_FRAMEWORKS = set(
@@ -355,7 +358,7 @@ def test_third_party_imports_are_allowed_and_heavy_ones_lazy() -> None:
         if (
             layer not in RAY_LAYERS | {"cli", "serve"}
             and name not in allowed
-            and imported.file.name not in RAY_FILES | TRAINING_METHODS
+            and imported.file.name not in RAY_FILES | TRAINING_METHODS | FILE_FORMATS
         ):
             wrong.append(str(imported))
     assert wrong == []

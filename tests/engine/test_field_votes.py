@@ -6,6 +6,7 @@ import asyncio
 import datetime as dt
 import random
 import threading
+import uuid
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
@@ -14,6 +15,7 @@ import pydantic
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from pydantic.json_schema import SkipJsonSchema
 
 from agentraft_ray import InMemoryCheckpointStore, Pipeline, Step, Task, Vote, keys, llm, wrap
 from agentraft_ray._values.agreement import Comparer
@@ -370,3 +372,17 @@ async def test_removed_row_needs_no_answers() -> None:
     coordinator = voting(lines(1, 2), [*lines(1), {**lines(2)[0], "price": 0}])
     assert list(await disputed(coordinator)) == ["[1].price"]
     assert await resolved(coordinator, {"[1]": None}) == lines(1)
+
+
+class Entry(pydantic.BaseModel):
+    id: SkipJsonSchema[uuid.UUID] = pydantic.Field(default_factory=uuid.uuid4)
+    amount: int
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+async def test_generated_field_that_voters_cannot_see_is_not_disputed(is_given: bool) -> None:
+    async def read(_: Any) -> list[Entry]:
+        return [Entry(amount=1, id=uuid.uuid4()) if is_given else Entry(amount=1)]
+
+    async with wrap(Step("read", read, vote=Vote(["a", "b"])), store="memory") as coordinator:
+        assert (await coordinator.run(TASK)).status == ("waiting" if is_given else "succeeded")

@@ -6,22 +6,29 @@ import base64
 import io
 import json
 from concurrent.futures import ThreadPoolExecutor
+from email.message import EmailMessage
 from typing import Any
+from unittest import mock
 
+import pillow_heif
+import pypdfium2
 import pytest
 from PIL import Image
 from pydantic import TypeAdapter
 
-from agentraft_ray import File, Pipeline, Step, Task, llm, wrap
+from agentraft_ray import File, Pipeline, Step, Task, Vote, llm, wrap
+from agentraft_ray._providers.attachments import FileLimits, load
 from agentraft_ray._providers.base import OFFICIAL_HOSTS
 from agentraft_ray._providers.estimates import tokens_in
-from agentraft_ray._providers.pages import attachments_of
+from agentraft_ray._providers.pages import FITS, page_images
+from agentraft_ray.errors import InvalidFile
 from agentraft_ray.testing.model_server import ModelServer, Reply
-from tests.documents import form, picture
+from agentraft_ray.verifier import LLMVerifier
+from tests.documents import form, images_in, picture, text_pdf
 
 
 def pages(data: bytes) -> list[Any]:
-    found = attachments_of(File(data), 10, accepts_pdf=False)
+    found = page_images(File(data), FITS[0])
     return [Image.open(io.BytesIO(page.data)).convert("L") for page in found]
 
 
@@ -114,3 +121,151 @@ async def test_pages_beyond_the_context_are_detected(context: int) -> None:
     async with ModelServer(reply) as server:
         result = await ask(server, "openai:a", file=picture(*["red"] * 3, kind="PDF"))
     assert result.success if context > 3_072 else "truncated" in result.error
+
+
+def saved(image: Image.Image, kind: str, **options: Any) -> bytes:
+    image.save(data := io.BytesIO(), kind, **options)
+    return data.getvalue()
+
+
+def mail(*attachments: Any) -> EmailMessage:
+    message = EmailMessage()
+    message["From"], message["Subject"] = "billing@example.com", "Rechnung März"
+    message.set_content("Grüße", charset="latin-1", cte="base64")
+    for item in attachments:
+        kind = {"maintype": "application", "subtype": "x"} if isinstance(item, bytes) else {}
+        message.add_attachment(item, filename="invoice", **kind)
+    return message
+
+
+def test_page_that_was_copied_from_a_form_keeps_its_value() -> None:
+    source, target = pypdfium2.PdfDocument(form("12.50")), pypdfium2.PdfDocument.new()
+    source.init_forms()
+    source[0].render()  # This creates the appearance of the field.
+    target.import_pages(source)
+    target.save(data := io.BytesIO())
+    source.close()
+    target.close()
+    assert pages(data.getvalue())[0].getextrema()[0] < 100
+
+
+def test_portfolio_is_rejected_for_every_provider() -> None:
+    with pytest.raises(InvalidFile, match="portfolio"):
+        load([File(text_pdf("Cover", catalog="/Collection<<>>"))], FileLimits())
+
+
+def test_only_visible_characters_need_a_font() -> None:
+    font = "/Subtype/Type1/BaseFont/Helvetica/Encoding<</Differences[65/uni1200/Euro]>>"
+    with pytest.raises(InvalidFile, match=r"Page 2 .* neither embedded nor installed"):
+        pages(text_pdf("1", "125A", font=font))
+    assert len(pages(text_pdf("125B", "3 Tr (125A) Tj", font=font))) == 2
+
+
+@pytest.mark.parametrize(("orientation", "size"), [(1, (60, 80)), (6, (80, 60))])
+@pytest.mark.parametrize("kind", ["TIFF", "PNG", "JPEG"])
+def test_pixels_become_square(kind: str, orientation: int, size: tuple[int, int]) -> None:
+    exif = Image.Exif()
+    exif[0x0112] = orientation
+    assert pages(picture("red", kind=kind, dpi=(200, 100), exif=exif))[0].size == size
+
+
+def test_black_and_white_stays_lossless() -> None:
+    scan = Image.effect_noise((300, 400), 90).convert("1")
+    assert pages(saved(scan, "TIFF"))[0].tobytes() == scan.convert("L").tobytes()
+
+
+def test_heic_photo_is_converted() -> None:
+    pillow_heif.from_pillow(Image.new("RGB", (64, 96), "gray")).save(data := io.BytesIO())
+    [page] = pages(data.getvalue())
+    assert (page.size, page.getpixel((9, 9))) == ((64, 96), pytest.approx(128, abs=3))
+
+
+@pytest.mark.parametrize("kind", ["JPEG", "PDF"])
+def test_page_shrinks_until_the_request_fits(kind: str) -> None:
+    file = File(saved(Image.effect_noise((2_400, 200), 40), kind, quality=95))
+    [[image]] = load([file], FileLimits(100_000))
+    assert Image.open(io.BytesIO(image.data)).width == 1_500
+    with pytest.raises(InvalidFile, match=r"at most 1,000 bytes.*File\.split"):
+        load([file], FileLimits(1_000))
+
+
+def test_many_images_have_at_most_2000_pixels() -> None:
+    files = [File(saved(Image.new("L", (2_400, 8), 99), "PNG"))] * 21
+    widths = [
+        Image.open(io.BytesIO(load(it, FileLimits())[0][0].data)).width for it in (files[1:], files)
+    ]
+    assert widths == [2_400, 2_000]
+
+
+async def test_voters_and_judge_share_one_conversion() -> None:
+    url = f"data:image/bmp;base64,{base64.b64encode(picture('plum', kind='BMP')).decode()}"
+
+    async with ModelServer(
+        lambda it: (
+            Reply(verdict={"verdict": "PASS", "confidence": 1})
+            if it.model == "judge"
+            else Reply(text="A plum")
+        )
+    ) as server:
+        address = server.base_url("openai")
+        step = Step("read", llm("{scan}", base_url=address), vote=Vote(["openai:a", "openai:b"]))
+        judge = LLMVerifier(provider="openai", model="judge", base_url=address)
+        with mock.patch.object(
+            Image.Image, "save", autospec=True, side_effect=Image.Image.save
+        ) as save:
+            async with wrap(step, verifier=judge, store="memory") as coordinator:
+                (await coordinator.run(Task("Read", {"scan": url}))).raise_for_error()
+    assert save.call_count == 1
+    assert [(len(images_in(it)), url[30:90] in it.user) for it in server.requests] == [
+        (1, False)
+    ] * 3
+
+
+async def test_forwarded_mail_is_unpacked() -> None:
+    async with ModelServer(lambda _: Reply(text="twelve")) as server:
+        await ask(server, "openai:a", file=bytes(mail(mail(form("12"), b"tea;3"), picture("red"))))
+    [request] = server.requests
+    assert len(images_in(request)) == 2
+    assert [request.user.count(text) for text in ("März", "Grüße", "tea;3")] == [2, 2, 1]
+    assert File(bytes(mail())).media_type == "text/plain"
+
+
+SCAN = base64.encodebytes(picture("red")).decode()
+
+
+@pytest.mark.parametrize(
+    "value",
+    [SCAN, {"pages": [SCAN]}, f"![scan](data:image/png;base64,{SCAN})".encode()],
+    ids=["bare", "nested", "in a text file"],
+)
+async def test_encoded_image_is_attached(value: Any) -> None:
+    async with ModelServer(lambda _: Reply(text="twelve")) as server:
+        await ask(server, "openai:a", value=value)
+    [request] = server.requests
+    assert [image.size for image in images_in(request)] == [(60, 40)]
+    assert len(request.user) < 30
+
+
+@pytest.mark.parametrize(
+    ("value", "problem"),
+    [
+        (" \n", "blank"),
+        ({"text": "", "pages": []}, "blank"),
+        ([[[9, 9, 9]] * 16] * 16, "pixels"),
+        (b"{\\rtf1 Total}", "soffice --headless --convert-to pdf"),
+        (bytes(mail(b"\0\1")), "attachment 'invoice'"),
+        (bytes(mail(form("1")))[:-100], "unreadable mail"),
+    ],
+    ids=range(6),
+)
+async def test_row_without_readable_content_fails(value: Any, problem: str) -> None:
+    async with ModelServer() as server:
+        assert problem in (await ask(server, "openai:a", value=value, other=None)).error
+    assert not server.requests
+
+
+async def test_file_in_an_f_string_is_rejected() -> None:
+    step = Step("read", llm(lambda ctx: f"Read {ctx.task.inputs['scan']}", model="openai:a"))
+    async with wrap(step, store="memory") as coordinator:
+        result = await coordinator.run(Task("Read", {"scan": File(form("1"))}))
+    assert "must contain the file itself" in result.error

@@ -303,3 +303,13 @@ async def test_error_status_that_the_client_raises_is_not_charged(server: ModelS
     reply_with(server, Reply(status=500))
     result = await run(work)
     assert (result.status, result.cost.tokens) == ("succeeded", 0)
+
+
+async def test_recorded_live_response_keeps_its_headers(server: ModelServer) -> None:
+    async def work(_: StepContext) -> str:
+        async with httpx.AsyncClient(verify=False) as client:
+            response = await client.post(f"{server.address}/v1/chat/completions", json=CHAT)
+        return response.headers["x-request-id"]
+
+    reply_with(server, Reply(text="At noon.", headers={"x-request-id": "req-7"}))
+    assert (await run(recorded(work))).output == "req-7"

@@ -133,7 +133,8 @@ async def test_each_unusable_reply_gets_its_own_feedback(
     assert first.user == "Split: Hafenweg 12, 28195 Bremen"
     assert first.mechanism == ("tool" if provider == "bedrock" else "schema")
     assert "verdict" not in json.dumps(first.body)
-    assert "cut off" in second.user
+    assert second.user == first.user
+    assert "16384" in json.dumps(second.body)
     assert "not valid JSON" in third.user
     assert "postcode" in last.user
     assert result.cost.tokens == 4 * 150
@@ -253,18 +254,8 @@ async def test_weaker_format_is_remembered_only_if_it_works(
     assert sent == [*mechanisms, *mechanisms[:2], mechanisms[1]]
 
 
-async def test_string_formats_are_dropped_before_the_schema(server: ModelServer) -> None:
-    reply = Reply(verdict={"day": "2026-01-02", "to": None})
-    assert (await run(server, Reply(status=422), reply, output=Delivery)).success
-    days = [
-        request.body["response_format"]["json_schema"]["schema"]["properties"]["day"]
-        for request in server.requests
-    ]
-    assert days == [{"type": "string", "format": "date"}, {"type": "string"}]
-
-
-@pytest.mark.parametrize("output", [NaiveDatetime, dt.time])
-async def test_local_time_is_not_forced_to_have_an_offset(server: ModelServer, output: Any) -> None:
+@pytest.mark.parametrize("output", [NaiveDatetime, dt.datetime, dt.time, dt.timedelta])
+async def test_request_has_no_string_formats(server: ModelServer, output: Any) -> None:
     await run(server, Reply(text="?"), output=output, max_retries=0)
     assert '"format"' not in json.dumps(server.requests[0].body["response_format"])
 

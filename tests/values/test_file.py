@@ -11,7 +11,8 @@ from agentraft_ray import File, llm
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.file import stored_form
 from agentraft_ray._values.output_type import OutputType
-from agentraft_ray.errors import FileUnavailable, InvalidConfig, OutputMismatch
+from agentraft_ray.errors import FileUnavailable, InvalidConfig, InvalidFile, OutputMismatch
+from tests.documents import picture
 
 
 @dataclass
@@ -48,3 +49,17 @@ def test_reply_or_edit_cannot_create_a_reference() -> None:
             declared.validate({"file": written}, "the edit")
     with pytest.raises(InvalidConfig):
         llm("{text}", output=Scan)
+
+
+@pytest.mark.parametrize("kind", ["PDF", "TIFF"])
+def test_parts_keep_their_pages(kind: str) -> None:
+    file = File(picture(*["red"] * 5, kind=kind))
+    parts = decode_output(encode_output(file.split(pages=2)))
+    assert [list(part.pages) for part in parts] == [[1, 2], [3, 4], [5]]
+    assert len({file, *parts}) == 4
+    assert parts[1].split(pages=1) == file.split(pages=1)[2:4]
+    assert parts[1].whole.read() == file.read()
+    with pytest.raises(InvalidFile, match="pages 3-4"):
+        parts[1].read()
+    with pytest.raises(InvalidConfig, match="positive"):
+        file.split(pages=0)

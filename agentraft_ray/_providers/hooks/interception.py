@@ -29,6 +29,8 @@ from agentraft_ray._providers.responses.values import Json
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray.errors import AgentRaftError
 
+_BODY_HEADERS = ("content-", "transfer-", "x-amz-crc", "x-amz-checksum")
+
 
 class HttpCall(ABC):
     """One request of a particular HTTP library. The methods suspend only if it `is_async`.
@@ -37,6 +39,7 @@ class HttpCall(ABC):
         headers: The request's headers, whose names are not case-sensitive.
         content: The request's body, or b"" if it is a stream or a file.
         response: The library's response, once `send` has returned.
+        response_headers: The headers of a model's response, except those that describe its body.
     """
 
     is_async = False
@@ -44,6 +47,7 @@ class HttpCall(ABC):
 
     def __init__(self, method: str, url: str, headers: Mapping[str, str], content: object) -> None:
         self.method, self.url, self.headers = method.upper(), url, headers
+        self.response_headers: dict[str, str] = {}
         content = content.encode(errors="replace") if isinstance(content, str) else content
         self.content = bytes(content) if isinstance(content, bytes | bytearray) else b""
 
@@ -129,8 +133,16 @@ async def intercept(call: HttpCall) -> Any:
             return call.response
     if isinstance(data, list):
         codec = codec_of(request)
-        return call.supply(200, {"content-type": codec.content_type}, codec.encode_all(data))
-    return call.supply(200, {"content-type": "application/json"}, json.dumps(data).encode())
+        return call.supply(
+            200,
+            {**call.response_headers, "content-type": codec.content_type},
+            codec.encode_all(data),
+        )
+    return call.supply(
+        200,
+        {**call.response_headers, "content-type": "application/json"},
+        json.dumps(data).encode(),
+    )
 
 
 async def _send(call: HttpCall, *, is_for_model: bool) -> tuple[int, Mapping[str, str]]:
@@ -151,6 +163,12 @@ async def _exchange(call: HttpCall, exchange: Exchange) -> None:
     with await exchange.admitted():
         try:
             status, headers = await _send(call, is_for_model=True)
+            if exchange.is_recorded:
+                call.response_headers = {
+                    name: value
+                    for name, value in headers.items()
+                    if not name.lower().startswith(_BODY_HEADERS)
+                }
             if not 200 <= status < 300:
                 exchange.refused(status)
                 if exchange.is_recorded:

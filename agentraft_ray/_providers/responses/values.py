@@ -26,15 +26,16 @@ __all__ = [
 Json = Mapping[str, Any]
 Guardrail = Literal["masked", "blocked", "blocked_input"]
 
-# The description of each kind of incomplete response, and the feedback for the model.
+# The description of each kind of incomplete response, and the feedback for the model. The feedback
+# never requests a shorter reply, because a model would then omit data.
 _PROBLEMS = {
     StopReason.TRUNCATED: (
-        "was cut off ({}). If this repeats, raise max_tokens or request a shorter answer.",
-        "Your reply was cut off at the token limit. Give a shorter reply.",
+        "was cut off ({}). If this repeats, raise max_tokens.",
+        "Your reply was cut off at the token limit. Give the whole reply.",
     ),
     StopReason.TOO_LONG: (
         "was cut off at the end of the context window ({}). Shorten the prompt.",
-        "Your reply was cut off at the end of the context window. Give a shorter reply.",
+        "Your reply was cut off at the end of the context window. Give the whole reply.",
     ),
     StopReason.REFUSED: (
         "is a refusal ({}). If this repeats, change the prompt or the model.",

@@ -25,7 +25,6 @@ from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import classes_within, is_typed_dict
 from agentraft_ray._values.file import File
-from agentraft_ray._values.media_types import EXTENSIONS
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray.agents._agent_run import running_agent
 from agentraft_ray.agents._langgraph.graphs import graphs_within, tools_of, unsupported_feature
@@ -175,27 +174,17 @@ def _initial_state(request: Any, messages: str) -> Any:
     if not all(isinstance(part, (str, File)) for part in parts):
         return {messages: parts}
     is_text = len(parts) == 1 and isinstance(parts[0], str)
-    return {
-        messages: [
-            HumanMessage(parts[0] if is_text else [_content_block(*it) for it in enumerate(parts)])
-        ]
-    }
+    return {messages: [HumanMessage(parts[0] if is_text else list(map(_content_block, parts)))]}
 
 
-def _content_block(number: int, part: str | File) -> dict[str, str]:
+def _content_block(part: str | File) -> dict[str, str]:
     if isinstance(part, str):
         return {"type": "text", "text": part}
-    kind = part.media_type.partition("/")[0]
-    block = {
-        "type": kind,
+    return {
+        "type": part.media_type.partition("/")[0],
         "base64": base64.b64encode(part.read()).decode(),
         "mime_type": part.media_type,
     }
-    return (
-        block
-        if kind in ("image", "audio", "video")
-        else {**block, "type": "file", "filename": f"file-{number}.{EXTENSIONS[part.media_type]}"}
-    )
 
 
 def _default_output(final: Any, initial: Any, messages: str) -> Any:

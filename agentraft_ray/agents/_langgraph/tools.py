@@ -37,7 +37,15 @@ async def run_tool(
     call_id, schema = options.get("tool_call_id"), _schema_of(tool)
     arguments = to_jsonable_python(_model_arguments(tool_input, schema), fallback=str)
     is_approved = call_key(tool.name, arguments) in run.approved
-    call = AgentToolCall(tool.name, arguments, schema, tool, _view, is_approved=is_approved)
+    call = AgentToolCall(
+        tool.name,
+        arguments,
+        schema,
+        tool,
+        _view,
+        is_approved=is_approved,
+        is_for_model=call_id is not None,
+    )
 
     async def work(config: RunnableConfig) -> Any:
         with invalid_answers_escaping():

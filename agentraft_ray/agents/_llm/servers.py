@@ -60,12 +60,7 @@ class Servers:
         """
         providers = {split_voter(model)[0] for model in models}
         for argument, entry in self._entries():
-            if entry not in {*models, *providers}:
-                raise InvalidConfig(
-                    f"Each entry of {argument} must name one of the step's models "
-                    f"({', '.join(sorted(set(models)))}) or its provider, got {entry!r}. Correct "
-                    "or remove the entry."
-                )
+            check_entry(argument, entry, models)
         if len(providers) > 1 and isinstance(self.base_url, str):
             raise InvalidConfig(
                 "base_url must be a dict by provider for several providers, got one URL for "
@@ -90,6 +85,16 @@ class Servers:
             if isinstance(given, Mapping)
             for entry in given
         ]
+
+
+def check_entry(argument: str, entry: str, models: Collection[str]) -> None:
+    """Raise InvalidConfig if an entry of a dict by model applies to none of a step's models."""
+    if not any(entry in (model, split_voter(model)[0]) for model in models):
+        raise InvalidConfig(
+            f"Each entry of {argument} must name one of the step's models "
+            f"({', '.join(sorted(set(models)))}) or its provider, got {entry!r}. Correct or remove "
+            "the entry."
+        )
 
 
 def _lookup(given: ByModel, model: str) -> tuple[str, str | None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import socket
 import sys
@@ -13,6 +14,7 @@ from typing import Any
 
 from agentraft_ray._providers import (
     PROVIDERS,
+    Completion,
     ProviderConfig,
     ProviderLimits,
     StopReason,
@@ -21,14 +23,25 @@ from agentraft_ray._providers import (
 )
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
+from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.outages import model_fault
+from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.journal.recording import lasting
 from agentraft_ray._worker.step_runner import RunningStep
+from agentraft_ray.agents._llm.options import RequestOptions, thinking_budget
 from agentraft_ray.agents._llm.output import OutputFormat
 from agentraft_ray.agents._llm.servers import Servers
-from agentraft_ray.agents._llm.template import check_names, check_template, names_in, render
+from agentraft_ray.agents._llm.template import (
+    check_attached,
+    check_names,
+    check_template,
+    names_in,
+    render,
+)
+from agentraft_ray.agents._prompts import with_decoded_media
 from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import (
@@ -39,12 +52,14 @@ from agentraft_ray.errors import (
     OutputRejected,
 )
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.taxonomy import FaultKind
 
 _Parts = Sequence[str | File]
 Prompt = str | Callable[[StepContext], str | _Parts | Awaitable[str | _Parts]]
 
 _MAX_CONNECTIONS = 1_000  # The limit on the threads and connections of a Bedrock client.
 _MAX_PREPARED = 256
+_TOKENS_PER_TIMEOUT = 16_384
 
 
 class ModelUnavailable(AgentRaftError):
@@ -57,8 +72,9 @@ def llm(
     model: str | Sequence[str] | None = None,
     output: object = str,
     system: str = "",
-    max_tokens: int = 4096,
+    max_tokens: int | None = None,
     temperature: float | None = None,
+    options: Mapping[str, Any] | None = None,
     base_url: str | Mapping[str, str] | None = None,
     api_key: str | Mapping[str, str] | None = None,
     region: str | None = None,
@@ -66,10 +82,9 @@ def llm(
 ) -> Callable[[StepContext], Awaitable[Any]]:
     """Return a step function that sends one prompt to a model and returns the typed reply.
 
-    The call is recorded, metered and rate limited. A reply that is cut off or does not match
-    `output` is rejected, and the retry's prompt includes the reason. Verifiers use the task and
-    earlier outputs as sources, but not the prompt, so an answer copied from an example is not
-    grounded.
+    The call is recorded, metered and rate limited. A reply that does not match `output` is
+    rejected, and the retry's prompt includes the reason. Verifiers use the task and earlier outputs
+    as sources, but not the prompt, so an answer copied from an example is not grounded.
 
     Args:
         prompt: A template, or a sync or async function of the step's context. In a template,
@@ -82,14 +97,20 @@ def llm(
         output: `str`, a type such as a dataclass, a pydantic model or ``list[int]``, or a JSON
             Schema. The request uses the strongest output format that the server accepts.
         system: The system prompt. It is not a template.
-        max_tokens: The limit on the reply's tokens, including reasoning.
+        max_tokens: The limit on the reply's tokens, including reasoning. By default, it starts at
+            4,096, and a reply that is cut off is requested again with four times the limit, up to
+            128,000 or the server's maximum. A reply that is still cut off fails without a retry.
         temperature: The sampling temperature, for models that accept one.
+        options: Further fields of the provider's request, such as ``{"service_tier": "flex"}``, or
+            a dict of such fields by ``provider:name`` or provider. They count for the step's
+            version.
         base_url: The URL of a compatible server, or a dict of URLs by ``provider:name`` or
             provider. Defaults to the SDK's environment variable.
         api_key: The key of one server, or such a dict. Defaults to the SDK's credentials, which
             are never sent to another server that `base_url` names.
         region: The AWS region, for Bedrock.
-        timeout_s: The time limit of one request.
+        timeout_s: The time limit of one request. It grows in proportion if the default token
+            limit is raised beyond 16,384.
 
     Raises:
         InvalidConfig: An argument is invalid, or the template has no placeholder.
@@ -98,12 +119,13 @@ def llm(
     >>> cities = llm("Cities in: {text}", output=list[str], model="openai:MODEL")
     >>> step = Step("cities", cities)
     """
-    if type(max_tokens) is not int or max_tokens < 1:
+    if max_tokens is not None and (type(max_tokens) is not int or max_tokens < 1):
         raise InvalidConfig(f"max_tokens must be a positive integer, got {max_tokens!r}.")
     _check_prompt(prompt)
     models = tuple(model) if isinstance(model, list | tuple) else ()
     default = None if models or model is None else str(model)
     form, servers = OutputFormat(output), Servers(base_url, api_key)
+    own_options = RequestOptions(options)
     limits = ProviderLimits(call_timeout_s=timeout_s, max_connections=_MAX_CONNECTIONS)
     instructions = _paragraphs(system, form.instructions)
 
@@ -117,7 +139,16 @@ def llm(
             )
         key, url = servers.key_of(str(model)), servers.url_of(str(model))
         return ProviderConfig(
-            provider, name, key, region, url, temperature, max_tokens, limits, reply=form.request
+            provider,
+            name,
+            key,
+            region,
+            url,
+            temperature,
+            max_tokens or FIRST_TOKENS,
+            limits,
+            reply=form.request,
+            options_json=own_options.json_of(str(model)),
         )
 
     def check_voters(stages: Sequence[Sequence[str]]) -> None:
@@ -128,16 +159,22 @@ def llm(
                 "list becomes that step's vote. Pass one model, or name the models only in Vote."
             )
         configs = map(config_of, [*voters, *([default] if default or not voters else [])])
-        servers.check([f"{config.provider}:{config.model}" for config in configs])
+        called = [f"{config.provider}:{config.model}" for config in configs]
+        servers.check(called)
+        own_options.check(called)
 
     def prepare(name: str | None, stages: Sequence[Sequence[str]]) -> ProviderConfig:
-        if base_url or api_key or models:  # `Step` cannot check a function that other code calls.
+        # `Step` cannot check a function that other code calls.
+        if base_url or api_key or models or options:
             with as_final_error():
                 check_voters(stages or [[str(name)]])
         return config_of(name)
 
     async def step(ctx: StepContext) -> Any:
-        ask = _sender(prepare, name := ctx.voter or default, ctx.voters)
+        votes = isinstance(ctx.host, RunningStep) and ctx.host.votes
+        ask = _sender(
+            prepare, name := ctx.voter or default, ctx.voters, grows=max_tokens is None, votes=votes
+        )
         parts = await _parts_of(prompt, ctx)
         if hint := correction(ctx):
             parts = [*parts, f"\n\n{hint}"]
@@ -153,7 +190,7 @@ def llm(
         "instructions": instructions,
         "format": form.request.schema_json,
         "model": default,
-        "max_tokens": max_tokens,
+        "options": json.dumps(own_options.entries, sort_keys=True),
         "temperature": temperature,
         "servers": servers.addresses(),
         "region": region,
@@ -200,7 +237,12 @@ def _validated(data: Any, prompt: Callable[..., Any], ctx: StepContext) -> Any:
 
 @lru_cache(maxsize=_MAX_PREPARED)
 def _sender(
-    prepare: Callable[..., ProviderConfig], name: str | None, stages: Hashable
+    prepare: Callable[..., ProviderConfig],
+    name: str | None,
+    stages: Hashable,
+    *,
+    grows: bool,
+    votes: bool,
 ) -> Callable[..., Awaitable[str]]:
     """Return the function that sends a step's prompts to one model.
 
@@ -213,9 +255,9 @@ def _sender(
     async def ask(system: str, prompt: str | _Parts) -> str:
         target = at_url(config.base_url or base_url_in(config.provider, os.environ))
         if isinstance(prompt, str):
-            return await _reply(target, system, prompt)
+            return await _reply(target, system, prompt, grows=grows, votes=votes)
         async with loop_connections().files[target.traits_key].loaded(target, prompt) as content:
-            return await _reply(target, system, content)
+            return await _reply(target, system, content, grows=grows, votes=votes)
 
     return ask
 
@@ -246,10 +288,14 @@ async def _parts_of(prompt: Prompt, ctx: StepContext) -> _Parts:
             "the prompt must be text that is not empty, or a list of text and files, got "
             f"{given!r:.100}."
         )
-    return parts
+    if isinstance(given, str):
+        check_attached(given, ctx)
+    return with_decoded_media(parts)
 
 
-async def _reply(config: ProviderConfig, system: str, prompt: Content) -> str:
+async def _reply(
+    config: ProviderConfig, system: str, prompt: Content, *, grows: bool, votes: bool
+) -> str:
     """Return the text of a complete reply, or raise OutputRejected."""
     has_key = config.api_key is not None or config.base_url is not None
     if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
@@ -257,7 +303,14 @@ async def _reply(config: ProviderConfig, system: str, prompt: Content) -> str:
             f"on the node {socket.gethostname()}, the model {config.provider}:{config.model} "
             f"{problem}"
         )
-    reply = await generate(config, system, prompt)
+    # The same request would fail again, but another voter or stage may succeed.
+    failure = AgentRaftError if votes else NonRetryableError
+    try:
+        reply = await (_generate_whole if grows else generate)(config, system, prompt)
+    except Exception as error:
+        if model_fault(error) is not FaultKind.BAD_REQUEST:
+            raise
+        raise failure(f"the request was rejected in every format: {brief(error)}") from None
     text = reply.text if reply.verdict is None else json.dumps(reply.verdict)
     if reply.stop is StopReason.COMPLETE:
         return text
@@ -265,5 +318,35 @@ async def _reply(config: ProviderConfig, system: str, prompt: Content) -> str:
         raise NonRetryableError(
             f"the prompt and reply must fit the model's context: {reply.detail}"
         )
+    if reply.stop is StopReason.TRUNCATED:
+        limit = "the highest possible max_tokens" if grows else f"max_tokens={config.max_tokens}"
+        remedy = "Read the input in parts, as with File.split" if grows else "Raise or omit it"
+        raise failure(f"the reply of {config.model!r} was cut off at {limit}. {remedy}.")
     assert reply.response is not None
     raise replace(reply.response, text=text).failure(config.model)
+
+
+async def _generate_whole(config: ProviderConfig, system: str, prompt: Content) -> Completion:
+    """Repeat a request with higher output limits while its reply is cut off."""
+    limit, reply = OutputLimit(config.max_tokens + thinking_budget(config.options)), None
+    while True:
+        try:
+            reply = await generate(_with_limit(config, limit.tokens), system, prompt)
+        except Exception as error:
+            if model_fault(error) not in (FaultKind.BAD_REQUEST, FaultKind.TOO_LONG):
+                raise
+            if limit.shrink(str(error)):
+                continue
+            if reply is None:
+                raise
+            return reply
+        if reply.stop is not StopReason.TRUNCATED or not limit.grow(reply.tokens_in):
+            return reply
+
+
+def _with_limit(config: ProviderConfig, tokens: int) -> ProviderConfig:
+    if tokens == config.max_tokens:
+        return config
+    timeout_s = config.limits.call_timeout_s * math.ceil(tokens / _TOKENS_PER_TIMEOUT)
+    limits = replace(config.limits, call_timeout_s=timeout_s)
+    return replace(config, max_tokens=tokens, limits=limits)

@@ -10,7 +10,7 @@ from typing import Any
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.annotations import bare, field_types
 from agentraft_ray._values.codec import decode_output, encode_output
-from agentraft_ray._values.content import fields_of
+from agentraft_ray._values.content import fields_of, files_in, leaves
 from agentraft_ray._values.file import FILE_TYPES, File, as_file
 from agentraft_ray._values.instances import is_data_class
 from agentraft_ray._values.media_types import type_by_name
@@ -20,6 +20,7 @@ from agentraft_ray.pipeline import StepContext
 
 # Braces around quotes or line breaks are text, so examples in JSON need no escapes.
 _PLACEHOLDER = re.compile(r"""(\\)?\{(\{)? *(\w[^{}"\n]*?) *\}(?(2)\})""")
+_BLANK = re.compile(r"[\s\x00\u200b\ufeff]*")
 _SUFFIX_CHARS = 6
 
 
@@ -44,23 +45,42 @@ def render(template: str, ctx: StepContext) -> list[str | File]:
     """
     parts: list[str | File] = []
     nested: dict[str, File] = {}
+    values: dict[str, Any] = {}
     end = 0
     for found in _PLACEHOLDER.finditer(template):
         parts.append(template[end : found.start()])
         end = found.end()
         value = found[0][1:] if found[1] else decode_output(encode_output(_value_of(found[3], ctx)))
-        if value is None:
-            _require_an_input(template, ctx)
+        if not found[1]:
+            values[found[0]] = value
         if isinstance(value, FILE_TYPES):
             parts.append(as_file(value))
         else:
             parts.append(written(value, found[3], nested))
             _warn_about_path(value, found[3])
+    if values and all(_is_blank(leaf) for _, leaf in leaves(values)):
+        # The model would invent an answer.
+        raise NonRetryableError(
+            f"the prompt must have an input, got blank or null for {', '.join(values)}."
+        )
     return [*parts, template[end:], *(it for part in labelled(nested) for it in ("\n", part))]
 
 
+def check_attached(prompt: str, ctx: StepContext) -> None:
+    """Raise NonRetryableError if a prompt function has formatted a file as text."""
+    if "File(" not in prompt:
+        return
+    for file in files_in([ctx.task.inputs, dict(ctx.outputs)], (File,)):
+        if repr(file) in prompt:
+            raise NonRetryableError(
+                f"the prompt must contain the file itself, got the text {file!r}. Return a list "
+                "such as ['Read this:', file]."
+            )
+
+
 def _warn_about_path(value: object, placeholder: str) -> None:
-    end = str(value)[-_SUFFIX_CHARS:] if isinstance(value, str | PurePath) else ""
+    text = str(value) if isinstance(value, str | PurePath) else ""
+    end = (text.partition("?")[0] if text.startswith("http") else text)[-_SUFFIX_CHARS:]
     if "." in end[:-1] and type_by_name(end):
         warn_once(
             "The prompt's {%s} is only the name of a file. To send its content, pass a folder or "
@@ -69,12 +89,8 @@ def _warn_about_path(value: object, placeholder: str) -> None:
         )
 
 
-def _require_an_input(template: str, ctx: StepContext) -> None:
-    """Reject a prompt whose inputs are all null, because the model would invent an answer."""
-    names, inputs = sorted(names_in(template)), ctx.task.inputs
-    if all(name in inputs and inputs[name] is None for name in names):
-        listed = ", ".join(f"{{{name}}}" for name in names)
-        raise NonRetryableError(f"the prompt must have an input, got null for {listed}.")
+def _is_blank(leaf: object) -> bool:
+    return leaf is None or (isinstance(leaf, str) and _BLANK.fullmatch(leaf) is not None)
 
 
 def check_names(template: str, steps: Mapping[str, object], inputs: Collection[str]) -> None:

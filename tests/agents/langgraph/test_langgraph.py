@@ -66,6 +66,7 @@ from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Rep
 from agentraft_ray.testing.replay import SideEffects, check_replay
 from agentraft_ray.verifier import CallableVerifier
 from tests.certificates import one_authority  # noqa: F401 - a fixture
+from tests.documents import form
 
 DONE = Reply(text="Done.")
 BUSY = Reply(status=429, message="Rate limit reached.")
@@ -568,15 +569,12 @@ async def test_handoff_to_another_agent_runs_once(provider: Provider) -> None:
     assert provider.requests[2:] == [["Work.", None, "ok", None, "receipt 1"]]
 
 
-async def test_bytes_input_is_sent_as_file(provider: Provider) -> None:
+async def test_pdf_is_sent_as_page_images(provider: Provider) -> None:
     await run(
         langgraph(create_agent(provider.model("main"))),
-        task=Task("Read.", {"invoice": b"%PDF-1.7"}),
+        task=Task("Read.", {"invoice": form("1")}),
     )
-    assert provider.requests[0][0][-1]["file"] == {
-        "file_data": "data:application/pdf;base64,JVBERi0xLjc=",
-        "filename": "file-2.pdf",
-    }
+    assert provider.requests[0][0][-1]["image_url"]["url"].startswith("data:image/jpeg")
 
 
 async def test_tool_middleware_runs_once(provider: Provider) -> None:

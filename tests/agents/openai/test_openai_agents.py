@@ -46,6 +46,7 @@ from agentraft_ray.testing._crashes import CrashingHost
 from agentraft_ray.testing.replay import SideEffects, check_replay, interrupt_at_call
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.openai.openai_backend import TOKENS, Backend, BackendRequest, Say, steps
+from tests.documents import form, picture
 
 APIS = pytest.mark.parametrize("api", ["responses", "chat"])
 NO_TRACING = RunConfig(tracing_disabled=True)
@@ -722,16 +723,12 @@ async def test_previous_response_id_is_supported() -> None:
 async def test_files_in_the_prompt_reach_the_model() -> None:
     backend, task = (
         Backend(steps()),
-        Task("Read", inputs={"invoice": b"%PDF-1.7", "photo": b"\xff\xd8\xff"}),
+        Task("Read", inputs={"invoice": form("1"), "photo": picture("red")}),
     )
     assert (await run(openai_agents(agent_of(backend)), task=task)).success
     [_, _, invoice, _, photo] = backend.requests[0].items[0]["content"]
-    assert invoice == {
-        "type": "input_file",
-        "file_data": "data:application/pdf;base64,JVBERi0xLjc=",
-        "filename": "file-2.pdf",
-    }
-    assert photo["image_url"] == "data:image/jpeg;base64,/9j/"
+    assert invoice["image_url"].startswith("data:image/jpeg;base64,/9j/")
+    assert photo["image_url"].startswith("data:image/png;base64,iVBOR")
 
 
 # --- hints ---

@@ -77,8 +77,9 @@ from tests.agents.pydantic_ai.scripted_pydantic_ai import (
     run_step,
     scripted,
 )
+from tests.documents import picture
 
-PNG = b"\x89PNG\r\n\x1a\n\xff"
+PNG = picture("red")
 
 
 class Item(BaseModel):

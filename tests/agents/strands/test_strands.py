@@ -50,6 +50,7 @@ from agentraft_ray.testing.replay import SideEffects, check_replay, interrupt_at
 from agentraft_ray.verifier import CallableVerifier
 from tests.agents.strands.strands_provider import CLAUDE, TOKENS, Provider, Says, calls
 from tests.certificates import one_authority  # noqa: F401 - a fixture
+from tests.documents import form, picture
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*is deprecated:DeprecationWarning")
 
@@ -317,7 +318,7 @@ async def test_files_are_sent_as_blocks(provider: Provider) -> None:
 
     await run(
         strands(make_agent),
-        task=Task("Read.", {"my.invoice": b"%PDF-1.7", "photo": b"\x89PNG\r\n\x1a\n"}),
+        task=Task("Read.", {"my.invoice": form("1"), "photo": picture("red")}),
     )
     content = provider.requests[0]["messages"][0]["content"]
     assert [
@@ -325,7 +326,7 @@ async def test_files_are_sent_as_blocks(provider: Provider) -> None:
         for block in content
         for kind in ("document", "image")
         if kind in block
-    ] == ["pdf", "png"]
+    ] == ["jpeg", "png"]
     assert actions[0] == "Read."
 
 

@@ -1,0 +1,61 @@
+"""The limit on a reply's tokens, for requests whose user has set none."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+FIRST_TOKENS = 4_096
+_MAX_TOKENS = 128_000
+_MIN_TOKENS = 256
+_GROWTH = 4
+_LIMIT_NAME = re.compile(
+    r"(?i)max(?:imum)?[_ ]?(?:completion|output|new)?[_ ]?tokens|output tokens|in the completion"
+)
+_EXCESS = re.compile(r"(?i)too (?:large|high)|exceed|greater|at most|less |[<>]|range|maximum")
+_NUMBER = re.compile(r"(?<![\w-])(\d{3,6})(?![\w-])( \(exclusive)?")
+_CONTEXT = re.compile(r"(?i)(?:context (?:length|window|size)|max_model_len)\D{0,30}(\d{3,8})")
+
+
+def rejects_output_limit(message: str) -> bool:
+    """Return whether a server's error is about the value of the output limit."""
+    return bool(_LIMIT_NAME.search(message) and _EXCESS.search(message))
+
+
+@dataclass
+class OutputLimit:
+    """The search for a limit that holds the reply, and that the server accepts.
+
+    Attributes:
+        tokens: The limit of the next request.
+        maximum: The highest limit that the server may accept.
+        cut_off_at: The limit of the last reply that was cut off, or 0.
+        prompt_tokens: The size of the prompt according to that reply.
+    """
+
+    tokens: int
+    maximum: int = _MAX_TOKENS
+    cut_off_at: int = 0
+    prompt_tokens: int = 0
+
+    def grow(self, prompt_tokens: int) -> bool:
+        """Raise the limit after a reply was cut off. Return False if it is at its maximum."""
+        self.cut_off_at, self.prompt_tokens = self.tokens, prompt_tokens
+        self.tokens = min(_GROWTH * self.tokens, self.maximum)
+        return self.tokens > self.cut_off_at
+
+    def shrink(self, message: str) -> bool:
+        """Lower the limit after a rejection. Return False if no lower limit can help.
+
+        The new limit is the maximum that the server's message names, or else half the old limit.
+        """
+        if not self.cut_off_at and not rejects_output_limit(message):
+            return False
+        message = re.sub(r"(?<=\d),(?=\d{3})", "", message)
+        if context := _CONTEXT.search(message):
+            named = [int(context[1]) - self.prompt_tokens]
+        else:
+            named = [int(number) - bool(is_open) for number, is_open in _NUMBER.findall(message)]
+        lower = [number for number in named if number < self.tokens]
+        self.tokens = self.maximum = max([self.tokens // 2, *lower])
+        return self.tokens > self.cut_off_at and self.tokens >= _MIN_TOKENS

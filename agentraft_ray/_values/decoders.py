@@ -1,0 +1,114 @@
+"""Opens PDFs and images. Everything here blocks, and the module needs the extra ``files``."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pypdfium2
+from PIL import Image
+from pypdfium2 import raw
+
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._values.media_types import EXTENSIONS, HEIF, PDF
+from agentraft_ray.errors import AgentRaftError, InvalidFile
+
+_PDFIUM = threading.RLock()  # PDFium is not thread-safe, even for separate documents.
+
+
+class Pdf(pypdfium2.PdfDocument):  # type: ignore[misc]
+    """An open PDF that several threads can use.
+
+    Attributes:
+        pages: The number of pages.
+        is_encrypted: Whether the file is encrypted, although it needs no password.
+    """
+
+    pages: int
+    is_encrypted: bool
+
+    def get_formtype(self) -> int:
+        """Report a form in any case, because a page that was copied from one keeps its fields."""
+        return int(super().get_formtype() or raw.FORMTYPE_ACRO_FORM)
+
+    @contextlib.contextmanager
+    def locked_page(self, index: int) -> Iterator[Any]:
+        """Yield a page, and close it because the garbage collector would not hold the lock."""
+        with _PDFIUM, contextlib.closing(self[index]) as page:
+            yield page
+
+
+@contextlib.contextmanager
+def open_pdf(data: bytes, name: str) -> Iterator[Pdf]:
+    """Yield a PDF whose pages show their form fields. Any error becomes `InvalidFile`."""
+    with _decoding(name, PDF):
+        with _PDFIUM, _unsupported_features() as features:
+            document = Pdf(data)
+        try:
+            with _PDFIUM:
+                if raw.FPDF_UNSP_DOC_PORTABLECOLLECTION in features:
+                    raise InvalidFile(
+                        f"{name} is a portfolio, whose pages are only a cover. Extract its "
+                        "documents with: pdfdetach -saveall FILE"
+                    )
+                if document.get_formtype() == raw.FORMTYPE_XFA_FULL:
+                    raise InvalidFile(f"{name} is an unsupported XFA form. Print it to PDF.")
+                document.init_forms()
+                document.pages = len(document)
+                document.is_encrypted = raw.FPDF_GetSecurityHandlerRevision(document) >= 0
+            yield document
+        finally:
+            with _PDFIUM:
+                document.close()
+
+
+@contextlib.contextmanager
+def _unsupported_features() -> Iterator[list[int]]:
+    if pypdfium2.PdfUnspHandler.SINGLETON is None:
+        pypdfium2.PdfUnspHandler().setup(add_default=False)
+    handlers, features = pypdfium2.PdfUnspHandler.SINGLETON.handlers, list[int]()
+    handlers[__name__] = features.append
+    try:
+        yield features
+    finally:
+        del handlers[__name__]
+
+
+@contextlib.contextmanager
+def open_image(data: bytes, media_type: str, name: str) -> Iterator[Image.Image]:
+    """Yield an image that is not decoded yet. Any error becomes `InvalidFile`."""
+    if media_type == HEIF:
+        with importing_extra("Reading a HEIC image", "heic"):
+            import pillow_heif  # noqa: PLC0415 - optional dependency
+        pillow_heif.register_heif_opener()
+    formats = [EXTENSIONS[media_type]]
+    with _decoding(name, media_type), Image.open(io.BytesIO(data), formats=formats) as image:
+        yield image
+
+
+def page_count(data: bytes, media_type: str, name: str) -> int:
+    """Return the number of pages of a PDF or an image, or raise `InvalidFile`."""
+    if media_type == PDF:
+        with open_pdf(data, name) as document:
+            return document.pages
+    with open_image(data, media_type, name) as image:
+        # The further frames of a camera's JPEG are previews and depth maps.
+        return 1 if image.format == "MPO" else getattr(image, "n_frames", 1)
+
+
+@contextlib.contextmanager
+def _decoding(name: str, media_type: str) -> Iterator[None]:
+    try:
+        yield
+    except AgentRaftError:
+        raise
+    except Exception as error:  # Pillow's decoders raise many types.
+        if "password" in str(error) or "security scheme" in str(error):
+            raise InvalidFile(f"{name} is encrypted. Remove its password.") from error
+        raise InvalidFile(
+            f"{name} is corrupt or cannot be decoded as {EXTENSIONS[media_type].upper()} "
+            f"({str(error).partition(' <')[0]}). Replace it."
+        ) from error

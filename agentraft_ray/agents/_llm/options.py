@@ -1,0 +1,86 @@
+"""The providers' own request options of an `llm` step."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from agentraft_ray._providers import PROVIDERS
+from agentraft_ray._providers.base import merged
+from agentraft_ray.agents._llm.servers import check_entry
+from agentraft_ray.agents._voters import split_voter
+from agentraft_ray.errors import InvalidConfig
+
+# The paths of the fields that `llm` controls, in lower case and without underscores.
+_RESERVED = {
+    path: advice
+    for advice, paths in {
+        "Pass max_tokens=.": (
+            "maxtokens maxcompletiontokens maxoutputtokens inferenceconfig.maxtokens"
+        ),
+        "Pass model=.": "model modelid",
+        "Pass the prompt and system=.": "messages contents system systeminstruction",
+        "Pass output=.": (
+            "responseformat responseschema responsejsonschema responsemimetype "
+            "outputconfig.format outputconfig.textformat"
+        ),
+        "Use an agent for tools.": "tools toolchoice toolconfig",
+        "The step needs one whole reply.": "stream n candidatecount",
+        "Put the query into base_url.": "extraquery",
+    }.items()
+    for path in paths.split()
+}
+
+
+class RequestOptions:
+    """The `options` argument of `llm`.
+
+    Attributes:
+        entries: The options by ``provider:name`` or provider, or under "" for all models.
+    """
+
+    def __init__(self, given: Mapping[str, Any] | None) -> None:
+        try:
+            options = json.loads(json.dumps({**(given or {})}))
+        except (TypeError, ValueError) as error:
+            raise InvalidConfig(f"options must be a dict of JSON values: {error}.") from None
+        is_keyed = any(name in PROVIDERS or ":" in name for name in options)
+        self.entries: dict[str, Any] = options if is_keyed or not options else {"": options}
+        for entry, fields in self.entries.items():
+            if not isinstance(fields, dict):
+                raise InvalidConfig(
+                    f"options[{entry!r}] must be a dict, got {fields!r:.100}. Put each option "
+                    "under its model or provider."
+                )
+            fields.update(fields.pop("extra_body", {}))
+
+    def json_of(self, model: str) -> str:
+        """Return a model's options, which extend its provider's. Raises InvalidConfig."""
+        provider, options = split_voter(model)[0], dict[str, Any]()
+        for entry in ("", provider, model):
+            options = merged(options, self.entries.get(entry, {}))
+        for name, value in options.items():
+            if (provider, name) == ("bedrock", "system") and isinstance(value, list):
+                continue
+            inner = [f"{name}.{key}" for key in value] if isinstance(value, dict) else []
+            for path in (name, *inner):
+                if advice := _RESERVED.get(path.replace("_", "").lower()):
+                    raise InvalidConfig(f"options must not contain {path!r}. {advice}")
+        return json.dumps(options)
+
+    def check(self, models: Collection[str]) -> None:
+        """Raise InvalidConfig if an option would be ignored, or reach another provider."""
+        for entry in filter(None, self.entries):
+            check_entry("options", entry, models)
+        if "" in self.entries and len({split_voter(model)[0] for model in models}) > 1:
+            raise InvalidConfig(
+                "options must be a dict by model or provider for several providers, got one set "
+                "of options. Write options={'openai': {...}}."
+            )
+
+
+def thinking_budget(options: Mapping[str, Any]) -> int:
+    """Return Claude's budget for thinking, which the output limit must exceed, or 0."""
+    thinking = options.get("additionalModelRequestFields", options).get("thinking")
+    return int(thinking.get("budget_tokens", 0)) if isinstance(thinking, Mapping) else 0

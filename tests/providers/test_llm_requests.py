@@ -1,0 +1,168 @@
+"""The token limits, options and addresses of the requests of `llm`."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import jsonschema
+import pytest
+
+from agentraft_ray import Budget, RulesVerifier, RunResult, Step, Task, Vote, llm, wrap
+from agentraft_ray._providers.estimates import output_tokens_of
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.testing.model_server import ModelServer, Reply
+
+
+async def run(
+    server: ModelServer, model: Any = "openai:a", budget: Budget | None = None, **options: Any
+) -> RunResult:
+    provider = model.partition(":")[0] if isinstance(model, str) else "openai"
+    options = {"output": list[int], "base_url": server.base_url(provider), **options}
+    step = Step("read", llm("{goal}", model=model, **options))
+    async with wrap(step, verifier=RulesVerifier(), budget=budget, store="memory") as coordinator:
+        return await coordinator.run(Task("List the amounts"))
+
+
+def needing(tokens: int, maximum: int = 10**6, message: str = "") -> Any:
+    def reply(request: Any) -> Reply:
+        if (limit := output_tokens_of(request.body)) > maximum:
+            return Reply(status=400, message=message.format(limit=limit))
+        if limit < tokens and request.model != "terse":
+            return Reply(text='{"value": [1', stop="length", tokens=(100, limit))
+        return Reply(verdict={"value": [1, 2]}, tokens=(100, tokens))
+
+    return reply
+
+
+def limits(server: ModelServer) -> list[int]:
+    return [output_tokens_of(request.body) for request in server.requests]
+
+
+async def test_limit_grows_without_a_retry_and_is_paid(server: ModelServer) -> None:
+    server.script = needing(100_000)
+    result = await run(server)
+    assert result.output == [1, 2]
+    assert limits(server) == [4_096, 16_384, 65_536, 128_000]
+    assert len({request.user for request in server.requests}) == 1
+    assert result.cost.tokens == 400 + 4_096 + 16_384 + 65_536 + 100_000
+
+
+async def test_budget_stops_the_growth(server: ModelServer) -> None:
+    server.script = needing(100_000)
+    assert not (await run(server, budget=Budget(tokens=10_000))).success
+    assert max(limits(server)) <= 16_384
+
+
+@pytest.mark.parametrize(
+    ("maximum", "message"),
+    [
+        (10_000, "max_tokens: {limit} > 10000, which is the maximum for this model"),
+        (20_000, "max_completion_tokens is too large. It supports at most 20,000, got {limit}."),
+        (9_000, "maxOutputTokens of {limit} is outside the range from 1 to 9001 (exclusive)"),
+        (16_284, "The maximum context length is 16384 tokens, got {limit} in the completion."),
+        (2_048, "The maximum tokens you requested exceeds the model limit of 2048."),
+        (8_192, "Invalid request"),
+    ],
+)
+async def test_maximum_of_the_server_is_found(
+    server: ModelServer, maximum: int, message: str
+) -> None:
+    server.script = needing(maximum, maximum, message)
+    assert (await run(server)).output == [1, 2]
+    assert server.requests[-1].mechanism == "schema"
+    server.script = needing(maximum + 1, maximum, message)
+    assert "cut off" in (await run(server)).error
+
+
+async def test_own_limit_fails_at_once_or_escalates(server: ModelServer) -> None:
+    server.script = needing(2_000)
+    assert "cut off at max_tokens=1000" in (await run(server, max_tokens=1_000)).error
+    assert limits(server) == [1_000]
+    assert (await run(server, ["openai:a", "openai:terse"], max_tokens=1_000)).output == [1, 2]
+
+
+async def test_rejected_request_is_not_retried_and_keeps_its_options(server: ModelServer) -> None:
+    server.script = lambda _: Reply(status=400, message="Unknown parameter: reasoning_efort")
+    assert "reasoning_efort" in (await run(server, options={"reasoning_efort": "low"})).error
+    assert [request.body["reasoning_efort"] for request in server.requests] == ["low"] * 3
+
+
+@pytest.mark.parametrize(
+    ("model", "options", "sent"),
+    [
+        ("openai:a", {"extra_body": {"top_k": 5}}, '"top_k": 5'),
+        ("anthropic:a", {"output_config": {"effort": "low"}}, '}, "effort": "low"'),
+        ("anthropic:a", {"thinking": {"budget_tokens": 5_000}}, '"max_tokens": 9096'),
+        ("bedrock:claude", {"system": [{"cachePoint": {"type": "default"}}]}, '}, {"cachePoint"'),
+        ("gemini:a", {"topK": 5}, '"topK": 5'),
+    ],
+)
+async def test_options_extend_the_request(
+    server: ModelServer, model: str, options: Any, sent: str
+) -> None:
+    server.script = needing(10)
+    (await run(server, model, options=options)).raise_for_error()
+    assert sent in json.dumps(server.requests[0].body)
+    assert server.requests[0].mechanism == "schema"
+
+
+async def test_options_are_by_model_and_count_for_the_version(server: ModelServer) -> None:
+    server.script, versions = needing(10), []
+    for effort, limit in [("low", None), ("low", 50), ("high", None)]:
+        options = {"openai": {"seed": 1}, "openai:b": {"reasoning_effort": effort}}
+        read = llm("{text}", base_url=server.base_url("openai"), options=options, max_tokens=limit)
+        step = Step("read", read, vote=Vote(["openai:a", "openai:b"]))
+        async with wrap(step, verifier=RulesVerifier(), store="memory") as coordinator:
+            status = await coordinator.batch([{"text": "1, 2"}], name="rows").aio.run()
+        versions.append(status.pipeline_version)
+    assert versions[0] == versions[1] != versions[2]
+    sent = {(it.model, it.body["seed"], it.body.get("reasoning_effort")) for it in server.requests}
+    assert sent == {("a", 1, None), ("b", 1, "low"), ("b", 1, "high")}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"seed": 1},
+        {"openai:c": {"seed": 1}},
+        {"openai": {}, "seed": 1},
+        {"openai": {"max_completion_tokens": 9}},
+        {"anthropic": {"stream": True}},
+        {"openai": {"seed": object()}},
+    ],
+)
+def test_invalid_options_fail_before_a_request(options: Any) -> None:
+    with pytest.raises(InvalidConfig, match="options"):
+        Step("read", llm("{goal}", options=options), vote=Vote(["openai:a", "anthropic:b"]))
+
+
+async def test_cost_follows_the_tier(server: ModelServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    # A server on loopback has no list prices.
+    seller = {"provider_id": "openai"}
+    monkeypatch.setattr("agentraft_ray._providers.prices._seller", lambda _: seller)
+    server.script = needing(1_000)
+    standard, flex = [
+        (await run(server, "openai:gpt-5.4", options={"service_tier": tier})).cost.usd
+        for tier in ("default", "flex")
+    ]
+    assert flex == pytest.approx(standard / 2)
+
+
+async def test_azure_url_keeps_its_query(server: ModelServer) -> None:
+    server.script = needing(10)
+    url = f"{server.address}/openai/deployments/a?api-version=2024-10-21"
+    (await run(server, base_url=url, api_key="key")).raise_for_error()
+    [request] = server.requests
+    assert request.path == "/openai/deployments/a/chat/completions?api-version=2024-10-21"
+    assert request.headers["api-key"] == "key"
+
+
+@pytest.mark.parametrize("field", [{"type": "number"}, {"type": "string", "enum": ["a"]}])
+async def test_nullable_field_may_be_null(server: ModelServer, field: Any) -> None:
+    properties = {"id": {"type": "integer"}, "tip": {**field, "nullable": True}}
+    server.script = lambda _: Reply(verdict={"id": 1, "tip": None})
+    result = await run(server, output={"properties": properties, "required": ["id", "tip"]})
+    assert result.output == {"id": 1, "tip": None}
+    sent = server.requests[0].body["response_format"]["json_schema"]["schema"]
+    jsonschema.validate(result.output, sent)
