@@ -664,6 +664,7 @@ def rows_command(
     help="Include only this input column. May be repeated.",
 )
 @click.option("--step", "steps", multiple=True, help="Add a step's output. May be repeated.")
+@click.option("--explode", metavar="LIST", help="Write one row for each item of this list.")
 @click.option("--bookkeeping", is_flag=True, help="Add ids, costs, effects, runs and versions.")
 @click.option(
     "--escape-formulas/--no-escape-formulas",
@@ -678,6 +679,7 @@ def export(
     destination: str,
     inputs: tuple[str, ...],
     steps: tuple[str, ...],
+    explode: str | None,
     bookkeeping: bool,
     escape_formulas: bool,
     filters: RowFilter,
@@ -686,8 +688,8 @@ def export(
 ) -> int:
     """Write the input's rows with their results, replacing an earlier export.
 
-    DESTINATION is a .parquet, .jsonl or .csv file, or a directory for Parquet files, on disk or at
-    an s3:// URL.
+    DESTINATION is a .parquet, .jsonl, .csv or .xlsx file, or a directory for Parquet files, on disk
+    or at an s3:// URL.
 
     \b
     Examples:
@@ -701,6 +703,7 @@ def export(
             destination,
             inputs=inputs or None,
             steps=steps,
+            explode=explode,
             bookkeeping=bookkeeping,
             escape_formulas=escape_formulas,
             **filters,

@@ -55,7 +55,7 @@ from agentraft_ray.batch._corrections import apply_unchecked
 from agentraft_ray.batch._display import batch_html, default_progress, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
-from agentraft_ray.batch._export import Exporter, Origin, check_destination, input_urls
+from agentraft_ray.batch._export import Exporter, Origin, check_destination, input_urls, is_workbook
 from agentraft_ray.batch._given_rows import entries_of_block, entry_of, selected, with_columns
 from agentraft_ray.batch._grading import Grader
 from agentraft_ray.batch._included import Included, task_of_row
@@ -157,6 +157,8 @@ class _View(NamedTuple):
     steps: Sequence[str]
     bookkeeping: bool
     filters: RowFilter
+    explode: str | None
+    infers_types: bool = False
 
 
 class AsyncBatch:
@@ -733,7 +735,7 @@ class AsyncBatch:
         head.definition = msgpack.encode(importable_part(runner.compiled))
         head.columns = merged(
             head.columns if head.ended or head.counts["running"] else {},
-            runner.compiled.output_types[-1].annotation,
+            runner.compiled.output_types[-1],
         )
 
     async def pause(self, reason: str = "") -> None:
@@ -943,7 +945,14 @@ class AsyncBatch:
         columns = ResultColumns(
             head.columns, view.steps, version=head.version, bookkeeping=view.bookkeeping
         )
-        results = ResultTable(self._client.logs.cipher, layout, columns, view.inputs)
+        results = ResultTable(
+            self._client.logs.cipher,
+            layout,
+            columns,
+            view.inputs,
+            view.explode,
+            infers_types=view.infers_types,
+        )
 
         async def read(entry: Entry) -> TableRow:
             rank = entry.position if entry.rank is None else entry.rank
@@ -988,13 +997,14 @@ class AsyncBatch:
                     values.append(columns.values(await self._row(table, entry), steps))
         included.finish()
         columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
-        return columns.beside(selected(source, is_selected, view.inputs), values)
+        return columns.beside(selected(source, is_selected, view.inputs), values, view.explode)
 
     async def schema(self, *, bookkeeping: bool = False) -> pa.Schema:
         """Return the Arrow schema of the columns that follow the input's columns in the results.
 
         A batch from `coordinator.batch` derives the schema from its pipeline, even before it runs.
-        Clashes with the names of input columns are known only once it has run.
+        Clashes with the names of input columns are known only once it has run. A decimal column
+        is wider than this schema's 29 digits and 9 places if its values need that.
 
         Args:
             bookkeeping: See `export`.
@@ -1005,7 +1015,7 @@ class AsyncBatch:
             if self._coordinator is not None:
                 self._configure(head, self._coordinator)
             inputs = (await Layout.read(table)).kinds
-            return ResultColumns(head.columns, bookkeeping=bookkeeping).schema(inputs)
+            return ResultColumns(head.columns, bookkeeping=bookkeeping).arranged(inputs).schema()
 
         return await self._call(read)
 
@@ -1018,6 +1028,7 @@ class AsyncBatch:
         *,
         inputs: Sequence[str] | None = None,
         steps: Sequence[str] = (),
+        explode: str | None = None,
         bookkeeping: bool = False,
         **filters: Unpack[RowFilter],
     ) -> pa.Table:
@@ -1028,10 +1039,11 @@ class AsyncBatch:
         Args:
             inputs: See `export`.
             steps: See `export`.
+            explode: See `export`.
             bookkeeping: See `export`.
             filters: See `RowFilter`.
         """
-        view = _View(inputs, steps, bookkeeping, filters)
+        view = _View(inputs, steps, bookkeeping, filters, explode)
         if is_arrow_table(self._source):
             return await self._call(lambda table: self._source_with_results(table, view))
         return await self._converted(view, ResultTable.to_arrow)
@@ -1041,6 +1053,7 @@ class AsyncBatch:
         *,
         inputs: Sequence[str] | None = None,
         steps: Sequence[str] = (),
+        explode: str | None = None,
         bookkeeping: bool = False,
         **filters: Unpack[RowFilter],
     ) -> pd.DataFrame:
@@ -1052,10 +1065,11 @@ class AsyncBatch:
         Args:
             inputs: See `export`.
             steps: See `export`.
+            explode: See `export`.
             bookkeeping: See `export`.
             filters: See `RowFilter`.
         """
-        view = _View(inputs, steps, bookkeeping, filters)
+        view = _View(inputs, steps, bookkeeping, filters, explode)
         require_extra("Batch.to_pandas", "batch")
         # Matching rows with files would read every file again, and the files may be gone.
         if is_frame(self._source) and not (await self._call(Layout.read)).has_files:
@@ -1067,6 +1081,7 @@ class AsyncBatch:
         *,
         inputs: Sequence[str] | None = None,
         steps: Sequence[str] = (),
+        explode: str | None = None,
         bookkeeping: bool = False,
         **filters: Unpack[RowFilter],
     ) -> ray.data.Dataset:
@@ -1075,10 +1090,11 @@ class AsyncBatch:
         Args:
             inputs: See `export`.
             steps: See `export`.
+            explode: See `export`.
             bookkeeping: See `export`.
             filters: See `RowFilter`.
         """
-        view = _View(inputs, steps, bookkeeping, filters)
+        view = _View(inputs, steps, bookkeeping, filters, explode)
         with importing_extra("Batch.to_ray", "cluster"):
             from agentraft_ray.batch._ray_dataset import dataset_of  # noqa: PLC0415
         return await self._converted(view, dataset_of)
@@ -1091,7 +1107,7 @@ class AsyncBatch:
 
     def _origin(self, head: Head) -> Origin:
         runner = self._coordinator
-        declared = merged({}, runner.compiled.output_types[-1].annotation) if runner else {}
+        declared = merged({}, runner.compiled.output_types[-1]) if runner else {}
         return Origin(head.uid if head.salt else "", head.columns | declared)
 
     async def export(
@@ -1100,6 +1116,7 @@ class AsyncBatch:
         *,
         inputs: Sequence[str] | None = None,
         steps: Sequence[str] = (),
+        explode: str | None = None,
         bookkeeping: bool = False,
         escape_formulas: bool = True,
         **filters: Unpack[RowFilter],
@@ -1108,31 +1125,38 @@ class AsyncBatch:
 
         The columns are those of the input, the output's fields (or `output`), `status` and
         `reason`. If a name is taken, a field gets the prefix `output_`, and other columns `row_`.
+        Nested records become dotted columns, except in JSONL. A workbook has a sheet for each list.
 
         Args:
-            destination: A path or `s3://` URL. It names a `.parquet`, `.jsonl` or `.csv` file, or
-                a directory for files named `part-00000.parquet` and so on.
+            destination: A path or `s3://` URL. It names a `.parquet`, `.jsonl`, `.csv` or `.xlsx`
+                file, or a directory for files named `part-00000.parquet` and so on.
             inputs: The input columns to include. By default, all.
             steps: Steps whose outputs to add as `steps_<name>`. Values other than text become JSON.
+            explode: The dotted name of a list in the output, to write one row for each item. A row
+                without items is written once.
             bookkeeping: Whether to add each row's id, cost, effects, run and version, and more.
             escape_formulas: Whether to put an apostrophe before CSV text that a spreadsheet would
                 evaluate.
             filters: See `RowFilter`.
 
         Returns:
-            The number of rows.
+            The number of the batch's rows that were written.
 
         Raises:
-            InvalidConfig: The destination is invalid, is part of an input, or holds other data.
+            InvalidConfig: The destination is invalid, is part of an input, or holds other data, or
+                the table exceeds a limit of Excel.
             OSError: The files cannot be written.
             RunExpired: A large output, or a requested input or step, has expired with its run.
         """
         await self.check_export(destination)
 
         async def write(table: BatchTable) -> int:
-            results = await self._stored_results(table, _View(inputs, steps, bookkeeping, filters))
-            origin = self._origin(await table.head())
-            with Exporter(destination, origin, results, escapes=escape_formulas) as exporter:
+            view = _View(inputs, steps, bookkeeping, filters, explode, is_workbook(destination))
+            results, head = await self._stored_results(table, view), await table.head()
+            origin, labels = self._origin(head), [head.settings.id_column or "file"]
+            with Exporter(
+                destination, origin, results, escapes=escape_formulas, labels=labels
+            ) as exporter:
                 while await runtime_threads.run(exporter.write_next):
                     pass
                 await runtime_threads.run(exporter.commit)

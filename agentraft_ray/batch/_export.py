@@ -15,24 +15,29 @@ import os
 import re
 import secrets
 import tempfile
-from collections.abc import Collection, Iterable
+import zipfile
+from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path, PurePosixPath
-from typing import IO, Any, NamedTuple, Self
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, Self
 
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.locations import Location, open_location
 from agentraft_ray._util.object_stores import remote_url
 from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray._values.instances import json_value
+from agentraft_ray.batch._column_types import cell_at
 from agentraft_ray.batch._input_files import matches_glob
 from agentraft_ray.batch._result_table import ResultTable
 from agentraft_ray.batch._results import ROW_STATUSES
 from agentraft_ray.batch._schema import concatenated
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["Exporter", "Origin", "check_destination", "input_urls"]
+if TYPE_CHECKING:
+    from agentraft_ray.batch._workbook import Workbook
 
-_SUFFIXES = (".parquet", ".jsonl", ".csv")
+__all__ = ["Exporter", "Origin", "check_destination", "input_urls", "is_workbook"]
+
+_SUFFIXES = (".parquet", ".jsonl", ".csv", ".xlsx")
 _PART = re.compile(r"part-\d{5,}\.parquet")
 _BATCH_KEY = b"agentraft.batch"  # The Parquet metadata that holds `Head.uid`.
 _CLASH_PREFIXES = re.compile(r"^(row_|output_)+")
@@ -63,6 +68,11 @@ def _suffix(destination: str | os.PathLike[str]) -> str:
     return suffix
 
 
+def is_workbook(destination: str | os.PathLike[str]) -> bool:
+    """Return whether a destination is an Excel file."""
+    return _suffix(destination) == ".xlsx"
+
+
 def _resolved(location: str | os.PathLike[str]) -> str:
     return remote_url(os.fspath(location)) or os.path.realpath(open_location(location).url)
 
@@ -84,7 +94,7 @@ def check_destination(
 
     Raises:
         InvalidConfig: The destination is invalid, overlaps an input, or holds other data.
-        MissingExtra: The format or location needs the extra `batch`.
+        MissingExtra: The format or location needs the extra `batch` or `excel`.
     """
     for source in inputs:
         if _overlaps(destination, source):
@@ -99,6 +109,8 @@ def check_destination(
     ):
         _suffix(destination)
         require_extra("Exporting a batch to Parquet or S3", "batch")
+    if is_workbook(destination):
+        require_extra("Exporting a batch to Excel", "excel")
     _earlier_export(*_split(destination), batch)
     warn_if_temporary(open_location(destination).url)
 
@@ -141,6 +153,9 @@ def _is_export(folder: Location, name: str, batch: Origin) -> bool:
             footer = parquet.read_metadata(f"{root}/{name}", filesystem=system)
             uid = (footer.metadata or {}).get(_BATCH_KEY)
             return uid == batch.uid.encode() if _PART.fullmatch(name) else uid is not None
+        if name.lower().endswith(".xlsx"):
+            with zipfile.ZipFile(io.BytesIO(folder.read(name))) as book:
+                return _BATCH_KEY in book.read("docProps/custom.xml")
         data = folder.read(name, 0, _MAX_LINE_BYTES)
         if name.lower().endswith(".csv"):
             csv.field_size_limit(max(csv.field_size_limit(), _MAX_LINE_BYTES))
@@ -149,13 +164,13 @@ def _is_export(folder: Location, name: str, batch: Origin) -> bool:
         else:
             first = {**json.loads(data.partition(b"\n")[0])}
         names = [_CLASH_PREFIXES.sub("", column) for column in first]
-    except (ValueError, TypeError, csv.Error):
+    except (ValueError, TypeError, KeyError, csv.Error, zipfile.BadZipFile):
         return False
     fields = {_CLASH_PREFIXES.sub("", field) or "output" for field in batch.fields}
     return any(
         names[at : at + 2] == ["status", "reason"]
         and value in (None, *ROW_STATUSES)
-        and not fields.isdisjoint(names[:at])
+        and any({name, name.partition(".")[0]} & fields for name in names[:at])
         for at, value in enumerate(first.values())
     )
 
@@ -180,8 +195,9 @@ class Exporter:
         results: ResultTable,
         *,
         escapes: bool,
+        labels: Sequence[str],
     ) -> None:
-        self._escapes = escapes
+        self._escapes, self._labels = escapes, labels
         self._batch = batch
         self._results = results
         self._suffix = _suffix(destination)
@@ -192,6 +208,7 @@ class Exporter:
         self._staged: list[Path] = []
         self._file: IO[Any] | None = None
         self._parquet: Any = None
+        self._workbook: Workbook | None = None
         self._group: list[Any] = []
 
     def write_next(self) -> bool:
@@ -205,13 +222,16 @@ class Exporter:
                 self._write_group()
             if not self._suffix and file.tell() >= _MAX_PART_BYTES:
                 self._end_file()
+        elif self._workbook is not None:
+            self._workbook.write(chunk)
         elif self._suffix == ".jsonl":
-            records = (
-                dict(zip(self._results.names, row, strict=True)) for row in json_value(chunk)
-            )
-            file.writelines(json.dumps(record, ensure_ascii=False) + "\n" for record in records)
+            file.writelines(json.dumps(row, ensure_ascii=False) + "\n" for row in json_value(chunk))
         else:
-            csv.writer(file).writerows(map(self._csv_cell, row) for row in json_value(chunk))
+            paths: list[tuple[str, ...]] = [(name,) for name in self._results.inputs]
+            paths += [path for path, _ in self._results.form.columns.values()]
+            csv.writer(file).writerows(
+                [self._csv_cell(cell_at(row, path)) for path in paths] for row in json_value(chunk)
+            )
         return True
 
     def _csv_cell(self, value: object) -> object:
@@ -232,10 +252,16 @@ class Exporter:
             self._parquet = parquet.ParquetWriter(
                 self._file, self._results.schema, compression="zstd"
             )
+        elif self._suffix == ".xlsx":
+            from agentraft_ray.batch._workbook import Workbook  # noqa: PLC0415
+
+            self._file, mark = path.open("wb"), (_BATCH_KEY.decode(), self._batch.uid)
+            self._workbook = Workbook(self._file, self._results, self._labels, mark)
         else:
             self._file = path.open("w", encoding="utf-8", newline="")
             if self._suffix == ".csv":
-                csv.writer(self._file).writerow(map(self._csv_cell, self._results.names))
+                names = [*self._results.inputs, *self._results.form.columns]
+                csv.writer(self._file).writerow(map(self._csv_cell, names))
         return self._file
 
     def _write_group(self) -> None:
@@ -248,6 +274,9 @@ class Exporter:
             self._write_group()
             self._parquet.add_key_value_metadata({_BATCH_KEY: self._batch.uid})
             self._parquet.close()
+        if workbook := self._workbook:
+            self._workbook = None  # A failed workbook cannot be closed again.
+            workbook.close()
         if self._file is not None:
             self._file.close()
         self._file = self._parquet = None
@@ -273,7 +302,7 @@ class Exporter:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         """Delete the temporary files, and name the directory if its disk is full."""
         # Closing writes buffered data, which fails again on a full disk.
-        for file in filter(None, (self._parquet, self._file)):
+        for file in filter(None, (self._parquet, self._workbook, self._file)):
             with contextlib.suppress(OSError):
                 file.close()
         for path in self._staged:

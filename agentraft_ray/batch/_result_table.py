@@ -15,14 +15,15 @@ from typing import Any, NamedTuple
 from msgspec import msgpack
 
 from agentraft_ray._values.codec import decode_output, encode_output
+from agentraft_ray.batch._column_types import cell_text
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.batch._schema import (
     Record,
     ResultColumns,
+    ResultRows,
     arrow,
     arrow_type,
-    cell_text,
     concatenated,
     data_frame,
 )
@@ -52,11 +53,21 @@ class ResultTable:
     Args:
         cipher: Encrypts the rows on disk.
         inputs: The input columns to show, or None for all.
+        explode: The name of a list whose items become rows.
+        infers_types: Whether the values give a type to untyped output fields, as with `explode`.
     """
 
     def __init__(
-        self, cipher: Cipher, layout: Layout, results: ResultColumns, inputs: Sequence[str] | None
+        self,
+        cipher: Cipher,
+        layout: Layout,
+        results: ResultColumns,
+        inputs: Sequence[str] | None,
+        explode: str | None = None,
+        *,
+        infers_types: bool = False,
     ) -> None:
+        self._explode, self._infers_types = explode, infers_types or bool(explode)
         self.size = 0
         self._cipher, self._layout, self._results = cipher, layout, results
         self._inputs = dict.fromkeys(layout.kinds if inputs is None else inputs)
@@ -85,22 +96,34 @@ class ResultTable:
                 for rank, data in chunk
             ]
 
+    @property
+    def inputs(self) -> list[str]:
+        """The names of the input columns."""
+        return list(self._inputs)
+
     @cached_property
-    def names(self) -> list[str]:
-        """The names of all columns."""
-        return [*self._inputs, *self._results.types(self._inputs)]
+    def form(self) -> ResultRows:
+        """The other columns."""
+
+        def examples() -> Iterator[list[Any]]:
+            return (decode_output(row[1]) for chunk in self._chunks() for row in chunk)
+
+        return self._results.arranged(
+            self._inputs, self._explode, examples if self._infers_types else None
+        )
 
     def warn_about_names(self) -> None:
         """Log a warning if result columns were renamed."""
         self._results.warn_about_names(self._inputs)
 
-    def records(self) -> Iterator[list[list[Any]]]:
-        """Yield the values of the rows in chunks, in the order of `names`."""
+    def records(self) -> Iterator[list[Record]]:
+        """Yield the nested rows in chunks."""
         for chunk in self._chunks():
-            yield [
-                [*map(decode_output(cells).get, self._inputs), *decode_output(results)]
-                for cells, results, *_ in chunk
-            ]
+            rows: list[Record] = []
+            for cells, results, *_ in chunk:
+                inputs = self._inputs | decode_output(cells)
+                rows += (inputs | row for row in self.form.nested(decode_output(results)))
+            yield rows
 
     def _columns(self, names: Sequence[str]) -> Iterator[tuple[str, list[Any]]]:
         for chunk in self._chunks() if names else ():
@@ -146,15 +169,15 @@ class ResultTable:
         """The `pyarrow.Schema`."""
         pa = arrow()
         inputs = [(name, self._input_types.get(name, pa.string())) for name in self._inputs]
-        return pa.schema([*inputs, *self._results.schema(self._inputs)])
+        return pa.schema([*inputs, *self.form.schema()])
 
     def tables(self) -> Iterator[Any]:
         """Yield the rows in chunks, each a `pyarrow.Table`."""
         for chunk in self.records():
-            columns = dict(zip(self.names, zip(*chunk, strict=True), strict=True))
+            columns = {name: [row[name] for row in chunk] for name in self._inputs}
             for name in self._inputs.keys() - self._input_types.keys():
-                columns[name] = tuple(map(cell_text, columns[name]))
-            yield arrow().table(columns, schema=self.schema)
+                columns[name] = list(map(cell_text, columns[name]))
+            yield arrow().table([*columns.values(), *self.form.arrays(chunk)], schema=self.schema)
 
     def to_arrow(self) -> Any:
         """Return a `pyarrow.Table`."""
@@ -165,7 +188,7 @@ class ResultTable:
         import pandas as pd  # noqa: PLC0415
 
         table, layout = self.to_arrow(), self._layout
-        frame = data_frame(table)
+        frame = data_frame(self.form.trimmed(table))
         for name in self._inputs:
             if not table[name].null_count:
                 frame[name] = table[name].to_pandas()
@@ -178,7 +201,8 @@ class ResultTable:
             [
                 rank if label is None else decode_output(label)
                 for chunk in self._chunks()
-                for *_, label, rank in chunk
+                for _, results, label, rank in chunk
+                for _ in self.form.nested(decode_output(results))
             ]
         )
         if frame.index.nlevels != len(layout.index):

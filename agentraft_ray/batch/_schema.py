@@ -6,31 +6,37 @@ a process without the pipeline exports the same schema.
 
 from __future__ import annotations
 
-import datetime as dt
-import decimal
-import enum
+import functools
 import json
 import logging
-import typing
-import uuid
-from collections import abc
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from agentraft_ray._util.extras import importing_extra
-from agentraft_ray._values.annotations import UNIONS, bare, classes_within, is_typed_dict
-from agentraft_ray._values.codec import MAX_NESTING, decode_output, encode_output
+from agentraft_ray._values.codec import MAX_NESTING
 from agentraft_ray._values.file import File
-from agentraft_ray._values.instances import is_data_class, json_value
+from agentraft_ray._values.instances import json_like
+from agentraft_ray._values.output_type import OutputType
+from agentraft_ray.batch._column_types import (
+    SCALARS,
+    ColumnType,
+    Path,
+    arrow,
+    cell_at,
+    exploded_rows,
+    plain,
+    required,
+    type_of_annotation,
+    type_of_shape,
+)
 from agentraft_ray.batch._results import BatchRow
 from agentraft_ray.errors import InvalidConfig
 
 __all__ = [
     "Record",
     "ResultColumns",
+    "ResultRows",
     "arrow",
     "arrow_type",
-    "cell_text",
     "concatenated",
     "data_frame",
     "merged",
@@ -43,18 +49,7 @@ _log = logging.getLogger("agentraft_ray")
 Record = dict[str, Any]
 
 _OUTPUT = ""  # The field name that stands for the whole output.
-_TYPES: dict[type, str] = {
-    bool: "bool",
-    int: "int",
-    float: "float",
-    str: "text",
-    bytes: "bytes",
-    dt.datetime: "timestamp",
-    dt.date: "date",
-    # An annotation has no precision and scale, and a float would lose digits.
-    decimal.Decimal: "text",
-    uuid.UUID: "text",
-}
+_EFFECT = dict.fromkeys(("name", "step", "status", "arguments", "result"), "text")
 _BOOKKEEPING = {
     "id": "text",
     "position": "int",
@@ -64,7 +59,7 @@ _BOOKKEEPING = {
     "usd": "float",
     "usd_at_least": "float",
     "seconds": "float",
-    "effects": "list:effect",
+    "effects": f"list:record:{json.dumps(_EFFECT)}",
     "run_id": "text",
     "input_changed": "bool",
     "outdated": "bool",
@@ -74,32 +69,23 @@ _BOOKKEEPING = {
 }
 _OUTDATED = "The output is outdated, because the row's input has changed or it was run again."
 _STALE = "The output is from another version of the pipeline. Retry the stale rows."
-_MISFIT = "The output does not fit its columns. rows() returns all of it."
 
 
-def columns_of(annotation: Any) -> dict[str, str]:
-    """Return the output columns for the return annotation of a step."""
-    kind = _required(annotation)
-    columns = {_OUTPUT: _type_name(kind)}
-    if isinstance(kind, type) and (is_data_class(kind) or is_typed_dict(kind)):
-        columns |= {
-            name: _type_name(field_type)
-            for name, field_type in classes_within(kind, {})[0][kind].items()
-        }
-    return columns
-
-
-def merged(old: Mapping[str, str], annotation: Any) -> dict[str, str]:
-    """Return output columns that fit both the earlier outputs and a new return annotation.
+def merged(old: Mapping[str, str], declared: OutputType) -> dict[str, str]:
+    """Return output columns that fit both the earlier outputs and a new output type.
 
     Raises:
         InvalidConfig: A named tuple, which is stored without its field names, does not match the
             columns.
     """
-    new, output = columns_of(annotation), _required(annotation)
-    columns = {
-        **old,
-        **{name: kind if old.get(name, kind) == kind else "json" for name, kind in new.items()},
+    output = required(declared.annotation)
+    whole = type_of_shape(declared.shape) if declared.has_schema else type_of_annotation(output)
+    new = (
+        {_OUTPUT: ColumnType("json"), **whole.parts} if whole.name == "record" else {_OUTPUT: whole}
+    )
+    columns = dict(old) | {
+        name: str(ColumnType.parse(old.get(name, "null")).merged(kind))
+        for name, kind in new.items()
     }
     if (
         isinstance(output, type)
@@ -113,58 +99,22 @@ def merged(old: Mapping[str, str], annotation: Any) -> dict[str, str]:
     return columns
 
 
-def _required(annotation: Any) -> Any:
-    """Return `X` for `X | None`."""
-    annotation = bare(annotation)
-    options = [argument for argument in typing.get_args(annotation) if argument is not type(None)]
-    return (
-        bare(options[0])
-        if typing.get_origin(annotation) in UNIONS and len(options) == 1
-        else annotation
-    )
-
-
-def _type_name(annotation: Any) -> str:
-    kind = _required(annotation)
-    origin, arguments = typing.get_origin(kind), typing.get_args(kind)
-    if origin is typing.Literal or (isinstance(kind, type) and issubclass(kind, enum.Enum)):
-        values = [
-            argument.value if isinstance(argument, enum.Enum) else argument
-            for argument in (arguments or kind)
-            if argument is not None
-        ]
-        names = {_TYPES.get(type(value), "json") for value in values}
-        return names.pop() if len(names) == 1 else "json"
-    if (origin in (list, abc.Sequence) and arguments) or (
-        origin is tuple and arguments[1:] == (...,)
-    ):
-        inner = _type_name(arguments[0])
-        return "json" if inner == "json" else f"list:{inner}"
-    return _TYPES.get(kind, "json") if isinstance(kind, type) else "json"
-
-
 def scalar_kind(value: object) -> str:
     """Return the type name of a boolean, number, text or file, and "" for any other value."""
     if isinstance(value, File):
         return "file"
-    return _TYPES[type(value)] if type(value) in (bool, int, float, str) else ""
+    return SCALARS[type(value)] if type(value) in (bool, int, float, str) else ""
 
 
 def with_locations(value: Any, depth: int = 0) -> Any:
     """Replace each file in a cell with its location, or with its bytes if it has none."""
     if isinstance(value, File):
-        return value.location or value.read()
+        return json_like(value) if value.location or value.pages else value.read()
     if type(value) is dict and depth <= MAX_NESTING:
         return {name: with_locations(item, depth + 1) for name, item in value.items()}
     if type(value) in (list, tuple) and depth <= MAX_NESTING:
         return type(value)(with_locations(item, depth + 1) for item in value)
     return value
-
-
-def cell_text(value: Any) -> str | None:
-    """Return the cell of a text column: text and None unchanged, and other values as JSON."""
-    plain = json_value(value)
-    return plain if plain is None or isinstance(plain, str) else _json(plain)
 
 
 class ResultColumns:
@@ -183,17 +133,22 @@ class ResultColumns:
         version: str = "",
         bookkeeping: bool = False,
     ) -> None:
-        self._version = version
-        self._fields = {name: kind for name, kind in outputs.items() if name != _OUTPUT}
-        self._whole, self._has_bookkeeping = outputs.get(_OUTPUT, "json"), bookkeeping
+        parse = ColumnType.parse
+        fields = {name: parse(kind) for name, kind in outputs.items() if name != _OUTPUT}
+        whole = parse(outputs.get(_OUTPUT, "json"))
+        self._output = ColumnType("record", fields) if fields else whole
+        self._version, self._has_bookkeeping = version, bookkeeping
         # A key is the prefix that the column gets if its name is taken, and that name.
-        self._main = {("output_", name): kind for name, kind in self._fields.items()} or {
-            ("row_", "output"): self._whole
-        }
-        self._main |= {("row_", f"steps_{name}"): "text" for name in steps}
-        self._main |= {("row_", "status"): "text", ("row_", "reason"): "text"}
-        more = _BOOKKEEPING | {"output": self._whole} if bookkeeping else {}
-        self._kinds = self._main | {("row_", name): kind for name, kind in more.items()}
+        self._main = (
+            {("output_", name): kind for name, kind in self._output.shown.items()}
+            if fields
+            else {("row_", "output"): whole}
+        )
+        self._outputs = len(self._main)
+        self._main |= {("row_", f"steps_{name}"): parse("any") for name in steps}
+        self._main |= {("row_", name): parse("text") for name in ("status", "reason")}
+        more = {name: parse(kind) for name, kind in _BOOKKEEPING.items()} | {"output": whole}
+        self._kinds = self._main | {("row_", name): it for name, it in more.items() if bookkeeping}
 
     def _names(self, inputs: Collection[str]) -> dict[tuple[str, str], str]:
         """Name the columns. Inputs keep their names first, and then the status and reason."""
@@ -201,7 +156,12 @@ class ResultColumns:
         wanted = {name for _, name in self._kinds}
         for key in dict.fromkeys([("row_", "status"), ("row_", "reason"), *self._kinds]):
             prefix, name = key
-            while name in taken or (name != key[1] and name in wanted):
+            has_parts = bool(self._kinds[key].parts)
+            while (
+                name in taken
+                or (name != key[1] and name in wanted)
+                or (has_parts and any(str(it).startswith(f"{name}.") for it in taken | wanted))
+            ):
                 name = prefix + name
             names[key] = name
             taken.add(name)
@@ -217,52 +177,128 @@ class ResultColumns:
                 "Result columns whose names are taken were renamed: %s.", ", ".join(renamed)
             )
 
-    def types(self, inputs: Collection[str]) -> dict[str, str]:
-        """Return the names and type names of the columns that follow these input columns."""
-        names = self._names(inputs)
-        return {names[key]: kind for key, kind in self._kinds.items()}
-
-    def schema(self, inputs: Collection[str]) -> Any:
-        """Return `types` as a `pyarrow.Schema`."""
-        return arrow().schema(
-            [(name, arrow_type(kind)) for name, kind in self.types(inputs).items()]
-        )
-
     def values(self, row: BatchRow, steps: Sequence[Any] = ()) -> list[Any]:
-        """Return the cells of a row. Missing or mistyped fields become None."""
-        output = decode_output(encode_output(row.output))  # Convert the output to plain data.
-        kinds, fields = self._fields or {_OUTPUT: self._whole}, {_OUTPUT: output}
-        if self._fields and isinstance(output, dict):
-            fields = output
-        elif self._fields and type(output) is tuple:
-            fields = dict(zip(self._fields, output, strict=False))
-        cells = {name: _converted(fields.get(name), kind) for name, kind in kinds.items()}
+        """Return the nested cells of a row. Missing or mistyped fields become None."""
+        output, problems = plain(row.output), set[str]()
+        cell, has_fields = (
+            self._output.fitted(output, row.output, problems),
+            self._output.name == "record",
+        )
+        cells = [cell and cell[name] for name in self._output.shown] if has_fields else [cell]
         notes = [row.reason, _OUTDATED if row.outdated else ""]
         if row.status == "succeeded" and row.pipeline_version not in (None, self._version):
             notes.append(_STALE)
-        if any(value is not None and cells.get(name) is None for name, value in fields.items()):
-            notes.append(_MISFIT)
-        reason = " ".join(filter(None, notes)) or None
-        values = [*cells.values(), *map(cell_text, steps), row.status, reason]
+        reason = " ".join(filter(None, [*notes, *sorted(problems)])) or None
+        values = [*cells, *steps, row.status, reason]
         if self._has_bookkeeping:
             values += map(_bookkeeping(row).get, _BOOKKEEPING)
-            values += [_converted(output, self._whole)] if self._fields else []
+            values += [output] if has_fields else []
         return values
 
-    def beside(self, source: Any, values: Sequence[Sequence[Any]]) -> Any:
+    def arranged(
+        self,
+        inputs: Collection[str],
+        explode: str | None = None,
+        examples: Callable[[], Iterable[Sequence[Any]]] | None = None,
+    ) -> ResultRows:
+        """Return the form of the rows. Call `values` for all rows first, to size the decimals.
+
+        Args:
+            inputs: The names of the columns that come first.
+            explode: The name of a list whose items become rows.
+            examples: Returns all `values`. They then give a type to the untyped output fields.
+        """
+        names = self._names(inputs)
+        record = ColumnType("record", {names[key]: kind for key, kind in self._kinds.items()})
+        inferred = []
+        for at, (name, kind) in enumerate(list(record.parts.items())[: self._outputs]):
+            if examples and kind.is_untyped:
+                seen = (kind.observed(values[at]) for values in examples())
+                record.parts[name] = functools.reduce(ColumnType.merged, seen, kind.observed(None))
+                inferred.append(name)
+        rows = ResultRows(record, inferred, explode)
+        for values in examples() if examples and inferred else ():
+            rows.nested(values)  # This sizes the decimals of the new types.
+        return rows
+
+    def beside(
+        self, source: Any, values: Sequence[Sequence[Any]], explode: str | None = None
+    ) -> Any:
         """Return a pandas or Arrow table with these columns appended, given each row's `values`."""
         pa = arrow()
         is_arrow = isinstance(source, pa.Table)
-        schema = self.schema(source.column_names if is_arrow else [*source, *source.index.names])
-        arrays = [
-            pa.array([row[at] for row in values], kind) for at, kind in enumerate(schema.types)
-        ]
+        inputs = source.column_names if is_arrow else [*source, *source.index.names]
+        form = self.arranged(inputs, explode, (lambda: values) if explode else None)
+        rows = [(at, record) for at, own in enumerate(values) for record in form.nested(own)]
+        if len(rows) > len(values):
+            source = source.take([at for at, _ in rows])
+        arrays, schema = form.arrays([record for _, record in rows]), form.schema()
         if is_arrow:
             return pa.table([*source.columns, *arrays], schema=pa.schema([*source.schema, *schema]))
         frame = source.copy()
-        for name, column in data_frame(pa.table(arrays, schema=schema)).items():
+        for name, column in data_frame(form.trimmed(pa.table(arrays, schema=schema))).items():
             frame[name] = column.array
         return frame
+
+
+class ResultRows:
+    """The conversion of `ResultColumns.values` to the rows of one table.
+
+    Args:
+        record: The type of the values.
+        inferred: The fields of `record` whose cells were not fitted to it.
+        explode: The name of a list whose items become rows.
+
+    Attributes:
+        type: The type of a nested row.
+        columns: The path and type of each flat column, by its dotted name.
+    """
+
+    def __init__(self, record: ColumnType, inferred: Sequence[str], explode: str | None) -> None:
+        self._record, self._inferred = record, inferred
+        lists = {".".join(paths[-1]): paths for paths in record.lists()}
+        unknown = [".".join(path) for path, kind in record.columns() if kind.name == "null"]
+        if explode is not None and explode not in [*lists, *unknown]:
+            raise InvalidConfig(
+                f"explode must be the name of one list in the output "
+                f"({', '.join(lists) or 'which has none'}), got {explode!r}."
+            )
+        self._exploded = lists.get(explode or "", ())
+        self.type = functools.reduce(ColumnType.exploded, self._exploded, record)
+        self.columns: dict[str, tuple[Path, ColumnType]] = {}
+        for path, kind in self.type.columns():
+            name = ".".join(path)
+            while name in self.columns:  # The name of a field may contain a dot.
+                name += "_"
+            self.columns[name] = path, kind
+
+    def nested(self, values: Sequence[Any]) -> list[Record]:
+        """Return the rows of the table for one row of the batch."""
+        rows = [record := dict(zip(self._record.parts, values, strict=True))]
+        for name in self._inferred:
+            record[name] = self._record.parts[name].fitted(record[name], None, set())
+        for path in self._exploded:
+            rows = [inner for row in rows for inner in exploded_rows(row, path)]
+        return rows
+
+    def schema(self) -> Any:
+        """Return the `pyarrow.Schema` of the flat columns."""
+        return arrow().schema([(name, it.arrow_type()) for name, (_, it) in self.columns.items()])
+
+    def trimmed(self, table: Any) -> Any:
+        """Return an Arrow table whose decimals have only the places of the results, for display."""
+        for name, (_, kind) in self.columns.items():
+            if arrow().types.is_decimal(table[name].type):
+                column = table[name].cast(arrow().decimal256(76, kind.scale))
+                table = table.set_column(table.column_names.index(name), name, column)
+        return table
+
+    def arrays(self, rows: Sequence[Record]) -> list[Any]:
+        """Return the flat columns of nested rows as Arrow arrays."""
+        return [
+            arrow().array([kind.storable(cell_at(row, path)) for row in rows], kind.arrow_type())
+            for path, kind in self.columns.values()
+        ]
 
 
 def _bookkeeping(row: BatchRow) -> Record:
@@ -294,52 +330,9 @@ def _bookkeeping(row: BatchRow) -> Record:
     }
 
 
-def _json(value: Any) -> str:
-    return json.dumps(json_value(value), ensure_ascii=False)
-
-
-def _converted(value: Any, kind: str) -> Any:
-    if value is None:
-        return None
-    if kind == "json":
-        return _json(value)
-    if kind.startswith("list:"):
-        return (
-            [_converted(item, kind.removeprefix("list:")) for item in value]
-            if isinstance(value, (list, tuple))
-            else None
-        )
-    if kind == "float" and type(value) is int:
-        return float(value) if abs(value) < 2**1023 else None
-    if _TYPES.get(type(value)) != kind or (kind == "int" and not -(2**63) <= value < 2**63):
-        return None
-    return str(value) if kind == "text" else value
-
-
-def arrow() -> Any:
-    """Return the module `pyarrow`, or raise MissingExtra."""
-    with importing_extra("An Arrow, pandas or Parquet table of results", "batch"):
-        import pyarrow  # noqa: ICN001, PLC0415
-    return pyarrow
-
-
 def arrow_type(kind: str) -> Any:
     """Return the Arrow type for a type name."""
-    pa = arrow()
-    if kind.startswith("list:"):
-        return pa.list_(arrow_type(kind.removeprefix("list:")))
-    if kind == "effect":
-        return pa.struct(
-            [(name, pa.string()) for name in ("name", "step", "status", "arguments", "result")]
-        )
-    types = {
-        "bool": pa.bool_(),
-        "int": pa.int64(),
-        "float": pa.float64(),
-        "bytes": pa.binary(),
-        "date": pa.date32(),
-    }
-    return pa.timestamp("us", "UTC") if kind == "timestamp" else types.get(kind, pa.string())
+    return ColumnType.parse(kind).arrow_type()
 
 
 def concatenated(tables: Sequence[Any]) -> Any:

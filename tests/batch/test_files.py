@@ -112,7 +112,7 @@ async def test_invalid_sources_and_outputs_are_rejected(tmp_path: Path) -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps()) as coordinator:
         with pytest.raises(InvalidConfig, match="The output must end in"):
-            await batch_of(coordinator, tickets(1)).run(output=tmp_path / "out.xlsx")
+            await batch_of(coordinator, tickets(1)).run(output=tmp_path / "out.ods")
     assert not shop.calls
 
 
@@ -171,10 +171,10 @@ async def test_declared_class_gives_typed_columns() -> None:
         "mood": "calm",
         "count": 2**60 + 1,
         "score": 2.0,
-        "price": "1.50",
+        "price": Decimal("1.50"),
         "at": NOON,
         "tags": ["a"],
-        "lines": '[{"amount": 1}]',
+        "lines": [{"amount": 1}],
         "status": "succeeded",
         "reason": None,
     }
@@ -216,7 +216,9 @@ async def test_export_replaces_earlier_files(
             assert await batch.export(tmp_path / name, status="succeeded", bookkeeping=True) == 1
         assert pq.read_table(tmp_path / "out") == await batch.to_arrow()
     [row] = pq.read_table(tmp_path / "one.parquet").to_pylist()
-    assert json.loads((tmp_path / "one.jsonl").read_text()) == row
+    assert json.loads((tmp_path / "one.jsonl").read_text()) == row | {
+        "output": json.loads(row["output"])
+    }
     [text_row] = csv.DictReader((tmp_path / "one.csv").read_text().splitlines())
     assert (list(text_row), json.loads(text_row["effects"])) == (list(row), row["effects"])
     assert sorted(path.name for path in tmp_path.iterdir()) == [

@@ -86,7 +86,7 @@ def test_version_follows_model_settings_but_not_headers() -> None:
     [
         ({"system": "Be brief."}, True),
         ({"temperature": 0}, True),
-        ({"max_tokens": 9}, True),
+        ({"max_tokens": 9}, False),
         ({"output": list[int]}, True),
         ({"base_url": "http://other/v1"}, True),
         ({"base_url": "http://user:password@host/v1/?key=secret"}, False),

@@ -290,7 +290,7 @@ def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: 
     command = run_command(project, "d", 1)
     assert "no batch 'd'" in agentraft("batch", "status", "d", code=1).err
     assert "no batch 'd'" in agentraft("batch", "retry", "d", code=1).err
-    assert "must end in" in agentraft(*command, "-o", "d.xlsx", code=2).err
+    assert "must end in" in agentraft(*command, "-o", "d.ods", code=2).err
     assert "'nothing'" in agentraft(*command, "--id-column", "nothing", code=2).err
     assert "tokens or usd" in agentraft(*command, "--budget", "attempts=3", code=2).err
     assert "cannot be read or written" in agentraft(*command, "-o", "orders.py/out.csv", code=1).err
