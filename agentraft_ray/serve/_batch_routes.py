@@ -8,7 +8,7 @@ from __future__ import annotations
 import pathlib
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from tempfile import TemporaryDirectory
-from typing import Annotated
+from typing import Annotated, Literal
 
 from fastapi import APIRouter, Depends, Path, Query
 from fastapi.responses import FileResponse
@@ -152,15 +152,26 @@ async def get_batch_causes(_: HeavySlot, batch: NamedBatch) -> CausePage:
     return await batch.cause_page()
 
 
-def _private_file() -> Iterator[pathlib.Path]:
+_TABLE_TYPES = {
+    ".csv": "text/csv",
+    ".xlsx": "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet",
+}
+
+
+def _private_file(
+    kind: Annotated[Literal["csv", "xlsx"], Query(alias="format")] = "csv",
+) -> Iterator[pathlib.Path]:
     with TemporaryDirectory(prefix="agentraft-") as folder:
-        yield pathlib.Path(folder, "table.csv")
+        yield pathlib.Path(folder, f"table.{kind}")
 
 
 @batch_router.get(
     "/{name}/export",
     response_class=FileResponse,
-    responses={200: {"content": {"text/csv": {}}}, **problems(404, 410)},
+    responses={
+        200: {"content": {kind: {} for kind in _TABLE_TYPES.values()}},
+        **problems(404, 410),
+    },
 )
 async def export_batch(
     _: HeavySlot,
@@ -168,10 +179,12 @@ async def export_batch(
     batch: NamedBatch,
     path: Annotated[pathlib.Path, Depends(_private_file)],
 ) -> FileResponse:
-    """Return the table of `agentraft batch export` as a CSV file."""
+    """Return the table of `agentraft batch export` as a CSV or Excel file."""
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
     await batch.export(path)
-    return FileResponse(path, media_type="text/csv", filename=f"{batch.name}.csv")
+    return FileResponse(
+        path, media_type=_TABLE_TYPES[path.suffix], filename=batch.name + path.suffix
+    )
 
 
 @batch_router.get("/{name}/rows", response_model=RowPage, responses=problems(404))

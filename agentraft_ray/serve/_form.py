@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from difflib import SequenceMatcher
 from typing import Any
 
 from agentraft_ray._util.blocking import runtime_threads
@@ -14,6 +16,8 @@ from agentraft_ray._values.instances import json_value
 from agentraft_ray._values.shapes import FieldKind, Shape, kind_of
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.serve._documents import FormDocument, FormSources, name_of
+
+_MAX_COMPARED_CHARS = 2_000  # The comparison takes quadratic time.
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +41,7 @@ class FormField:
         choices: The values of the voters.
         is_disputed: Whether the field needs an answer.
         options: The only valid texts, if the type lists them.
+        marks: The ranges of `text` in which a choice differs from another, in code points.
     """
 
     name: str
@@ -48,6 +53,7 @@ class FormField:
     choices: tuple[FormChoice, ...] = ()
     is_disputed: bool = False
     options: tuple[str, ...] = ()
+    marks: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,9 +101,10 @@ class _Fields:
             is_fillable = value is None and shape.parts
             return self._agreed(shape.blank() if is_fillable else value, path, shape, raw)
         shape = shape.of_all(dispute.values)
+        fields = [self._agreed(one, path, shape, None) for one in dispute.values]
         choices = tuple(
-            FormChoice(voters, self._agreed(one, path, shape, None))
-            for one, voters in zip(dispute.values, dispute.voters, strict=True)
+            FormChoice(voters, with_differences(field, fields))
+            for field, voters in zip(fields, dispute.voters, strict=True)
         )
         return replace(self._agreed(value, path, shape, None), choices=choices, is_disputed=True)
 
@@ -107,9 +114,11 @@ class _Fields:
             is_instance = isinstance(raw, Kept) and raw.kind == "instance"
             title, raw = raw.content[:2] if is_instance else ("", raw)
             raws = raw if isinstance(raw, dict) else {}
+            cells = value | shape.omitted(value)
             parts = tuple(
-                self.of(item, (*path, key), shape.part(key), raws.get(key))
-                for key, item in (value | shape.omitted(value)).items()
+                self.of(cells[key], (*path, key), shape.part(key), raws.get(key))
+                for key in shape.parts | cells  # A vote has sorted the keys of a dict.
+                if key in cells
             )
             return FormField(name, label, "record", title, parts)
         if kind_of(value) == "list":
@@ -123,6 +132,24 @@ class _Fields:
         if (kind := shape.of(value).kind) in ("record", "list"):
             kind = "fixed"
         return FormField(name, label, kind, text_of(value), options=tuple(map(str, shape.options)))
+
+
+def with_differences(field: FormField, versions: Sequence[FormField]) -> FormField:
+    """Return a field with marks on the characters that one of its other versions lacks."""
+    if field.kind in ("record", "list"):
+        named = [{part.name: part for part in version.parts} for version in versions]
+        parts = (
+            with_differences(part, [it[part.name] for it in named if part.name in it])
+            for part in field.parts
+        )
+        return replace(field, parts=tuple(parts))
+    marked = [" "] * len(field.text)
+    for other in {version.text for version in versions} - {field.text, ""}:
+        if field.kind != "boolean" and max(len(field.text), len(other)) <= _MAX_COMPARED_CHARS:
+            for tag, start, end, *_ in SequenceMatcher(None, field.text, other).get_opcodes():
+                if tag != "equal":
+                    marked[start:end] = "x" * (end - start)
+    return replace(field, marks=tuple(it.span() for it in re.finditer("x+", "".join(marked))))
 
 
 def text_of(value: Any) -> str:

@@ -21,7 +21,14 @@ from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES
 from agentraft_ray.client._views import wait_view
 from agentraft_ray.serve._auth import Principal, check_pipeline_access
-from agentraft_ray.serve._form import Form, FormChoice, FormField, field_of, form_of
+from agentraft_ray.serve._form import (
+    Form,
+    FormChoice,
+    FormField,
+    field_of,
+    form_of,
+    with_differences,
+)
 from agentraft_ray.serve._routes import (
     HeavySlot,
     IdempotencyKey,
@@ -225,13 +232,13 @@ def _with_candidates(form: Form, item: ReviewItem, offer: Offer) -> Form:
         not offer.needs_value and (item.original or len(item.candidates) < 2)
     ):
         return form
-    choices = tuple(
-        FormChoice(
-            one.voters,
-            field_of(Draft(one.output, (), offer.shape), offer.candidates[one.id]),
-            one.id,
-        )
+    fields = [
+        field_of(Draft(one.output, (), offer.shape), offer.candidates[one.id])
         for one in item.candidates
+    ]
+    choices = tuple(
+        FormChoice(one.voters, with_differences(field, fields), one.id)
+        for one, field in zip(item.candidates, fields, strict=True)
     )
     value = replace(form.value, choices=choices, is_disputed=offer.needs_value)
     return replace(form, value=value)

@@ -190,6 +190,14 @@ class StepDecision(_Body):
     )
 
 
+class PlaceQuery(_Body):
+    """A field of a form, as the texts of its inputs."""
+
+    values: list[str] = Field(max_length=100, description="The candidates for the field.")
+    row: list[str] = Field([], max_length=100, description="The other cells of its row.")
+    label: str = Field("", description="Its name.")
+
+
 class FormAnswers(_Body):
     """The changes that a reviewer has made in a form, by the names of its fields."""
 

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import File, Pipeline, Step, Vote, wrap
+from agentraft_ray._providers import pages
 from agentraft_ray.serve._auth import new_token
 from agentraft_ray.verifier import CallableVerifier
 from tests.browser.receipts import read, write_receipts
@@ -138,8 +139,14 @@ async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) ->
         assert (await get(f"{own}?page=1")).is_client_error
         for path in (own, "/v1/batches/b/export"):
             assert (await get(path, headers=bearer(bob))).status_code == 403
+        place = await server.client.post(
+            f"/v1/runs/{run_id}/place", json={"values": []}, headers=bearer(bob)
+        )
+        assert place.status_code == 403
         assert (await get("/v1/batches/b/rows")).json()["rows"][0]["disputed"] == ["date", "total"]
         (moved / "receipt-02.pdf").write_text("A secret")
+        for cached in (pages.content_of, pages.page_images):
+            cached.cache_clear()
         assert "has changed" in (await get(own)).json()["detail"]
 
 

@@ -169,7 +169,8 @@ class BatchPage {
     keepingFocus(this.head, () => replace(this.head, h("div", { class: "row" }, h("h1", {}, batch.name), badge(batch.state),
       batch.waiting > batch.decided && h("a", { href: reviewLink({ batch: batch.name }), id: "review" }, "Review the waiting rows"),
       batch.succeeded > 0 && h("a", { href: `#/audit/${batch.name}`, id: "audit" }, "Audit the outputs"),
-      h("span", { class: "grow" }), h("button", { type: "button", id: "download", onclick: () => download(`${this.path}/export`, `${batch.name}.csv`).catch((error) => toast(error.message, "bad")) }, "Download CSV")), meter(batch),
+      h("span", { class: "grow" }), [["download-excel", "xlsx", "Download Excel"], ["download", "csv", "Download CSV"]].map(([id, format, label]) =>
+        h("button", { type: "button", id, onclick: () => download(`${this.path}/export?format=${format}`, `${batch.name}.${format}`).catch((error) => toast(error.message, "bad")) }, label))), meter(batch),
       h("dl", { class: "overview" }, facts.filter(([, value]) => value).map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
       batch.decided > 0 && batch.state !== "running" && h("p", { class: "notice", role: "status" }, `Decided, but not applied yet: ${count(batch.decided, "row")}. If this number stays, run the batch's program again.`),
       isIdle && h("p", { class: "notice", role: "status" }, batch.reason || "Rows remain, and no process is running this batch.", h("br"),

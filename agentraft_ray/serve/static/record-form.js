@@ -3,36 +3,46 @@
 // Only changes are sent, as text, so JavaScript never rounds or reorders a value.
 
 import { DocumentViewer } from "./documents.js";
-import { h, keepingFocus, number, replace, written } from "./dom.js";
+import { count, h, keepingFocus, number, replace, toast, written } from "./dom.js";
 import { highlighted } from "./values.js";
 
 const PAGE_ROWS = 50;
 const CONTEXT_CELLS = 3;
+const SEARCHED_TEXTS = 100;
+const SEARCHED_CHARS = 200;
 const BOOLEANS = { "": "", true: "Yes", false: "No" };
 
-export const FORM_KEYS = [["1 to 9", "choose a value for the marked field"], ["↑ ↓", "mark another disputed field"], ["e", "type a value"], ["Enter", "leave the field"], ["+ -", "zoom"], ["[ ]", "turn the page"]];
+export const FORM_KEYS = [["1 to 9", "choose a value for the marked field"], ["Shift+1 to 9", "choose this voter for the rest of the column"], ["↑ ↓", "mark another disputed field"], ["e", "type a value"], ["Enter", "leave the field"], ["+ -", "zoom"], ["[ ]", "turn the page"], ["o", "rotate the page"]];
 export const labelOf = (name) => name.replaceAll("_", " ").replace(/^./, (first) => first.toUpperCase());
 
 const hasParts = ({ kind }) => kind === "record" || kind === "list";
+const isWithin = (name, other) => !name || other === name || other.startsWith(`${name}.`) || other.startsWith(`${name}[`);
 const isDay = (text) => new Date(text).toJSON()?.slice(0, 10) === text;
 // The name of the month makes a swapped day and month obvious.
 const spelled = (kind, text) => (kind === "date" && isDay(text) ? new Date(text).toLocaleDateString([], { dateStyle: "medium", timeZone: "UTC" }) : kind === "boolean" ? BOOLEANS[text] : text);
-const plain = ({ kind, text, marks }) => h("bdi", { class: text ? "shown" : "dim" }, text ? highlighted(marks?.length ? text : spelled(kind, text), marks ?? []) : "(none)");
+const plain = ({ kind, text, marks }) => (marks?.length
+  ? h("bdi", { class: "shown" }, highlighted(text, marks), spelled(kind, text) !== text && h("span", { class: "dim" }, ` (${spelled(kind, text)})`))
+  : h("bdi", { class: text ? "shown" : "dim" }, text ? spelled(kind, text) : "(none)"));
+const leavesOf = (field) => (field.kind === "record" ? field.parts.flatMap(leavesOf) : field.kind === "list" ? [] : [field]);
+const searched = (fields) => fields.filter(({ kind, text }) => text && kind !== "boolean").slice(0, SEARCHED_TEXTS).map(({ text }) => text.slice(0, SEARCHED_CHARS).toWellFormed());
 const renamed = (field, from, to) => field && { ...field, name: to + field.name.slice(from.length), parts: field.parts.map((part) => renamed(part, from, to)), blank: renamed(field.blank, from, to) };
 
 export class RecordForm {
   // `saved` is an earlier `state`. Fields that contain one of the `flagged` texts are marked.
   // A page passes its key events to `actionOf`, and posts `answers()` if `check()` returns true.
   constructor(form, { readOnly = false, saved, flagged = [], onchange = () => {} } = {}) {
-    Object.assign(this, { root: form.value, readOnly, flagged, onchange, disputes: [], copies: new Map() });
-    // By the name of a field: its text, its choice, the number of its new items, and whether it is removed.
-    for (const name of ["typed", "chosen", "added", "removed"]) this[name] = new Map(saved?.[name]);
+    Object.assign(this, { root: form.value, readOnly, flagged, onchange, disputes: [], copies: new Map(), rows: new Map() });
+    // By the name of a field: its text, its choice, the number of its new items, whether it is removed, and
+    // whether its choice was made for a whole column.
+    for (const name of ["typed", "chosen", "added", "removed", "filled"]) this[name] = new Map(saved?.[name]);
     this.viewer = form.documents.length ? new DocumentViewer(form.run_id, form.documents) : null;
     this.progress = h("span", { class: "dim", role: "status" });
     if (this.root) this.findDisputes(this.root, [], []);
     const rest = this.root && !this.root.choices.length && this.draw(this.root, readOnly);
+    const hasColumns = !readOnly && new Set(this.disputes.map(({ column }) => column)).size < this.disputes.length;
     this.fields = h("div", { class: "fields", tabindex: -1 },
-      this.disputes.length > 0 && [h("h3", {}, this.root.choices.length ? "Choose the right answer" : "Disputed fields", this.progress), this.disputes.map((one) => one.element)],
+      this.disputes.length > 0 && [h("h3", {}, this.root.choices.length ? "Choose the right answer" : "Disputed fields", this.progress),
+        hasColumns && h("small", { class: "dim" }, "Hold Shift to take a voter's values for the rest of a column."), this.disputes.map((one) => one.element)],
       rest && rest.childElementCount > 0 && [h("h3", {}, this.disputes.length ? "Agreed fields" : "Result"), rest]);
     this.element = h("div", { class: "record-form" },
       h("div", { class: "source" }, this.viewer?.element, form.context.map((one) => h("section", { class: "given" }, h("h3", {}, labelOf(one.label)), this.draw(one, true)))), this.fields);
@@ -40,7 +50,7 @@ export class RecordForm {
   }
 
   get state() {
-    return { typed: [...this.typed], chosen: [...this.chosen], added: [...this.added], removed: [...this.removed] };
+    return { typed: [...this.typed], chosen: [...this.chosen], added: [...this.added], removed: [...this.removed], filled: [...this.filled] };
   }
 
   get isChanged() {
@@ -76,7 +86,7 @@ export class RecordForm {
   }
 
   // Return the action of a key event, or a false value.
-  actionOf({ key, target, shiftKey, ctrlKey, metaKey }) {
+  actionOf({ key, code, target, shiftKey, ctrlKey, metaKey }) {
     if (ctrlKey || metaKey) return null;
     if (target.closest("input, textarea, select")) {
       const leaves = key === "Enter" && !shiftKey && this.fields.contains(target) && !target.matches(".long");
@@ -86,6 +96,9 @@ export class RecordForm {
     const neighbour = this.disputes[this.disputes.indexOf(marked) + { ArrowDown: 1, ArrowUp: -1 }[key]];
     if (neighbour) return () => this.mark(neighbour);
     if (!this.readOnly && /^[1-9]$/.test(key) && marked?.field.choices[key - 1]) return () => this.choose(marked, key - 1);
+    // Some keyboards need Shift for digits or for "+".
+    const shifted = shiftKey && !this.viewer?.actionOf(key) && /^Digit([1-9])$/.exec(code);
+    if (!this.readOnly && shifted && marked?.field.choices[shifted[1] - 1]) return () => this.chooseColumn(marked, shifted[1] - 1);
     const input = key === "e" && (marked?.element ?? this.fields).querySelector("input, textarea, select");
     return input ? () => { input.focus(); if (!input.matches(".long")) input.select?.(); } : this.viewer?.actionOf(key);
   }
@@ -100,14 +113,17 @@ export class RecordForm {
 
   // --- disputes ---
 
-  findDisputes(field, labels, siblings) {
+  // `row` is the item of a list that contains the field, and `column` its path without indexes.
+  findDisputes(field, labels, siblings, row = null, column = []) {
+    this.rows.set(field.name, row);
     if (!field.choices.length) {
-      field.parts.forEach((part, at) => this.findDisputes(part, [...labels, field.kind === "list" ? `Row ${at + 1}` : labelOf(part.label)], labels.length ? field.parts : []));
+      const isList = field.kind === "list";
+      field.parts.forEach((part, at) => this.findDisputes(part, [...labels, isList ? `Row ${at + 1}` : labelOf(part.label)], labels.length ? field.parts : [], isList ? part : row, [...column, isList || part.label]));
       return;
     }
     const context = siblings.filter((one) => !hasParts(one) && !one.is_disputed && one.text).slice(0, CONTEXT_CELLS).map((one) => one.text.slice(0, 40));
-    const dispute = { field, editor: h("div", { class: "editor" }) };
-    dispute.buttons = field.choices.map((choice, index) => h("button", { type: "button", class: "choice", disabled: this.readOnly, onclick: () => this.choose(dispute, index) },
+    const dispute = { field, column: JSON.stringify(column), editor: h("div", { class: "editor" }) };
+    dispute.buttons = field.choices.map((choice, index) => h("button", { type: "button", class: "choice", disabled: this.readOnly, onclick: ({ shiftKey }) => (shiftKey ? this.chooseColumn(dispute, index) : this.choose(dispute, index)) },
       index < 9 && h("kbd", {}, String(index + 1)), this.draw(choice.field, true), h("small", {}, choice.voters.join(", ")), choice.finding && h("small", { class: "is-bad" }, choice.finding)));
     dispute.element = h("div", { class: "dispute", role: "group", "aria-label": labels.join(", ") || "Answer", onfocusin: () => this.mark(dispute, false) },
       labels.length > 0 && h("div", {}, h("strong", {}, labels.join(" › ")), h("span", { class: "dim meta" }, ` ${context.join(" · ")}`)), h("div", { class: "choices" }, dispute.buttons), dispute.editor);
@@ -131,14 +147,45 @@ export class RecordForm {
   }
 
   choose(dispute, index) {
-    const { name } = dispute.field;
-    const isWithin = (other) => !name || other === name || other.startsWith(`${name}.`) || other.startsWith(`${name}[`);
-    for (const changes of [this.typed, this.added, this.removed]) [...changes.keys()].filter(isWithin).forEach((key) => changes.delete(key));
-    this.chosen.set(name, index);
-    this.drawEditor(dispute);
+    this.filled.delete(dispute.field.name);
+    this.take(dispute, index);
     this.marked = dispute;
     this.advance();
     this.onchange();
+  }
+
+  // Choose the same voters' values in the later rows too. Answers that were given one by one stay.
+  chooseColumn(dispute, index) {
+    const { voters } = dispute.field.choices[index];
+    let rows = 0;
+    for (const later of this.disputes.slice(this.disputes.indexOf(dispute) + 1)) {
+      const { name, choices } = later.field;
+      const isAnswered = (this.chosen.has(name) && !this.filled.has(name)) || [...this.typed.keys()].some((key) => isWithin(name, key));
+      if (later.column !== dispute.column || isAnswered) continue;
+      const matching = choices.filter((choice) => voters.some((voter) => choice.voters.includes(voter)));
+      this.take(later, matching.length === 1 ? choices.indexOf(matching[0]) : null);
+      this.filled.set(name, true);
+      if (matching.length === 1) rows += 1;
+    }
+    toast(`Chose ${voters.join(", ")} in ${count(rows, "further row")}.`);
+    this.choose(dispute, index);
+  }
+
+  // Replace the answer of a dispute with a choice, or with no answer if `index` is null.
+  take(dispute, index) {
+    const { name } = dispute.field;
+    for (const changes of [this.typed, this.added, this.removed]) [...changes.keys()].filter((key) => isWithin(name, key)).forEach((key) => changes.delete(key));
+    if (index === null) this.chosen.delete(name);
+    else this.chosen.set(name, index);
+    this.drawEditor(dispute);
+  }
+
+  // Show the place of a field in the documents.
+  point(field) {
+    const versions = (field.choices.length ? field.choices.map((choice) => choice.field) : [field]).flatMap(leavesOf);
+    const row = this.rows.get(field.name);
+    const others = row ? leavesOf(row).filter((cell) => !cell.is_disputed && cell.name !== field.name) : [];
+    this.viewer?.point(hasParts(field) ? { values: [], row: searched([...versions, ...others]) } : { values: searched(versions), row: searched(others), label: field.label });
   }
 
   advance() {
@@ -151,6 +198,11 @@ export class RecordForm {
     this.marked = dispute;
     dispute?.element.classList.add("is-marked");
     if (scrolls) dispute?.element.scrollIntoView({ block: "nearest" });
+    if (dispute) this.point(dispute.field);
+    this.drawProgress();
+  }
+
+  drawProgress() {
     this.progress.textContent = this.open.length ? `${number(this.open.length)} left` : "";
   }
 
@@ -195,11 +247,12 @@ export class RecordForm {
     input.dataset.field = name;
     input.classList.toggle("is-flagged", this.flagged.some((one) => text.includes(one)));
     input.classList.toggle("is-changed", this.typed.has(name));
+    if (!dispute) input.addEventListener("focus", () => this.point(field));
     input.addEventListener("input", () => {
       if (input.classList.toggle("is-changed", input.value !== unchanged)) this.typed.set(name, input.value);
       else this.typed.delete(name);
       if (dispute) this.drawAnswer(dispute);
-      this.mark(this.marked, false);
+      this.drawProgress();
       this.onchange();
     });
     // An input can show neither marks nor invisible characters.
