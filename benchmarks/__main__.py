@@ -114,6 +114,11 @@ _PERFORMANCE = Suite(
             "What does a typed prompt cost per row, here and in other systems?",
             ("cluster", "openai"),
         ),
+        "files": Entry(
+            "performance.files.command:main",
+            "What does it cost to prepare photos and PDFs?",
+            ("anthropic", "files", "openai"),
+        ),
         "long-agent": Entry(
             "performance.long_agent.command:main",
             "Does the cost of a turn stay constant as an agent runs longer?",

@@ -9,8 +9,11 @@ import json
 from dataclasses import replace
 from pathlib import Path
 
+import openpyxl
 import pytest
 
+from agentraft_ray import File
+from agentraft_ray._providers.pages import FITS, page_images
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from tests.docs.pages import DOCS, ENVIRONMENT, ROOT, Block, blocks_of, follow_tutorial
 
@@ -45,7 +48,7 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         return list(csv.DictReader((tmp_path / name).read_text().splitlines()))
 
     follow_tutorial(BLOCKS, tmp_path)
-    _, read, export, audit, command = (block for block in BLOCKS if block.skip_reason)
+    _, read, export, audit, command, _ = (block for block in BLOCKS if block.skip_reason)
     async with ModelServer(reply) as server:
         environment = dict(ENVIRONMENT)
         for provider in ("openai", "anthropic"):
@@ -67,3 +70,32 @@ async def test_folder_becomes_a_table_after_one_dispute(tmp_path: Path) -> None:
         misread = ""
         rows = await table_after(command, "table.csv")
         assert [(row["shop"], row["status"]) for row in rows] == [("Kiosk", "succeeded")] * 12
+
+
+@pytest.mark.slow
+@pytest.mark.server
+async def test_disputed_part_of_a_statement_repeats_no_request(tmp_path: Path) -> None:
+    def reply(request: ProviderRequest) -> Reply:
+        sent = json.dumps(request.body)
+        numbers = [number for number, page in enumerate(pages, 1) if page in sent]
+        lines = [{"text": f"Payment {number}", "amount": f"{number}.10"} for number in numbers]
+        if request.provider == "anthropic" and numbers[0] == 26:
+            lines[2]["amount"] = "23.10"
+        return Reply(verdict={"lines": lines, "total": "5060.00" if 100 in numbers else None})
+
+    commands = replace(BLOCKS[-1], skip_reason="")
+    make, read = commands.code.splitlines()
+    follow_tutorial([*BLOCKS[-3:-1], replace(commands, code=make)], tmp_path)
+    images = page_images(File(tmp_path / "statement.pdf"), FITS[0])
+    pages = [base64.b64encode(image.data).decode() for image in images]
+    decide = (
+        "agentraft review $(agentraft review | cut -d' ' -f1) accept "
+        "--field 'lines[2].amount=28.10'"
+    )
+    async with ModelServer(reply) as server:
+        urls = {f"{it.upper()}_BASE_URL": server.base_url(it) for it in ("openai", "anthropic")}
+        commands = replace(commands, code=f"{read}\n{decide}\n{read}")
+        await asyncio.to_thread(follow_tutorial, [commands], tmp_path, {**ENVIRONMENT, **urls})
+    assert len(server.requests) == 40
+    _, *lines = openpyxl.load_workbook(tmp_path / "statement.xlsx")["lines"].values
+    assert [line[-1] for line in lines] == [number + 0.1 for number in range(1, 101)]

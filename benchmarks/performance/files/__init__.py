@@ -1,0 +1,1 @@
+"""The cost of preparing photos and PDFs for models."""
