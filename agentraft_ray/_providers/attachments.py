@@ -13,7 +13,7 @@ from agentraft_ray._providers.base import ProviderConfig
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._values.encoded_media import split_encoded
-from agentraft_ray._values.file import File, is_text, read_parts
+from agentraft_ray._values.file import File, attached_file, is_text, read_parts
 from agentraft_ray._values.mail import MailFile
 from agentraft_ray._values.media_types import EXTENSIONS, MAIL, PDF, TEXT, Attachment, has_pages
 from agentraft_ray.errors import InvalidFile
@@ -111,7 +111,7 @@ def unpacked(file: File) -> list[str | File]:
 
 def _embedded(part: str | MailFile, outer: File) -> Iterator[str | File]:
     try:
-        for inner in split_encoded(part) if isinstance(part, str) else [File(part.data)]:
+        for inner in split_encoded(part) if isinstance(part, str) else [attached_file(part)]:
             yield from [inner] if isinstance(inner, str) else unpacked(inner)
     except InvalidFile as error:
         name = "an encoded file" if isinstance(part, str) else f"the attachment {part.name!r}"

@@ -10,12 +10,13 @@ from typing import Any
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import ZIP_SIGNATURE, has_pages, type_by_signature
 
-_DIGIT = r"[A-Za-z0-9+/_-]"
-_LINE_END = r"\r?\n|(?:\\r)?\\n"  # JSON escapes it.
-_BASE64 = re.compile(
-    rf"(?:(data:[\w/.+;=-]{{0,200}};base64,)|\\n|(?<!{_DIGIT}))(?={_DIGIT}{{60}})"
-    rf"((?:{_DIGIT}{{60,76}}(?:{_LINE_END}))*+{_DIGIT}*+)={{0,2}}"
-)
+_DIGIT = r"(?:[A-Za-z0-9+/_-]|\\/)"  # JSON may escape the slash.
+_LINE_END = r"(?:[\r\n]|\\[rn]|&#(?:1[03]|x[AaDd]);)++[ \t]*"
+_RUN = re.compile(r"[A-Za-z0-9+/_\\-]{20,}")
+_DATA_URL = re.compile(r"data:[\w/.+;=-]*;base64,\Z")
+_MAX_PREFIX_CHARS = 200
+_BASE64 = re.compile(rf"((?:{_DIGIT}{{20,76}}{_LINE_END})*+)({_DIGIT}*+)(={{0,2}})")
+_DECORATION = re.compile("font|icon")
 _MIN_CHARS = 80  # A shorter image is a placeholder of one pixel.
 _MIN_OTHER_BYTES = 1_000  # The signature of MP3 is so short that keys have it by chance.
 _MIN_PIXELS = 768
@@ -24,30 +25,48 @@ _MIN_PIXELS = 768
 def split_encoded(text: str) -> list[str | File]:
     """Return a text in parts, with a file for each data URL and for any media in base64."""
     parts: list[str | File] = []
-    end = 0
-    for found in _BASE64.finditer(text):
-        digits = re.sub(_LINE_END, "", found[2])
-        data = base64.urlsafe_b64decode(digits[: len(digits) - (len(digits) % 4 == 1)] + "==")
-        if len(digits) >= _MIN_CHARS and (found[1] or _is_media(data)):
-            parts += [text[end : found.start()], File(data)]
-            end = found.end()
+    end = searched = 0
+    for run in _RUN.finditer(text):
+        if run.start() < searched:
+            continue
+        escaped = re.match(r".{0,19}\\n", run[0])  # A line break in JSON precedes the digits.
+        start = run.start() + (escaped.end() if escaped else 0)
+        url = _DATA_URL.search(text, max(end, start - _MAX_PREFIX_CHARS), start)
+        if not (url or _has_signature(_decoded(text[start : run.end()][:_MIN_CHARS]))):
+            continue
+        found = _BASE64.match(text, start)
+        assert found is not None
+        data, searched = _decoded(found[1] + found[2]), found.end()
+        is_quoted = len(data) < _MIN_OTHER_BYTES and text.startswith(("...", "…"), searched)
+        if len(found[0]) >= _MIN_CHARS and not is_quoted and (url or _is_media(data)):
+            parts.append(text[end : url.start() if url else start])
+            parts.append(f"{url[0]}..." if url and _DECORATION.search(url[0]) else File(data))
+            # A short last line without padding may be the next word, so it stays in the text.
+            end = found.start(2) if not found[3] and not _RUN.match(found[2]) else searched
     return [*parts, text[end:]]
 
 
+def _decoded(text: str) -> bytes:
+    digits = re.sub(rf"{_LINE_END}|\\", "", text)
+    return base64.urlsafe_b64decode(digits[: len(digits) - (len(digits) % 4 == 1)] + "==")
+
+
+def _has_signature(data: bytes) -> bool:
+    return bool(type_by_signature(data)) or data.startswith(ZIP_SIGNATURE)
+
+
 def _is_media(data: bytes) -> bool:
-    media_type = type_by_signature(data)
-    is_known = bool(media_type) or data.startswith(ZIP_SIGNATURE)
-    return has_pages(media_type) or (is_known and len(data) >= _MIN_OTHER_BYTES)
+    return has_pages(type_by_signature(data)) or len(data) >= _MIN_OTHER_BYTES
 
 
 def is_pixel_array(value: list[Any] | tuple[Any, ...]) -> bool:
     """Return whether a flat or nested list has many items, all of which are byte values."""
-    count = 0
+    count = brightest = 0
     for item in _flattened(value):
         if type(item) is not int or not 0 <= item <= 255:
             return False
-        count += 1
-    return count >= _MIN_PIXELS
+        count, brightest = count + 1, max(brightest, item)
+    return count >= _MIN_PIXELS and brightest > 100  # Ratings and percentages are lower.
 
 
 def _flattened(value: list[Any] | tuple[Any, ...]) -> Iterator[object]:

@@ -54,6 +54,7 @@ class File:
     """
 
     _pages: range | None = None
+    _name = ""  # The name of a mail's attachment is not stored.
 
     def __init__(self, source: str | os.PathLike[str] | bytes) -> None:
         self._source = source if isinstance(source, bytes) else _location_of(os.fspath(source))
@@ -148,7 +149,9 @@ class File:
             state = hashlib.sha256()
             while chunk := stream.read(_CHUNK_BYTES):
                 state.update(chunk)
-            return _Content(state.hexdigest(), stream.tell(), _detect(stream, self.location))
+            return _Content(
+                state.hexdigest(), stream.tell(), _detect(stream, self.location or self._name)
+            )
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[IO[bytes]]:
@@ -174,7 +177,8 @@ class File:
         return hash(self.digest)
 
     def __repr__(self) -> str:
-        shown = repr(self.location) if self.location else f"<{len(self._source):,} bytes>"
+        name = self.location or self._name
+        shown = repr(name) if name else f"<{len(self._source):,} bytes>"
         return f"File({shown}, {page_label(self)})" if self._pages else f"File({shown})"
 
 
@@ -208,6 +212,13 @@ def read_parts(file: File) -> list[str | MailFile]:
         raise InvalidFile(f"{file!r} must be UTF-8 text: {error}. Convert it.") from None
     except ValueError as error:
         raise InvalidFile(f"{file!r} is an unreadable mail: {error}. Print it to PDF.") from None
+
+
+def attached_file(attachment: MailFile) -> File:
+    """Return a mail's attachment as a file, whose name suggests its type and appears in errors."""
+    file = File(attachment.data)
+    file._name = attachment.name
+    return file
 
 
 def with_pages(file: File, pages: range | None) -> File:

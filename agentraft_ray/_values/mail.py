@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import email
 import email.policy
 import io
 import re
 from collections.abc import Iterator
+from email.errors import InvalidMultipartContentTransferEncodingDefect
+from email.headerregistry import HeaderRegistry
 from email.message import EmailMessage
-from typing import IO, NamedTuple, cast
+from typing import IO, Any, NamedTuple, cast
 
 from agentraft_ray._values.media_types import TEXT, UNKNOWN, encoding_of, media_type_of
 
@@ -18,6 +21,20 @@ _HEADERS = re.compile(rb"(?:From .*\n)?(?:[\w.-]+:.*\n(?:[ \t].*\n)*+)++\r?\n")
 _MIME_HEADER = re.compile(rb"(?im)^(?:mime-version|content-type|content-transfer-encoding):")
 _MAIL_HEADER = re.compile(rb"(?im)^(?:from|to|subject|mime-version):")
 _SHOWN_HEADERS = ("From", "Reply-To", "To", "Cc", "Bcc", "Date", "Subject", "Message-ID")
+# The parsers of addresses and ids raise errors for headers that mail programs accept.
+_POLICY: Any = email.policy.default.clone(header_factory=HeaderRegistry(use_default_map=False))
+# These labels stand for larger character sets (WHATWG Encoding Standard).
+_CHARSETS = {
+    "us-ascii": "cp1252",
+    "iso-8859-1": "cp1252",
+    "iso-8859-8-i": "iso-8859-8",
+    "iso-8859-9": "cp1254",
+    "windows-874": "cp874",
+    "gb2312": "gb18030",
+    "shift_jis": "cp932",
+    "euc-kr": "cp949",
+    "ks_c_5601-1987": "cp949",
+}
 
 
 class MailFile(NamedTuple):
@@ -42,17 +59,22 @@ def unpack_mail(data: bytes) -> Iterator[str | MailFile]:
     Raises:
         ValueError: The mail is encrypted, cut off or wrongly encoded.
     """
-    message = email.message_from_bytes(data.removeprefix(_BOM), policy=email.policy.default)
-    for part in message.walk():
-        if part.get_content_subtype() in ("encrypted", "pkcs7-mime", "x-pkcs7-mime"):
-            raise ValueError("its content is encrypted or wrapped by S/MIME")
-        yield "".join(f"{name}: {part[name]}\n" for name in _SHOWN_HEADERS if name in part)
-        if part.is_multipart():
-            yield (part.epilogue or "").strip()  # In a mailbox, it holds the further messages.
-        elif not part.get_content_subtype().endswith("-signature"):
-            yield from _content_of(part)
-        if part.defects:
-            raise ValueError(type(part.defects[0]).__name__)
+    return _parts_of(email.message_from_bytes(data.removeprefix(_BOM), policy=_POLICY))
+
+
+def _parts_of(part: Any) -> Iterator[str | MailFile]:
+    if part.get_content_subtype() in ("encrypted", "pkcs7-mime", "x-pkcs7-mime"):
+        raise ValueError("its content is encrypted or wrapped by S/MIME")
+    yield "".join(f"{name}: {part[name]}\n" for name in _SHOWN_HEADERS if name in part)
+    if part.is_multipart():
+        for inner in part.get_payload():
+            yield from _parts_of(inner)
+        yield (part.epilogue or "").rstrip()  # In a mailbox, it holds the further messages.
+    elif not part.get_content_subtype().endswith("-signature"):
+        yield from _content_of(part)
+    for defect in part.defects:
+        if not isinstance(defect, InvalidMultipartContentTransferEncodingDefect):
+            raise ValueError(f"it is cut off or damaged ({type(defect).__name__})")  # noqa: TRY004
 
 
 def _content_of(part: EmailMessage) -> Iterator[str | MailFile]:
@@ -62,10 +84,14 @@ def _content_of(part: EmailMessage) -> Iterator[str | MailFile]:
     if name and is_mail(io.BytesIO(data)):
         yield from unpack_mail(data)
     elif media_type == TEXT or (media_type == UNKNOWN and part.get_content_maintype() == "text"):
-        charset = part.get_content_charset("us-ascii")
-        try:
-            yield data.decode(encoding_of(data) if charset == "us-ascii" else charset)
-        except LookupError as error:
-            raise ValueError(str(error)) from None
+        yield _decoded(data, part.get_content_charset("us-ascii"), name or "its text")
     else:
         yield MailFile(name or part.get_content_type(), data)
+
+
+def _decoded(data: bytes, charset: str, name: str) -> str:
+    detected = [encoding_of(data)] if charset == "us-ascii" else []
+    for encoding in (*detected, _CHARSETS.get(charset, charset)):
+        with contextlib.suppress(UnicodeError, LookupError):
+            return data.decode(encoding)
+    raise ValueError(f"{name} cannot be decoded as {charset}")

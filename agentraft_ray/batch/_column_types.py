@@ -48,6 +48,7 @@ _SCHEMA_TYPES = {
     "date string": "date",
 }
 _WRITTEN_AS_TEXT = ("text", "decimal", "date")  # Release 0.4 has stored them all as "text".
+_NUMBERS = (int, float, Decimal, type(None))
 _MAX_DEPTH = 6
 _MIN_SCALE = 9  # BigQuery's NUMERIC has as many places. Most tables then share one schema.
 _MISFIT = "The output does not fit its columns. rows() returns all of it."
@@ -146,9 +147,10 @@ class ColumnType:
                 problems.add(_UNCOMPUTED)
             value = plain(own) if part.is_computed else fields.get(key)
             cells[key] = part.fitted(value, own, problems)
-        if any(fields[key] is not None for key in fields.keys() - self.parts.keys()):
+        others = {key: value for key, value in fields.items() if key not in self.parts}
+        if any(value is not None for value in others.values()):
             problems.add(_MISFIT)
-        return cells
+        return cells | others  # Only JSON can show the others.
 
     def _fitted_scalar(self, value: Any) -> Any:
         match self.name, SCALARS.get(type(value)):
@@ -272,6 +274,8 @@ def type_of_annotation(annotation: Any, outer: tuple[type, ...] = ()) -> ColumnT
     """Return the column type for a Python type within the classes `outer`."""
     kind = required(annotation)
     origin, arguments = typing.get_origin(kind), typing.get_args(kind)
+    if origin in UNIONS and all(bare(member) in _NUMBERS for member in arguments):
+        return ColumnType("decimal" if Decimal in map(bare, arguments) else "float")
     if origin is typing.Literal or (isinstance(kind, type) and issubclass(kind, enum.Enum)):
         values = [it.value if isinstance(it, enum.Enum) else it for it in (arguments or kind)]
         names = {SCALARS.get(type(value), "json") for value in values if value is not None}

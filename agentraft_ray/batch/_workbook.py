@@ -177,7 +177,7 @@ class _Sheet:
         return InvalidConfig(
             f"A workbook must have at most {limit}, got more in row {self.size + 1:,}, column "
             f"{self._headers[at]!r} of the sheet {self._sheet.name!r}. Export to Parquet, JSONL or "
-            "CSV, or select fewer rows or inputs."
+            "CSV, round the field, or select fewer rows or inputs."
         )
 
 

@@ -176,3 +176,20 @@ async def test_data_beyond_the_limits_of_excel_is_an_error(
         with pytest.raises(InvalidConfig, match="A workbook must have at most"):
             await batch.export(tmp_path / "out.xlsx")
     assert not os.listdir(tmp_path)
+
+
+@pytest.mark.parametrize("kind", [int | float, Decimal | float | None])
+async def test_union_of_numbers_adds_up(kind: Any) -> None:
+    async with finished([12, 1.5], kind) as batch:
+        assert (await batch.to_pandas())["output"].sum() == 13.5
+
+
+class TaxedLine(Line):
+    tax: int
+
+
+async def test_undeclared_nested_field_stays_in_jsonl(tmp_path: Path) -> None:
+    async with finished([[TaxedLine(text="Tea", amount=1, tax=7)]], list[Line]) as batch:
+        await batch.export(tmp_path / "out.jsonl")
+        assert "does not fit" in (await batch.to_pandas())["reason"][0]
+    assert json.loads((tmp_path / "out.jsonl").read_text())["output"][0]["tax"] == 7

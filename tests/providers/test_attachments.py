@@ -235,8 +235,15 @@ SCAN = base64.encodebytes(picture("red")).decode()
 
 @pytest.mark.parametrize(
     "value",
-    [SCAN, {"pages": [SCAN]}, f"![scan](data:image/png;base64,{SCAN})".encode()],
-    ids=["bare", "nested", "in a text file"],
+    [
+        SCAN,
+        {"pages": [SCAN]},
+        f"![scan](data:image/png;base64,{SCAN})".encode(),
+        SCAN.replace("\n", "&#13;\n"),
+        SCAN.replace("\n", "").replace("/", "\\/"),
+        f"{SCAN[:40]}\n {SCAN[40:]}",
+    ],
+    ids=["bare", "nested", "in a text file", "XML", "PHP", "folded"],
 )
 async def test_encoded_image_is_attached(value: Any) -> None:
     async with ModelServer(lambda _: Reply(text="twelve")) as server:
@@ -251,12 +258,13 @@ async def test_encoded_image_is_attached(value: Any) -> None:
     [
         (" \n", "blank"),
         ({"text": "", "pages": []}, "blank"),
-        ([[[9, 9, 9]] * 16] * 16, "pixels"),
+        ([[[9, 9, 255]] * 16] * 16, "pixels"),
         (b"{\\rtf1 Total}", "soffice --headless --convert-to pdf"),
         (bytes(mail(b"\0\1")), "attachment 'invoice'"),
         (bytes(mail(form("1")))[:-100], "unreadable mail"),
+        (bytes(mail(b"Not found")).replace(b'"invoice"', b'"a.pdf"'), "a.pdf"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 async def test_row_without_readable_content_fails(value: Any, problem: str) -> None:
     async with ModelServer() as server:
@@ -269,3 +277,29 @@ async def test_file_in_an_f_string_is_rejected() -> None:
     async with wrap(step, store="memory") as coordinator:
         result = await coordinator.run(Task("Read", {"scan": File(form("1"))}))
     assert "must contain the file itself" in result.error
+
+
+@pytest.mark.parametrize(
+    ("charset", "codec", "text"),
+    [("iso-8859-1", "cp1252", "€12"), ("us-ascii", "utf-8", "é"), ("shift_jis", "cp932", "㈱")],
+)
+def test_mail_is_read_as_mail_programs_read_it(charset: str, codec: str, text: str) -> None:
+    headers = f"From: a@\nMessage-ID: <>\nContent-Type: text/plain; charset={charset}\n\n"
+    [parts] = load([File((headers + text).encode(codec))], FileLimits())
+    assert "".join(parts) == f"From: a@\nMessage-ID: <>\n\n{text}"
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        base64.encodebytes(picture("red").ljust(57 * 4)).decode() + "1250 EUR",
+        f"url(data:font/woff2;base64,{'A' * 200}) 1250",
+        f"data:image/png;base64,{SCAN[:76]}AAAAAAAA... 1250",
+        {"ratings": [1, 5] * 400, "total": 1250},
+    ],
+    ids=["next line", "font", "quotation", "small numbers"],
+)
+async def test_text_beside_encoded_data_is_sent(value: Any) -> None:
+    async with ModelServer(lambda _: Reply(text="twelve")) as server:
+        (await ask(server, "openai:a", value=value)).raise_for_error()
+    assert "1250" in server.requests[0].user

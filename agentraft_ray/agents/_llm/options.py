@@ -53,7 +53,7 @@ class RequestOptions:
                     f"options[{entry!r}] must be a dict, got {fields!r:.100}. Put each option "
                     "under its model or provider."
                 )
-            fields.update(fields.pop("extra_body", {}))
+            fields.update(fields.pop("extra_body", None) or {})
 
     def json_of(self, model: str) -> str:
         """Return a model's options, which extend its provider's. Raises InvalidConfig."""

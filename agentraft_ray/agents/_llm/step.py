@@ -296,21 +296,24 @@ async def _parts_of(prompt: Prompt, ctx: StepContext) -> _Parts:
 async def _reply(
     config: ProviderConfig, system: str, prompt: Content, *, grows: bool, votes: bool
 ) -> str:
-    """Return the text of a complete reply, or raise OutputRejected."""
+    """Return the text of a complete reply, or raise OutputRejected.
+
+    A failure that the same request would repeat is final, unless other samples of a vote follow.
+    """
     has_key = config.api_key is not None or config.base_url is not None
     if problem := PROVIDERS[config.provider].missing(os.environ, has_key=has_key):
         raise ModelUnavailable(
             f"on the node {socket.gethostname()}, the model {config.provider}:{config.model} "
             f"{problem}"
         )
-    # The same request would fail again, but another voter or stage may succeed.
-    failure = AgentRaftError if votes else NonRetryableError
     try:
         reply = await (_generate_whole if grows else generate)(config, system, prompt)
     except Exception as error:
-        if model_fault(error) is not FaultKind.BAD_REQUEST:
+        if votes or model_fault(error) is not FaultKind.BAD_REQUEST:
             raise
-        raise failure(f"the request was rejected in every format: {brief(error)}") from None
+        raise NonRetryableError(
+            f"the request was rejected in every format: {brief(error)}"
+        ) from None
     text = reply.text if reply.verdict is None else json.dumps(reply.verdict)
     if reply.stop is StopReason.COMPLETE:
         return text
@@ -318,10 +321,10 @@ async def _reply(
         raise NonRetryableError(
             f"the prompt and reply must fit the model's context: {reply.detail}"
         )
-    if reply.stop is StopReason.TRUNCATED:
+    if reply.stop is StopReason.TRUNCATED and not votes:
         limit = "the highest possible max_tokens" if grows else f"max_tokens={config.max_tokens}"
         remedy = "Read the input in parts, as with File.split" if grows else "Raise or omit it"
-        raise failure(f"the reply of {config.model!r} was cut off at {limit}. {remedy}.")
+        raise NonRetryableError(f"the reply of {config.model!r} was cut off at {limit}. {remedy}.")
     assert reply.response is not None
     raise replace(reply.response, text=text).failure(config.model)
 
