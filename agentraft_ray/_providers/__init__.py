@@ -257,6 +257,7 @@ def _traits(connections: ProviderConnections, config: ProviderConfig) -> ModelTr
             mechanism=mechanism,
             # Only verdicts are too short for reasoning.
             thinking=found.thinking if reply == VERDICT else Thinking.AS_IS,
+            string_formats=bool(reply.plain_json) and mechanism is not Mechanism.PROMPT,
         )
         connections.traits[config.traits_key] = found
     return found

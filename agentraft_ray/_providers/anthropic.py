@@ -53,12 +53,12 @@ def _options(config: ProviderConfig, traits: ModelTraits) -> dict[str, Any]:
     output: dict[str, Any] = {}
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        output["format"] = {"type": "json_schema", "schema": reply.schema}
+        output["format"] = {"type": "json_schema", "schema": reply.schema(traits)}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
         tool = {
             "name": reply.name,
             "description": reply.purpose,
-            "input_schema": reply.schema,
+            "input_schema": reply.schema(traits),
         }
         options["tools"] = [
             {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool

@@ -58,17 +58,22 @@ class ReplyFormat:
     Attributes:
         schema_json: A JSON Schema of an object, or "" for any text.
         is_strict: Whether every provider's strict mode accepts the schema.
+        plain_json: The schema without string formats, or "" if it has none.
     """
 
     name: str
     purpose: str
     schema_json: str
     is_strict: bool = True
+    plain_json: str = ""
+
+    def schema(self, traits: ModelTraits) -> dict[str, Any]:
+        """Return the schema for a request with these options."""
+        return self._schemas[bool(self.plain_json) and not traits.string_formats]
 
     @cached_property
-    def schema(self) -> Any:
-        """The parsed schema."""
-        return json.loads(self.schema_json)
+    def _schemas(self) -> list[dict[str, Any]]:
+        return [json.loads(text) for text in (self.schema_json, self.plain_json) if text]
 
 
 def merged(request: Mapping[str, Any], options: Mapping[str, Any]) -> dict[str, Any]:

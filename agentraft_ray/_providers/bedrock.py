@@ -151,13 +151,13 @@ def _request(
     request["messages"] = [{"role": "user", "content": _blocks(user, config.model)}]
     reply = config.reply
     if traits.mechanism is Mechanism.SCHEMA:
-        structure = {"jsonSchema": {"schema": json.dumps(reply.schema), "name": reply.name}}
+        structure = {"jsonSchema": {"schema": json.dumps(reply.schema(traits)), "name": reply.name}}
         request["outputConfig"] = {"textFormat": {"type": "json_schema", "structure": structure}}
     elif traits.mechanism in (Mechanism.STRICT_TOOL, Mechanism.TOOL):
         tool: dict[str, Any] = {
             "name": reply.name,
             "description": reply.purpose,
-            "inputSchema": {"json": reply.schema},
+            "inputSchema": {"json": reply.schema(traits)},
         }
         tool = {**tool, "strict": True} if traits.mechanism is Mechanism.STRICT_TOOL else tool
         request["toolConfig"] = {

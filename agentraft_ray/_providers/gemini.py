@@ -86,7 +86,7 @@ class GeminiClient:
                 response_mime_type=None
                 if traits.mechanism is Mechanism.PROMPT
                 else "application/json",
-                response_json_schema=config.reply.schema
+                response_json_schema=config.reply.schema(traits)
                 if traits.mechanism is Mechanism.SCHEMA
                 else None,
                 thinking_config=self._thinking(traits),

@@ -66,6 +66,7 @@ class ModelTraits(NamedTuple):
             `thinking`.
         template_options: Whether the server may accept ``chat_template_kwargs``, as llama.cpp and
             vLLM do.
+        string_formats: Whether to send a schema with the keyword ``format``.
     """
 
     mechanism: Mechanism
@@ -75,6 +76,7 @@ class ModelTraits(NamedTuple):
     new_limit: bool = False
     ran_out_thinking: bool = False
     template_options: bool = False
+    string_formats: bool = False
 
     @property
     def needs_thinking_tokens(self) -> bool:
@@ -204,6 +206,8 @@ def adapted(provider: str, traits: ModelTraits, message: str) -> ModelTraits | N
         )
     if traits.system and _SYSTEM_WORDS.search(message):
         return traits._replace(system=False)
+    if traits.string_formats:
+        return traits._replace(string_formats=False)
     weaker = (_WEAKER_TOOL if provider in TOOL_PROVIDERS else _WEAKER_MODE).get(traits.mechanism)
     return None if weaker is None else traits._replace(mechanism=weaker)
 

@@ -50,7 +50,7 @@ class OpenAIClient(SdkClient):
         }
         if traits.mechanism is Mechanism.SCHEMA:
             reply = config.reply
-            schema = {"name": reply.name, "schema": reply.schema, "strict": reply.is_strict}
+            schema = {"name": reply.name, "schema": reply.schema(traits), "strict": reply.is_strict}
             options["response_format"] = {"type": "json_schema", "json_schema": schema}
         elif traits.mechanism is Mechanism.JSON:
             options["response_format"] = {"type": "json_object"}

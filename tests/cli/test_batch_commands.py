@@ -105,7 +105,7 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
     outputs = [
         json.loads(line)["output"] for line in (project / "a.jsonl").read_text().splitlines()
     ]
-    assert [output.strip('"') for output in outputs] == ["by air", "shipped a1", "by air"]
+    assert outputs == ["by air", "shipped a1", "by air"]
     assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "status").out)
 
 

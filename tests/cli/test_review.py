@@ -41,7 +41,7 @@ def name(agentraft: Agentraft, project: Path) -> Iterator[str]:
 def results(agentraft: Agentraft, project: Path, name: str) -> list[tuple[str, str | None]]:
     agentraft("batch", "export", name, "out.jsonl", "--bookkeeping", "--status", "succeeded")
     rows = map(json.loads, (project / "out.jsonl").read_text().splitlines())
-    return [(json.loads(row["output"]), row["edited_by"]) for row in rows]
+    return [(row["output"], row["edited_by"]) for row in rows]
 
 
 def test_csv_round_trip(agentraft: Agentraft, project: Path, name: str) -> None:

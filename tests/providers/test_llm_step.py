@@ -254,8 +254,20 @@ async def test_weaker_format_is_remembered_only_if_it_works(
     assert sent == [*mechanisms, *mechanisms[:2], mechanisms[1]]
 
 
+async def test_string_formats_are_dropped_before_the_schema(server: ModelServer) -> None:
+    reply = Reply(verdict={"day": "2026-01-02", "to": None})
+    assert (await run(server, Reply(status=422), reply, output=Delivery)).success
+    days = [
+        request.body["response_format"]["json_schema"]["schema"]["properties"]["day"]
+        for request in server.requests
+    ]
+    assert days == [{"type": "string", "format": "date"}, {"type": "string"}]
+
+
 @pytest.mark.parametrize("output", [NaiveDatetime, dt.datetime, dt.time, dt.timedelta])
-async def test_request_has_no_string_formats(server: ModelServer, output: Any) -> None:
+async def test_format_that_forbids_a_valid_value_is_not_sent(
+    server: ModelServer, output: Any
+) -> None:
     await run(server, Reply(text="?"), output=output, max_retries=0)
     assert '"format"' not in json.dumps(server.requests[0].body["response_format"])
 

@@ -38,7 +38,6 @@ class OutputFormat:
     def __init__(self, output: Any) -> None:
         self._verifier = SchemaVerifier(output) if isinstance(output, Mapping) else None
         schema = self._verifier.schema if self._verifier else schema_of(output)
-        # A server would enforce formats, which forbid values such as local times and PT7.5H.
         full, plain = (RequestSchema(schema, has_formats=has) for has in (True, False))
         self._schema, self._is_wrapped = full.schema, full.is_wrapped
         subject = f'a JSON object whose key "{WRAPPER}"' if self._is_wrapped else "JSON that"
@@ -52,8 +51,9 @@ class OutputFormat:
         self.request = ReplyFormat(
             "answer",
             "Give your answer.",
-            "" if output is str else json.dumps(plain.schema),
-            plain.is_strict,
+            "" if output is str else json.dumps(full.schema),
+            full.is_strict,
+            "" if plain.schema == full.schema else json.dumps(plain.schema),
         )
 
     def schema_problem(self, data: Any) -> str:

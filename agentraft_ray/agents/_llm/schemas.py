@@ -18,7 +18,8 @@ WRAPPER = "value"  # Structured output needs an object at the top.
 # The keywords that every provider's structured output accepts. Constraints such as `minimum` are
 # omitted, because the prompt states them and the reply is validated.
 _KEPT = ("type", "enum", "const", "description")
-_FORMATS = ("date-time", "date", "time", "duration", "email", "hostname", "ipv4", "ipv6", "uuid")
+# The grammars of "duration" and "email" would forbid valid values, such as PT7.5H.
+_FORMATS = ("date-time", "date", "time", "hostname", "ipv4", "ipv6", "uuid")
 # The keywords that can allow properties besides those in `properties`.
 _EXTENDING = frozenset(
     "$ref allOf anyOf oneOf if patternProperties dependencies dependentSchemas "
@@ -32,8 +33,11 @@ class _LocalTimes(GenerateJsonSchema):
     """A generator that avoids the formats with which a server would force a UTC offset."""
 
     def datetime_schema(self, schema: Any) -> dict[str, Any]:
-        is_naive = schema.get("tz_constraint") == "naive"
-        return {"type": "string", "format": "local-date-time" if is_naive else "date-time"}
+        formats = {"aware": "date-time", "naive": "local-date-time"}
+        return {
+            "type": "string",
+            "format": formats.get(schema.get("tz_constraint"), "iso-date-time"),
+        }
 
     def time_schema(self, schema: Any) -> dict[str, Any]:
         return {"type": "string", "format": "partial-time"}
