@@ -224,14 +224,15 @@ def _plain_node(item: Any) -> Any:
     return json_like(item)
 
 
-def render(value: Any) -> str:
+def render(value: Any, *, keeps_base64: bool = False) -> str:
     """Return `value` as complete, readable text: strings unchanged, data as indented JSON.
 
     A text file is read, which may block. A binary file appears only as its type, even if it is
-    encoded in base64.
+    encoded in base64, unless `keeps_base64` is set.
     """
     text = _text_of(value) if isinstance(value, (str, *FILE_TYPES)) else _render_data(value)
-    text = "".join(it if isinstance(it, str) else _text_of(it) for it in split_encoded(text))
+    if not keeps_base64:
+        text = "".join(it if isinstance(it, str) else _text_of(it) for it in split_encoded(text))
     # A lone surrogate cannot be encoded as UTF-8.
     return text if text.isascii() else text.encode("utf-8", "backslashreplace").decode("utf-8")
 

@@ -571,7 +571,7 @@ class RulesVerifier(Verifier):
     def _check_content(self, output: Any) -> VerificationResult | None:
         if isinstance(output, (bool, int, float)):
             return self._check_keywords(str(output))
-        text = output if isinstance(output, str) else render(output)
+        text = output if isinstance(output, str) else render(output, keeps_base64=True)
         return self._check_length(text) or self._check_keywords(text)
 
     def _check_length(self, text: str) -> VerificationResult | None:

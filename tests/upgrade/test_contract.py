@@ -34,6 +34,7 @@ def test_stored_types_only_gain_fields_with_defaults() -> None:
         assert all("=" in field for field in {*present[name]} - {*fields}), name
 
 
+@pytest.mark.usefixtures("_with_token_limit")
 def test_identities_are_unchanged() -> None:
     assert contract.identities() == json.loads((RELEASED / "identities.json").read_text())
 
@@ -69,6 +70,7 @@ def test_bound_with_a_new_field_is_read_exactly_or_rejected(tmp_path: Path) -> N
         ErrorBound.load(file)
 
 
+@pytest.mark.usefixtures("_with_token_limit")
 def test_bound_that_depends_on_an_unknown_setting_is_void() -> None:
     bound = ErrorBound.load(RELEASED / "bound.json")
     shop.coordinator("memory", replace(bound, digests=bound.digests | {"seed": ""}))

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from agentraft_ray import Budget
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.testing.model_server import ModelServer
 from tests.checkpoint.servers import binaries, running
@@ -41,6 +42,7 @@ def effects(monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 @pytest.mark.smoke
 @pytest.mark.server
+@pytest.mark.usefixtures("_with_token_limit")
 async def test_batch_finishes(url: str, provider: ModelServer, effects: list[str]) -> None:
     async with shop.coordinator(url, BOUND) as coordinator:
         client, batch = coordinator.client, coordinator.batch(shop.ROWS, name="claims").aio
@@ -99,6 +101,30 @@ async def test_batch_finishes(url: str, provider: ModelServer, effects: list[str
         assert sorted(it.model for it in provider.requests) == ["medium"] * 3 + ["small"] * 3
 
 
+@pytest.mark.smoke
+@pytest.mark.server
+@pytest.mark.usefixtures("provider")
+async def test_stale_prompt_keeps_its_decisions_and_effects(url: str, effects: list[str]) -> None:
+    with pytest.raises(InvalidConfig, match="is void"):
+        shop.coordinator(url, BOUND)
+    async with shop.coordinator(url) as coordinator:
+        client = coordinator.client
+        batch = coordinator.batch(shop.ROWS, name="claims", budget=Budget(tokens=10**6)).aio
+        assert (await batch.run(allow=["mixed_versions"])).stale
+        runs = {row.id: row.run_id for row in await batch.rows()}
+        await client.accept(runs["disputed-open"], "read", 99, by="tom")
+        await client.answer(runs["killed"], "yes", by="tom")
+        for _ in range(2):
+            await batch.run(allow=["mixed_versions"])
+        status = await batch.retry(stale=True)
+        assert (status.succeeded, status.waiting) == (3, 3)  # No model overrides a human's value.
+        paid = [row.output.text for row in await batch.rows()]
+    assert paid == [f"paid {amount}" for amount in (10, 77, 88, 99, 10, 10)]
+    refunds = sorted(effect for effect in effects if effect.startswith("refund"))
+    assert refunds == ["refund 10 to eve", "refund 88 to cy", "refund 99 to dee"]
+
+
+@pytest.mark.usefixtures("_with_token_limit")
 def test_bound_is_void_after_an_edit() -> None:
     with pytest.raises(InvalidConfig, match="have changed: prompt or model settings"):
         shop.coordinator("memory", BOUND, prompt="Total of {claim}")

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from agentraft_ray import File, LLMVerifier, Step, Task, VerifyInput
+from agentraft_ray import File, LLMVerifier, RulesVerifier, Step, Task, VerifyInput
 from agentraft_ray.testing.model_server import ModelServer
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier
 from tests.documents import ENCRYPTED, form
@@ -44,3 +44,8 @@ async def test_judge_sees_the_files_or_abstains() -> None:
     assert "%PDF" not in text["text"]
     assert image["type"] == "image_url"
     assert await verdict(LLMVerifier(complete_fn=max), 12.5, scan=form("1")) == "ABSTAIN"
+
+
+async def test_length_limit_counts_encoded_media() -> None:
+    output = {"logo": "data:image/png;base64," + "A" * 400}
+    assert await verdict(RulesVerifier(max_length=200), output) == "REJECT"

@@ -190,7 +190,7 @@ def llm(
         "instructions": instructions,
         "format": form.request.schema_json,
         "model": default,
-        "options": json.dumps(own_options.entries, sort_keys=True),
+        "options": json.dumps(own_options.entries, sort_keys=True) if options else None,
         "temperature": temperature,
         "servers": servers.addresses(),
         "region": region,
