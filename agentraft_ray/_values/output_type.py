@@ -178,7 +178,7 @@ class OutputType:
 
     @property
     def has_schema(self) -> bool:
-        """Whether a JSON Schema declares the output, which `shape` then describes."""
+        """True if the output type is defined by a JSON Schema."""
         return getattr(self._fn, "schema_shape", None) is not None
 
     @property

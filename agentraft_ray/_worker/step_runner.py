@@ -571,7 +571,7 @@ class RunningStep:
 
     @property
     def votes(self) -> bool:
-        """Whether this execution is one sample of a vote."""
+        """True if this execution is a sample of a vote."""
         return self._function.output_type.votes
 
     def runs(self, fn: object) -> bool:

@@ -95,7 +95,7 @@ class ColumnType:
 
     @property
     def is_untyped(self) -> bool:
-        """Whether any part has the type "json"."""
+        """True if this type or a nested type is "json"."""
         return self.name == "json" or any(part.is_untyped for part in self.parts.values())
 
     def merged(self, new: ColumnType) -> ColumnType:

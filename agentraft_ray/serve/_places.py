@@ -1,4 +1,4 @@
-"""Finds the line of a PDF to which a field refers. A place guides a reviewer, and is no evidence.
+"""Locates a field in the text layer of a PDF. The result is used only for display.
 
 A line scores the rarity (inverse document frequency) of each value that it contains. Everything
 here blocks, and the module needs the extra ``files``.
