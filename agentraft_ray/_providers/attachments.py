@@ -128,6 +128,13 @@ def load(files: Sequence[File], limits: FileLimits) -> list[list[str | Attachmen
     contents = list(map(unpacked, files))
     paged = [part for parts in contents for part in parts if isinstance(part, File)]
     name = ", ".join(map(repr, files[:3])) + (", ..." if files[3:] else "")
+    text_bytes = sum(len(part) for parts in contents for part in parts if isinstance(part, str))
+    if text_bytes > limits.total_bytes:
+        raise InvalidFile(
+            f"{name} is too large: a request to this model must have at most "
+            f"{limits.total_bytes:,} bytes, got {text_bytes:,}. Send less text."
+        )
+    limits = limits._replace(total_bytes=limits.total_bytes - text_bytes)
     fitted = iter(_fit(paged, limits, name) if paged else ())
     return [
         [it for part in parts for it in ([part] if isinstance(part, str) else next(fitted))]

@@ -303,3 +303,9 @@ async def test_text_beside_encoded_data_is_sent(value: Any) -> None:
     async with ModelServer(lambda _: Reply(text="twelve")) as server:
         (await ask(server, "openai:a", value=value)).raise_for_error()
     assert "1250" in server.requests[0].user
+
+
+@pytest.mark.parametrize("other", [b"b" * 20, picture("red")], ids=["text", "image"])
+def test_text_files_count_towards_the_request_size(other: bytes) -> None:
+    with pytest.raises(InvalidFile, match="too large"):
+        load([File(b"a" * 990), File(other)], FileLimits(1_000))
