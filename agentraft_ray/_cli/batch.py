@@ -344,7 +344,7 @@ class _Job:
             self._warnings(),
             self._coordinator(pipeline) as coordinator,
         ):
-            opened = coordinator.batch(name=self._name, **source, **self._limits).aio
+            opened = self._open(coordinator, source)
             if self._output is not None:
                 coordinator.connection.block_on(opened.check_export(self._output))
             try:
@@ -381,6 +381,11 @@ class _Job:
             )
         return _exit_code(status)
 
+    def _open(self, coordinator: Coordinator, source: Mapping[str, Any]) -> AsyncBatch:
+        opened = coordinator.batch(name=self._name, **source, **self._limits).aio
+        opened.shows_progress = self._line is not None
+        return opened
+
     def _print_plan(
         self,
         pipeline: str,
@@ -393,7 +398,7 @@ class _Job:
             return await make(opened)
 
         with only_results_on_stdout(), file_errors(), self._coordinator(pipeline) as coordinator:
-            opened = coordinator.batch(name=self._name, **source, **self._limits).aio
+            opened = self._open(coordinator, source)
             plan = coordinator.connection.block_on(read(opened))
         if self._printer.as_json:
             self._printer.document(plan.to_dict())
@@ -437,6 +442,8 @@ class _Job:
 
         status = await start(opened, _Options(allow=self.allow, on_plan=on_plan, progress=progress))
         if self._output is not None and status.state in ("finished", "waiting"):
+            if self._line is not None:
+                self._line.erase()
             await opened.export(self._output)
         return status, await opened.causes(), await opened.report(refresh=False)
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import functools
+import itertools
 import logging
 import os
 import sqlite3
@@ -45,24 +46,23 @@ from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work
 from agentraft_ray._util.retries import retry
 from agentraft_ray._util.running_step import assigned
-from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.batch._answers import Compare
 from agentraft_ray.batch._bulk import bulk_decision, bulk_waits
 from agentraft_ray.batch._concurrency import INITIAL_CONCURRENCY, AdaptiveConcurrency
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._corrections import apply_unchecked
-from agentraft_ray.batch._display import batch_html, default_progress, leftovers
+from agentraft_ray.batch._display import batch_html, counting, default_progress, leftovers
 from agentraft_ray.batch._drift import warn_about_drift
 from agentraft_ray.batch._driver import BatchDriver
 from agentraft_ray.batch._export import Exporter, Origin, check_destination, input_urls, is_workbook
 from agentraft_ray.batch._given_rows import entries_of_block, entry_of, selected, with_columns
 from agentraft_ray.batch._grading import Grader
-from agentraft_ray.batch._included import Included, task_of_row
+from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._limits import pause, publish_budget, unpause
-from agentraft_ray.batch._outcomes import FINISHED, decided_rows, read_output, refresh
+from agentraft_ray.batch._outcomes import FINISHED, decided_rows, refresh
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
 from agentraft_ray.batch._planner import (
     Planner,
@@ -76,6 +76,7 @@ from agentraft_ray.batch._report import BatchReport, report_of
 from agentraft_ray.batch._result_table import ResultTable, TableRow
 from agentraft_ray.batch._results import ROW_STATUSES, BatchRow, BatchState, BatchStatus, RowStatus
 from agentraft_ray.batch._revisions import cancelled
+from agentraft_ray.batch._row_reading import read_rows
 from agentraft_ray.batch._schema import ResultColumns, arrow, merged
 from agentraft_ray.batch._selection import (
     RowFilter,
@@ -105,7 +106,6 @@ from agentraft_ray.errors import (
     AgentRaftError,
     BatchNotFound,
     InvalidConfig,
-    RunExpired,
     RunNotFound,
     StoreError,
     WaitEnded,
@@ -177,6 +177,8 @@ class AsyncBatch:
 
     Attributes:
         name: The name of the batch.
+        shows_progress: Whether a long plan or export shows its progress in a notebook, on a
+            terminal and in the log of a Ray job. By default, True.
     """
 
     def __init__(
@@ -189,6 +191,7 @@ class AsyncBatch:
         settings: Mapping[str, Any] | None = None,
     ) -> None:
         self.name = BatchTable(client.logs, name).name
+        self.shows_progress = True
         self._client = client
         self._table: tuple[asyncio.AbstractEventLoop, BatchTable] | None = None
         self._coordinator = coordinator
@@ -203,6 +206,11 @@ class AsyncBatch:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name!r})"
+
+    def _counting(
+        self, activity: str, total: int | None
+    ) -> contextlib.AbstractContextManager[Callable[[int], None]]:
+        return counting(activity, total, is_enabled=self.shows_progress)
 
     async def _call(self, work: Callable[[BatchTable], Coroutine[Any, Any, T]]) -> T:
         """Call `work` on an event loop where the store is open."""
@@ -406,6 +414,7 @@ class AsyncBatch:
             command.redo,
             is_chosen,
             has_bound=bool(runner and runner.compiled.plan.covered),
+            shows_progress=self.shows_progress,
         )
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
             reader = None
@@ -540,7 +549,7 @@ class AsyncBatch:
             head = await table.head()
             columns = ResultColumns(head.columns, version=head.version, bookkeeping=bookkeeping)
             entries = await entries_of_block(table, head, placed, job)
-            found = [await self._row(table, entry) for entry in entries]
+            found = await self._rows(table, entries)
             if isinstance(rows, arrow().Table):
                 kept = [None if entry.is_erased else at for at, entry in enumerate(entries)]
                 block = rows.take(arrow().array(kept, "int64")) if None in kept else rows
@@ -814,9 +823,7 @@ class AsyncBatch:
             ) as chunks:
                 async for entries in chunks:
                     wanted = entries if limit is None else entries[: max(0, limit - len(found))]
-                    found += await asyncio.gather(
-                        *(self._row(table, entry, with_inputs=with_inputs) for entry in wanted)
-                    )
+                    found += await self._rows(table, wanted, with_inputs=with_inputs)
                     if limit is not None and len(found) >= limit:
                         break
             return found
@@ -891,52 +898,20 @@ class AsyncBatch:
         *,
         requires_ids: bool,
     ) -> Selection:
-        statuses, row_of = statuses_of(filters, among), functools.partial(self._row, table)
+        async def row_of(entry: Entry) -> BatchRow:
+            return (await self._rows(table, [entry]))[0]
+
+        statuses = statuses_of(filters, among)
         positions = await positions_of(table, filters, requires_ids=requires_ids)
         return Selection(table, filters, statuses, positions, version, row_of)
 
-    async def _row(self, table: BatchTable, entry: Entry, *, with_inputs: bool = False) -> BatchRow:
-        run_id, inputs, result = table.run_id(entry) if entry.has_run else None, None, entry.result
-        if with_inputs and run_id is not None:
-            with contextlib.suppress(RunNotFound, RunExpired):
-                inputs = decode_output((await task_of_row(self._client.logs, table, entry)).inputs)
-        return BatchRow(
-            id=entry.id,
-            position=entry.position,
-            status=entry.status,
-            cause=entry.cause,
-            reason=entry.reason,
-            attempts=entry.attempts,
-            cost=entry.cost.cost().view(),
-            effects=tuple(effect.action(table.run_id(entry)) for effect in entry.effects),
-            output=await self._output(table, entry),
-            run_id=run_id,
-            input_changed=entry.input_changed,
-            outdated=entry.is_outdated,
-            accepted=(result.accepted or None) if result else None,
-            edited_by=(result.edited_by or None) if result else None,
-            pipeline_version=((result or entry).version or None) if run_id else None,
-            code_digest=entry.code or None,
-            inputs=inputs,
-            answer=None if entry.answer is None else decode_output(entry.answer),
+    async def _rows(
+        self, table: BatchTable, entries: Sequence[Entry], *, with_inputs: bool = False
+    ) -> list[BatchRow]:
+        declared = self._coordinator.compiled.output_types[-1] if self._coordinator else None
+        return await read_rows(
+            self._client, table, entries, PastType(declared), with_inputs=with_inputs
         )
-
-    async def _output(self, table: BatchTable, entry: Entry) -> Any:
-        if (result := entry.result) is None:
-            return None
-        data, run_id = result.output, table.run_id(entry, result.generation)
-        try:
-            data = data or await read_output(self._client, await self._client.logs.fold(run_id))
-        except (RunNotFound, RunExpired) as error:
-            message = (
-                f"The output of row {entry.id!r} of batch {self.name!r} was too large to keep in "
-                "the batch, and its run has expired. Export a batch within the retention of its "
-                "runs, or configure an archive."
-            )
-            raise RunExpired(message, run_id=run_id, outcome="succeeded") from error
-        return PastType(
-            None if self._coordinator is None else self._coordinator.compiled.output_types[-1]
-        ).decode(data)
 
     async def _stored_results(self, table: BatchTable, view: _View) -> ResultTable:
         """Return the results beside the inputs that the store holds."""
@@ -954,16 +929,18 @@ class AsyncBatch:
             infers_types=view.infers_types,
         )
 
-        async def read(entry: Entry) -> TableRow:
-            rank = entry.position if entry.rank is None else entry.rank
-            cells, steps = await included.read(table, entry)
-            return TableRow(rank, await self._row(table, entry), cells, steps, entry.label)
-
-        gone = 0
-        async for entries in self._select(table, view.filters):
-            rows = await asyncio.gather(*(read(entry) for entry in entries if not entry.is_gone))
-            await runtime_threads.run(results.add, rows)
-            gone += len(entries) - len(rows)
+        gone, is_whole = 0, all(value is None for value in view.filters.values())
+        with self._counting("Reading the results", head.size if is_whole else None) as advance:
+            async for chunk in self._select(table, view.filters):
+                entries = [entry for entry in chunk if not entry.is_gone]
+                parts = await self._rows(table, entries), await included.read(table, entries)
+                rows = [
+                    TableRow(entry.place, row, cells, steps, entry.label)
+                    for entry, row, (cells, steps) in zip(entries, *parts, strict=True)
+                ]
+                await runtime_threads.run(results.add, rows)
+                gone += len(chunk) - len(entries)
+                advance(len(chunk))
         if gone:
             message = "Batch %s: %d rows are left out, because its latest input lacks them."
             _log.warning(message, self.name, gone)
@@ -985,16 +962,15 @@ class AsyncBatch:
             table, view.filters, ROW_STATUSES, version, requires_ids=False
         )
         await self._refresh(table)
-        values, is_selected = [], []
+        values, is_selected = list[list[Any]](), list[bool]()
         async for rows in keyed_chunks(await self._reader(source, head), table, head):
             positions = await table.positions_of([row.key for row in rows])
             entries = {entry.key: entry for entry in await table.entries([*positions.values()])}
-            for given in rows:
-                entry = entry_of(given, entries.get(given.key))
-                is_selected.append(await selection.matches(entry))
-                if is_selected[-1]:
-                    _, steps = await included.read(table, entry)
-                    values.append(columns.values(await self._row(table, entry), steps))
+            shown = [entry_of(given, entries.get(given.key)) for given in rows]
+            is_selected += (mask := [await selection.matches(entry) for entry in shown])
+            shown = list(itertools.compress(shown, mask))
+            steps = [steps for _, steps in await included.read(table, shown)]
+            values += map(columns.values, await self._rows(table, shown), steps)
         included.finish()
         columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
         return columns.beside(selected(source, is_selected, view.inputs), values, view.explode)
@@ -1154,11 +1130,14 @@ class AsyncBatch:
             view = _View(inputs, steps, bookkeeping, filters, explode, is_workbook(destination))
             results, head = await self._stored_results(table, view), await table.head()
             origin, labels = self._origin(head), [head.settings.id_column or "file"]
-            with Exporter(
-                destination, origin, results, escapes=escape_formulas, labels=labels
-            ) as exporter:
-                while await runtime_threads.run(exporter.write_next):
-                    pass
+            with (
+                Exporter(
+                    destination, origin, results, escapes=escape_formulas, labels=labels
+                ) as exporter,
+                self._counting("Writing the table", None if explode else results.size) as advance,
+            ):
+                while written := await runtime_threads.run(exporter.write_next):
+                    advance(written)
                 await runtime_threads.run(exporter.commit)
             return results.size
 

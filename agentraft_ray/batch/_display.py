@@ -6,6 +6,7 @@ import contextlib
 import html
 import importlib
 import logging
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from agentraft_ray._util.display import cost_text, duration_text, html_table, in_notebook
@@ -13,10 +14,12 @@ from agentraft_ray._util.ray_jobs import in_ray_job
 from agentraft_ray._util.terminal import ProgressLine, stderr_is_terminal
 from agentraft_ray.batch._results import BatchRow, BatchStatus
 
-__all__ = ["batch_html", "default_progress", "leftovers", "progress_text"]
+__all__ = ["batch_html", "counting", "default_progress", "leftovers", "progress_text"]
 
 _log = logging.getLogger("agentraft_ray")
 _MAX_CAUSES = 10
+_QUIET_S = 2.0  # Shorter passes over the rows show no progress.
+_UPDATE_S = 0.5  # The interval between updates of such a pass.
 
 
 def progress_text(status: BatchStatus) -> str:
@@ -40,11 +43,38 @@ def progress_text(status: BatchStatus) -> str:
 def default_progress() -> Iterator[Callable[[BatchStatus], None] | None]:
     """Yield a function that shows progress in a notebook, a terminal or a Ray job, or else None."""
     if in_notebook():
-        yield _notebook_progress()
+        # A kernel may assign the output of another thread to another cell, so create it here.
+        bar = _NotebookBar()
+        yield lambda it: bar.update(progress_text(it), it.done + it.waiting, it.total)
     elif in_ray_job() or stderr_is_terminal():
         yield from _line_progress()
     else:
         yield None
+
+
+@contextlib.contextmanager
+def counting(
+    activity: str, total: int | None, *, is_enabled: bool
+) -> Iterator[Callable[[int], None]]:
+    """Yield a function that counts rows, and shows a long pass like `default_progress`."""
+    done, due_at = 0, time.monotonic() + _QUIET_S
+    is_shown = is_enabled and (in_notebook() or in_ray_job() or stderr_is_terminal())
+    bar: _NotebookBar | ProgressLine | None = None
+
+    def advance(rows: int) -> None:
+        nonlocal done, due_at, bar
+        done += rows
+        if is_shown and time.monotonic() >= due_at:
+            due_at = time.monotonic() + _UPDATE_S
+            bar = bar or (_NotebookBar() if in_notebook() else ProgressLine())
+            share = f"{done:,}" if total is None else f"{done:,}/{total:,}"
+            bar.update(f"{activity}: {share} rows", done, total)
+
+    try:
+        yield advance
+    finally:
+        if bar is not None:
+            bar.erase()
 
 
 def _line_progress() -> Iterator[Callable[[BatchStatus], None]]:
@@ -70,18 +100,18 @@ def _line_progress() -> Iterator[Callable[[BatchStatus], None]]:
             line.end(outcome + progress_text(last), last.done, last.total)
 
 
-def _notebook_progress() -> Callable[[BatchStatus], None]:
-    # Create the output here, because a kernel may assign that of another thread to another cell.
-    display = importlib.import_module("IPython.display").display
-    output = display({"text/plain": ""}, raw=True, display_id=True)
+class _NotebookBar:
+    def __init__(self) -> None:
+        display = importlib.import_module("IPython.display").display
+        self._output = display({"text/plain": ""}, raw=True, display_id=True)
 
-    def show(status: BatchStatus) -> None:
-        text = progress_text(status)
-        share = f' value="{status.done + status.waiting}" max="{status.total}"'
-        bar = f"<progress{share if status.total else ''}></progress> {html.escape(text)}"
-        output.update({"text/plain": text, "text/html": bar}, raw=True)
+    def update(self, text: str, done: int, total: int | None) -> None:
+        share = f' value="{done}" max="{total}"' if total else ""
+        bar = f"<progress{share}></progress> {html.escape(text)}"
+        self._output.update({"text/plain": text, "text/html": bar}, raw=True)
 
-    return show
+    def erase(self) -> None:
+        self._output.update({"text/plain": ""}, raw=True)
 
 
 def leftovers(status: BatchStatus) -> Iterator[str]:

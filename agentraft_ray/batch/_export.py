@@ -211,10 +211,10 @@ class Exporter:
         self._workbook: Workbook | None = None
         self._group: list[Any] = []
 
-    def write_next(self) -> bool:
-        """Write the next chunk of rows, or return False if there is none."""
+    def write_next(self) -> int:
+        """Write the next chunk of rows and return their number, which is 0 at the end."""
         if (chunk := next(self._chunks, None)) is None:
-            return False
+            return 0
         file = self._file or self._start_file()
         if self._parquet is not None:
             self._group.append(chunk)
@@ -232,7 +232,7 @@ class Exporter:
             csv.writer(file).writerows(
                 [self._csv_cell(cell_at(row, path)) for path in paths] for row in json_value(chunk)
             )
-        return True
+        return len(chunk)
 
     def _csv_cell(self, value: object) -> object:
         if isinstance(value, str) and self._escapes and FORMULA.match(value):

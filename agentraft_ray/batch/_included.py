@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Sequence
@@ -14,9 +15,9 @@ from agentraft_ray.batch._schema import Record, with_locations
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client import Client
-from agentraft_ray.errors import InvalidConfig, RunExpired, RunNotFound
+from agentraft_ray.errors import InvalidConfig, RunExpired
 
-__all__ = ["Included", "task_of_row"]
+__all__ = ["Included", "tasks_of_rows"]
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -45,26 +46,46 @@ class Included:
         self._unseen = {"inputs": {*(inputs or ())} - layout.kinds.keys(), "steps": {*steps}}
         self._has_read, self._expired = False, 0
 
-    async def read(self, table: BatchTable, entry: Entry) -> tuple[Record, list[Any]]:
-        """Return a row's input cells and step outputs. Raises RunExpired for requested columns."""
-        task, steps = entry.rejected_task, {}
-        if entry.has_run and (self._inputs is None or self._inputs or self._steps):
-            run_id = table.run_id(entry, (entry.result or entry).generation)
-            try:
-                task = await task_of_row(self._client.logs, table, entry)
-                steps = await self._outputs(run_id) if self._steps else {}
-                self._has_read = True
-            except (RunNotFound, RunExpired) as error:
-                if entry.log_index or entry.generation:  # Otherwise it is being created.
-                    self._expired += 1
-                    if self._inputs or self._steps:
-                        raise RunExpired(
-                            f"The inputs and steps of row {entry.id!r} have expired with its run. "
-                            "Export the batch without them.",
-                            run_id=run_id,
-                            outcome=entry.status,
-                        ) from error
-        return self.cells(entry, task), [steps.get(name) for name in self._steps]
+    async def read(
+        self, table: BatchTable, entries: Sequence[Entry]
+    ) -> list[tuple[Record, list[Any]]]:
+        """Return each row's input cells and step outputs.
+
+        Raises:
+            RunExpired: The run of a row has expired, and columns were requested by name.
+        """
+        needs_logs = self._inputs is None or self._inputs or self._steps
+        started = [entry for entry in entries if entry.has_run and needs_logs]
+        tasks = await tasks_of_rows(self._client.logs, table, started)
+        self._has_read |= bool(tasks)
+        for entry in started:
+            # Without either number, the run is being created.
+            if entry.position not in tasks and (entry.log_index or entry.generation):
+                self._note_expired(table, entry)
+        runs = {
+            entry.position: _result_run(table, entry)
+            for entry in started
+            if self._steps and entry.position in tasks
+        }
+        outputs = await asyncio.gather(*map(self._outputs, runs.values()))
+        steps = dict(zip(runs, outputs, strict=True))
+        return [
+            (
+                self.cells(entry, tasks.get(entry.position, entry.rejected_task)),
+                [steps.get(entry.position, {}).get(name) for name in self._steps],
+            )
+            for entry in entries
+        ]
+
+    def _note_expired(self, table: BatchTable, entry: Entry) -> None:
+        self._expired += 1
+        if self._inputs or self._steps:
+            raise RunExpired(
+                f"The inputs and steps of row {entry.id!r} have expired with its run. "
+                "Export the batch without them.",
+                run_id=_result_run(table, entry),
+                outcome=entry.status,
+            )
 
     def cells(self, entry: Entry, task: TaskRecord | None) -> Record:
         """Return a row's input cells. Without its task, only its id, files and answer are known."""
@@ -111,10 +132,25 @@ class Included:
                 )
 
 
-async def task_of_row(logs: RunLogs, table: BatchTable, entry: Entry) -> TaskRecord:
-    """Return the task of a row's result or run, with the latest locations of its files."""
-    task = (await logs.first_record(table.run_id(entry, (entry.result or entry).generation))).task
-    if task.locations != entry.locations:  # A later run may have received a renamed file.
-        latest = (await logs.first_record(table.run_id(entry))).task
-        task = latest if latest.identity == task.identity else task
-    return entry.located(task)
+def _result_run(table: BatchTable, entry: Entry) -> str:
+    return table.run_id(entry, (entry.result or entry).generation)
+
+
+async def tasks_of_rows(
+    logs: RunLogs, table: BatchTable, entries: Sequence[Entry]
+) -> dict[int, TaskRecord]:
+    """Return the task of each row's result or run by position, with its files' latest locations.
+
+    Rows without a log are omitted.
+    """
+    rows = {_result_run(table, entry): entry for entry in entries if entry.has_run}
+    tasks = [(rows[run_id], task) for run_id, task in (await logs.tasks([*rows])).items()]
+    # A later run may have received a renamed file.
+    moved = [table.run_id(entry) for entry, task in tasks if task.locations != entry.locations]
+    later, found = await logs.tasks(moved), {}
+    for entry, task in tasks:
+        latest = later.get(table.run_id(entry))
+        found[entry.position] = entry.located(
+            latest if latest and latest.identity == task.identity else task
+        )
+    return found

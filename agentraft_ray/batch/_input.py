@@ -20,6 +20,7 @@ from typing import Any, Protocol, cast
 import msgspec
 from msgspec.structs import replace
 
+from agentraft_ray import __version__
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import digest_of_parts
@@ -140,6 +141,7 @@ class RowReader:
     Attributes:
         total: The number of rows, if it is known without reading them.
         layout: The columns of the input.
+        digest: The `current_digest` before the first row was read.
 
     Raises:
         InvalidConfig: The source is not supported, or its first rows lack the id or the goal.
@@ -156,7 +158,8 @@ class RowReader:
         self._needs_goal = needs_goal
         self._settings = settings
         self._limits = limits
-        self.total, self._records, self.skipped, schema = open_source(source)
+        self.total, self._records, self.skipped, schema, self._tables = open_source(source)
+        self.digest = self.current_digest()
         self._ahead = self._take()
         self._check_columns()
         self.layout, self._labels = layout_of(source, schema, self._ahead), labels_of(source)
@@ -165,6 +168,16 @@ class RowReader:
         # A thread may still be reading after a cancellation, and closing SQLite then crashes.
         weakref.finalize(self, self._seen.close).atexit = False
         self._seen.execute("CREATE TABLE seen (key TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID")
+
+    def current_digest(self) -> bytes | None:
+        """Return a digest of the files and settings that determine the rows, or None if unknown."""
+        settings = self._settings
+        columns = settings.id_column, settings.answer_column, settings.goal
+        rules = repr((__version__, columns, self._needs_goal, self._limits)).encode()
+        with contextlib.suppress(OSError):  # Reading the rows reports the error.
+            if self._tables:
+                return digest_of_parts(rules, *(file.digest() for file in self._tables))
+        return None
 
     def _take(self) -> list[Any]:
         records, deadline = [], time.monotonic() + _MAX_CHUNK_S

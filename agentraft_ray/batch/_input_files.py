@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
+import hashlib
 import math
 import os
 import re
@@ -25,6 +26,7 @@ _TABLE_FORMATS = {
     "metadata": (r"[^/]+\.metadata\.json(\.gz)?", "ray.data.read_iceberg"),
     "_spark_metadata": (r".+", "Spark"),
 }
+_BLOCK_BYTES = 4 * 1024 * 1024
 _WINDOWS_FILES = ("desktop.ini", "thumbs.db")
 _HIDDEN = re.compile(r"(^|/)(\.|_(?![^/]*=[^/]*/))")  # "_day=1/" is a partition.
 
@@ -35,6 +37,14 @@ class InputFile(NamedTuple):
     name: str
     path: str
     open: Callable[[], IO[bytes]]
+
+    def digest(self) -> bytes:
+        """Return the SHA-256 digest of the name and content. Raises OSError."""
+        state = hashlib.sha256(os.fsencode(self.name) + b"\0")
+        with self.open() as stream:
+            while block := stream.read(_BLOCK_BYTES):
+                state.update(block)
+        return state.digest()
 
 
 class _LocalFiles:

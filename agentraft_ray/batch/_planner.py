@@ -10,19 +10,22 @@ import contextlib
 import itertools
 import re
 from collections import Counter
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.impact import BY_HUMAN
+from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.codec import decode_output
+from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._input import InputRow, RowReader
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._renames import keyed_chunks, rename_rows
 from agentraft_ray.batch._revisions import claimed, compared, placed, queued
+from agentraft_ray.batch._row_checksum import RowChecksum
 from agentraft_ray.batch._selection import Selection
 from agentraft_ray.batch._spool import Edit, Spool
 from agentraft_ray.checkpoint._batches.table import (
@@ -69,6 +72,7 @@ class PlanRequest:
     redo: Redo
     is_version_chosen: bool = False
     has_bound: bool = False
+    shows_progress: bool = False
 
 
 class Planner:
@@ -91,6 +95,10 @@ class Planner:
         self._stream: RowReader | None = None
         self._skipped: tuple[str, ...] = ()
         self._keys = 0
+        self._counting = partial(counting, is_enabled=request.shows_progress)
+        self._checksum = RowChecksum()
+        self._digest: bytes | None = None  # The digest of the files that `_checksum` describes.
+        self._is_unchanged = False
 
     @property
     def input_id(self) -> str:
@@ -105,11 +113,50 @@ class Planner:
         self._stream, self._skipped = reader, reader.skipped
 
     async def read(self, reader: RowReader, *, is_reference: bool = False) -> None:
-        """Read the whole input.
+        """Read the whole input, unless the batch is known to have exactly its rows.
 
         A reference is a file that the user has not passed this time. It may have been reused for
         other data, so it can stop the plan but changes no row.
         """
+        self._skipped = () if is_reference else reader.skipped
+        self._is_unchanged = await self._has_rows_of(reader)
+        if not self._is_unchanged:
+            with self._counting("Reading the input", reader.total) as advance:
+                await self._spool_rows(reader, advance, is_reference=is_reference)
+            await self._note_digest(reader)
+
+    async def _has_rows_of(self, reader: RowReader) -> bool:
+        """Return True if a comparison would change no row, and no row needs its input to start.
+
+        The entries are checked too, because other inputs and interrupted plans change them.
+        """
+        known, found = self._head.known_input, RowChecksum()
+        if known is None or known[0] != reader.digest or self._allows("partial_input"):
+            return False
+        idle = ("failed",) if self._request.selection else ("failed", "cancelled")
+        with self._counting("Checking the rows", self._head.size) as advance:
+            async for entries in self._table.scan():
+                for entry in entries:
+                    if not entry.is_gone and not entry.is_erased:
+                        if not entry.log_index and entry.status not in idle:
+                            return False
+                        found.add_entry(entry)
+                advance(len(entries))
+        return bytes(found) == known[1]
+
+    async def _note_digest(self, reader: RowReader) -> None:
+        """Keep the digest of files that were read to their end and did not change meanwhile."""
+        if reader.digest and reader.digest == await user_threads.run(reader.current_digest):
+            self._digest = reader.digest
+
+    async def _store_digest(self) -> None:
+        if (digest := self._digest) and not self._allows("partial_input"):
+            known = digest, bytes(self._checksum)
+            await self._table.change_head(lambda head: setattr(head, "known_input", known))
+
+    async def _spool_rows(
+        self, reader: RowReader, advance: Callable[[int], None], *, is_reference: bool
+    ) -> None:
         adds, is_first = self._request.selection is None and not is_reference, True
         ranks = itertools.repeat(None) if self._allows("partial_input") else itertools.count()
         async for rows in keyed_chunks(reader, self._table, self._head):
@@ -119,6 +166,7 @@ class Planner:
             positions = await self._table.positions_of([row.key for row in rows])
             for row, rank in zip(rows, ranks, strict=False):
                 self._keys ^= int(row.key, 16)
+                self._checksum.add_row(row, rank)
                 position = positions.get(row.key)
                 if position is not None and position >= self._head.size:
                     position = None  # Another driver has just added the row.
@@ -130,8 +178,8 @@ class Planner:
                 if position is not None or adds or row.is_document:
                     starts = adds and position is None
                     self._spool.add_row(replace(row, rank=rank), position, starts=starts)
+            advance(len(rows))
         self._has_input, self._has_reference = not is_reference, is_reference
-        self._skipped = () if is_reference else reader.skipped
 
     def note_unreadable(self, error: Exception) -> None:
         """Note that the reference cannot be read, so that any row may have changed."""
@@ -142,15 +190,17 @@ class Planner:
         if self._stream is not None:
             return BatchPlan(new=self._stream.total, skipped=self._skipped)
         selection = self._request.selection
-        is_whole = selection is None or self._has_input or self._has_reference
+        is_whole = selection is None or self._has_input or self._has_reference or self._is_unchanged
         if self._head.size and self._has_documents:
             await self._find_renames()
         if self._head.size:
             chunks = self._table.scan() if is_whole or not selection else selection.chunks()
-            async for entries in chunks:
-                for entry in entries:
-                    if entry.position < self._head.size:
-                        await self._classify(entry, is_selected=not is_whole)
+            with self._counting("Planning", self._head.size if is_whole else None) as advance:
+                async for entries in chunks:
+                    for entry in entries:
+                        if entry.position < self._head.size:
+                            await self._classify(entry, is_selected=not is_whole)
+                    advance(len(entries))
         return BatchPlan(
             **self._counts,
             renamed_ids=self._renamed_ids,
@@ -198,10 +248,13 @@ class Planner:
         return queued(entry, redo, self._request.version)
 
     async def _classify(self, old: Entry, *, is_selected: bool) -> None:
+        selection = self._request.selection
+        row = self._spool.row_at(old.position) if self._has_input or self._has_reference else None
         if old.is_erased:
             self._counts["erased"] += 1
+            if row is not None:
+                self._checksum.add_row(row, row.rank)  # This removes it.
             return
-        selection, row = self._request.selection, self._spool.row_at(old.position)
         seen = self._compared(old, row)
         is_selected = is_selected or (selection is not None and await selection.matches(seen))
         new = self._queued(seen, is_selected=is_selected)
@@ -392,8 +445,13 @@ class Planner:
     async def rows(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
         """Yield the rows of the input that may need a first run, in chunks."""
         if self._stream is not None:
+            places = itertools.count()
             async for rows in self._stream.chunks(salt):
+                for row in rows:
+                    self._checksum.add_row(row, next(places))
                 yield rows
+            await self._note_digest(self._stream)
+        await self._store_digest()
         for rows in self._spool.starting():
             yield rows
             await asyncio.sleep(0)  # An in-memory store never yields.

@@ -76,12 +76,16 @@ class Document(dict[str, File]):
 
 
 class Source(NamedTuple):
-    """The number of records (None if unknown), the records, skipped files and Arrow schema."""
+    """The number of records (None if unknown), the records, skipped files and Arrow schema.
+
+    `tables` are the files that determine the records completely, if there are such files.
+    """
 
     total: int | None
     records: Iterator[Any]
     skipped: tuple[str, ...] = ()
     schema: Any = None
+    tables: tuple[InputFile, ...] = ()
 
 
 def open_source(source: object) -> Source:
@@ -202,7 +206,9 @@ def _open_files(url: str) -> Source:
     elif not remote_url(url) and sum(map(_text_bytes, files)) <= _MAX_COUNTED_BYTES:
         with contextlib.suppress(InvalidConfig):  # The rows before the damage still run.
             total = sum(1 for _ in records())
-    return Source(total, records(), skipped, schema)
+    # A pipe can be read only once.
+    are_regular = remote_url(url) or all(Path(file.path).is_file() for file in files)
+    return Source(total, records(), skipped, schema, tuple(files) if are_regular else ())
 
 
 def _open_documents(url: str, files: list[InputFile], skipped: tuple[str, ...]) -> Source:

@@ -732,16 +732,18 @@ class RunStore(ABC):
         """
         return []
 
+    async def read_first(self, run_ids: Sequence[str]) -> dict[str, bytes]:
+        """Return the first stored record of several runs, without the runs that have no log."""
+        logs = await asyncio.gather(*(self.read(run_id, 0, 1) for run_id in run_ids))
+        return {run_id: log[0] for run_id, log in zip(run_ids, logs, strict=True) if log}
+
     async def first_records(self, known: Container[str]) -> AsyncIterator[tuple[str, bytes]]:
         """Yield the id and first record of each stored log. Runs in `known` may be omitted."""
         listed = (*await self.open_runs(), *await self.finished_runs())
         run_ids = [run_id for run_id in listed if run_id not in known]
         for start in range(0, len(run_ids), _SCAN_RUNS):
-            chunk = run_ids[start : start + _SCAN_RUNS]
-            logs = await asyncio.gather(*(self.read(run_id, 0, 1) for run_id in chunk))
-            for run_id, records in zip(chunk, logs, strict=True):
-                if records:
-                    yield run_id, records[0]
+            for found in (await self.read_first(run_ids[start : start + _SCAN_RUNS])).items():
+                yield found
 
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive, and delete expired archive files.

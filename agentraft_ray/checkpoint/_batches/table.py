@@ -368,6 +368,16 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         return self.cause_kind or legacy_text.cause_kind(self.cause, self.reason)
 
     @property
+    def place(self) -> int:
+        """The row's place in the latest complete input."""
+        return self.position if self.rank is None else self.rank
+
+    @property
+    def is_invalid(self) -> bool:
+        """True if the row has failed without a run, because of its input."""
+        return self.status == "failed" and not self.has_run
+
+    @property
     def is_undecided(self) -> bool:
         """True if the row has failed in place of waiting, so that a decision reopens it."""
         return self.status == "failed" and self.kind == OutputUndecided.__name__
@@ -476,6 +486,8 @@ class Head(Counters):
         disputed_since: The value of `ended` when that count began.
         renames: How often a row has received a new id.
         pause_failure: The last failure before the pause. Release 0.4 stored it in `pause`.
+        known_input: The `RowReader.digest` of the files that were last read to their end, and the
+            `RowChecksum` of their rows.
     """
 
     salt: bytes
@@ -509,6 +521,7 @@ class Head(Counters):
     disputed_since: int = 0
     renames: int = 0
     pause_failure: str | None = None
+    known_input: tuple[bytes, bytes] | None = None
 
     def pause_reason(self, *, is_redacted: bool = False) -> str:
         """Return the reason for the pause, or "". Unless it is redacted, it may quote a row."""
@@ -653,6 +666,7 @@ class Transaction:
         head, reason = self.head, "The row was erased, and never runs again."
         head.erased += not old.is_erased  # This replaces the head, and so empties the journal.
         head.last_failure = head.pause_failure = ""
+        head.known_input = None  # It could confirm a guess of the row's content.
         if head.pause is not None:
             head.pause = head.pause[0], "The batch was paused before a row was erased."
         blank = Entry(

@@ -392,6 +392,14 @@ class RunLogs:
             raise RunNotFound(f"run {run_id!r} has no log in this store.", run_id=run_id)
         return record
 
+    async def tasks(self, run_ids: Sequence[str]) -> dict[str, TaskRecord]:
+        """Return the tasks of the runs that have a log, by run id. May raise LogCorrupted."""
+        records = {
+            run_id: decode_record(self.cipher.decrypt(run_id, 0, stored))
+            for run_id, stored in (await self.store.read_first(run_ids)).items()
+        }
+        return {run_id: it.task for run_id, it in records.items() if isinstance(it, RunAdmitted)}
+
     async def ancestors(self, parent: str) -> list[RunAdmitted]:
         """Return the first records of `parent` and its ancestors, until a log is missing."""
         found: dict[str, RunAdmitted] = {}

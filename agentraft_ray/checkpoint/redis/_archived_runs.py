@@ -150,6 +150,15 @@ class ArchivedRuns:
         row = self._row(pointer)
         return self._group(pointer.file, row.group).records(row.run_id, start, count)
 
+    def first_records(self, pointers: Sequence[ArchivePointer]) -> dict[str, bytes]:
+        """Return the first record of each run by its id, except for runs in missing files."""
+        found = {}
+        for pointer in sorted(pointers):
+            with contextlib.suppress(ArchiveFileMissing):
+                if records := self.records(pointer, 0, 1):
+                    found[self._row(pointer).run_id] = records[0]
+        return found
+
     def blobs(self, pointer: ArchivePointer, name: bytes | None = None) -> dict[bytes, bytes]:
         """Return all blobs of a run, or only the one with this name."""
         row = self._row(pointer)

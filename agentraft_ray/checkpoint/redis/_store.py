@@ -789,6 +789,25 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             )
         )
 
+    async def read_first(self, run_ids: Sequence[str]) -> dict[str, bytes]:
+        """Return the first stored record of several runs, reading each archive file once."""
+        metas = zip(run_ids, map(_raised, await self.metas(run_ids)), strict=True)
+        places = {run_id: meta.archived for run_id, meta in metas if meta and not meta.expired}
+        stored = [run_id for run_id, pointer in places.items() if pointer is None]
+
+        async def fetch(client: Any) -> dict[str, bytes]:
+            pipeline = client.pipeline(transaction=False)
+            for run_id in stored:
+                pipeline.lindex(self.keys.run(run_id).log, 0)
+            replies = map(_unless_foreign, await pipeline.execute(raise_on_error=False))
+            return {run_id: data for run_id, data in zip(stored, replies, strict=True) if data}
+
+        found = await self._calls.read(fetch, "")
+        if pointers := [*filter(None, places.values())]:
+            found |= await self._archived.run(self._archived.first_records, pointers)
+        # A single read follows a run that has just moved, or raises the reason why it is missing.
+        return found | await super().read_first([*places.keys() - found.keys()])
+
     async def blob(self, run_id: str, name: bytes) -> bytes | None:
         """Return a blob of a run, or None if it does not exist.
 
