@@ -140,6 +140,11 @@ _PERFORMANCE = Suite(
             "How much CPU does an idle cluster use?",
             ("bench", "cluster"),
         ),
+        "million-rows": Entry(
+            "performance.batch.million:main",
+            "Does a batch of a million rows survive the loss of a node and of its driver?",
+            ("cluster",),
+        ),
         "batch": Entry(
             "performance.batch.command:main",
             "Does a batch run in constant memory, and as fast as Ray Data?",

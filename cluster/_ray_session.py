@@ -37,6 +37,7 @@ __all__ = [
     "machines",
     "network_address",
     "node_id",
+    "on_loopback",
     "peer",
     "runtime_env",
     "start_or_join",
@@ -74,7 +75,7 @@ def start_or_join(settings: ClusterSettings, address: str | None) -> bool:
     # coordinator.
     os.environ.setdefault("RAY_worker_niceness", "0")
     ensure_private_token()
-    with _on_loopback():
+    with on_loopback():
         ray.init(
             address="local",
             num_cpus=settings.num_cpus,
@@ -116,7 +117,7 @@ def join(address: str | None, *, log_to_driver: bool = True) -> bool:
         fix = _AUTHENTICATION_FIX
         if is_local:
             _use_local_token()
-        with _on_loopback() if is_local else contextlib.nullcontext():
+        with on_loopback() if is_local else contextlib.nullcontext():
             ray.init(
                 address=wanted,
                 namespace=names.NAMESPACE,
@@ -272,7 +273,7 @@ def _is_on_loopback_alone(wanted: str) -> bool:
         ConnectionError: Nothing listens at the address.
         InvalidConfig: This machine is not a node of the cluster.
     """
-    with _on_loopback():
+    with on_loopback():
         found = services.canonicalize_bootstrap_address(wanted)
     if found is None:
         raise ConnectionError("no Ray cluster is running on this machine")
@@ -299,7 +300,7 @@ def _listens(host: str, port: str) -> bool:
 
 
 @contextlib.contextmanager
-def _on_loopback() -> Iterator[None]:
+def on_loopback() -> Iterator[None]:
     """Put Ray in single-node mode, so that it binds only to the loopback interface.
 
     Otherwise Ray replaces the loopback address with the machine's address and listens on all

@@ -34,7 +34,8 @@ def rss_bytes(pid: int | None = None) -> int:
 def peak_rss_bytes(pid: int | None = None) -> int:
     """Return the peak resident bytes of a running process, by default of this one."""
     found = re.search(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid or 'self'}/status").read_text())
-    assert found is not None
+    if found is None:
+        raise ProcessLookupError(pid)
     return int(found[1]) * 1024
 
 

@@ -753,7 +753,7 @@ def test_ray_options_are_passed_to_ray_init(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr(os, "environ", {})
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "init", given.update)
-    monkeypatch.setattr(ray_session, "_on_loopback", contextlib.nullcontext)
+    monkeypatch.setattr(ray_session, "on_loopback", contextlib.nullcontext)
     ray_session.start_or_join(settings_of(num_cpus=3, dashboard=True, log_to_driver=False), None)
     assert (given["num_cpus"], given["include_dashboard"], given["log_to_driver"]) == (
         3,

@@ -36,9 +36,9 @@ _MIB = 1024 * 1024
 )
 @click.option(
     "--through",
-    type=click.Choice(["run", "ray-data", "killed-driver"]),
+    type=click.Choice(["run", "ray-data"]),
     default="run",
-    help="Measure the memory of run(), of map_dataset(), or of run() beside a killed driver.",
+    help="Measure the memory of run() or of map_dataset().",
 )
 @click.option("--rows", type=options.COUNT, default=6_000, help="Rows of each timed job.")
 @click.option("--concurrency", type=options.COUNT, default=100, help="Rows in progress.")

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
-import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from multiprocessing.synchronize import Event
 from pathlib import Path
 from typing import Any, cast
 
@@ -20,7 +17,7 @@ import ray.data
 import redis
 
 from agentraft_ray import Coordinator, RulesVerifier, wrap
-from agentraft_ray.batch import Batch, BatchStatus
+from agentraft_ray.batch import Batch
 from agentraft_ray.checkpoint import RedisCheckpointStore
 from agentraft_ray.cluster import Cluster
 from agentraft_ray.cluster._ray_data import BLOCKS_PER_ACTOR, in_blocks
@@ -31,7 +28,6 @@ from benchmarks.performance.batch.work import STEP_S, STEPS, PlainStage
 __all__ = ["OURS", "PLAIN", "Memory", "Timing", "measure_memory", "measure_timings"]
 
 PLAIN, OURS = "Ray Data alone", "AgentRaft"
-_DRIVER_TIMEOUT_S = 120.0
 _FILE_ROWS = 5_000
 _TEXT = "My parcel has not arrived, and I would like to know where it is. " * 3
 
@@ -108,33 +104,6 @@ def _batch(coordinator: Coordinator, source: str | None, concurrency: int) -> Ba
     )
 
 
-def _drive_until_killed(
-    address: str, name: str, source: str, concurrency: int, rows: int, has_started: Event
-) -> None:
-    def progress(status: BatchStatus) -> None:
-        has_started.set()
-        if status.done >= rows // 4 and status.state == "running":
-            os.kill(os.getpid(), signal.SIGKILL)
-
-    with Cluster.connect(address, name) as cluster:
-        _batch(_instant(cluster), source, concurrency).run(progress=progress)
-
-
-@contextlib.contextmanager
-def _killed_driver(cluster: Cluster, source: str, concurrency: int, rows: int) -> Iterator[None]:
-    """Start another driver of the batch, which is killed after a quarter of the rows."""
-    context, address = multiprocessing.get_context("spawn"), ray.get_runtime_context().gcs_address
-    has_started = context.Event()
-    arguments = (address, cluster.name, source, concurrency, rows, has_started)
-    process = context.Process(target=_drive_until_killed, args=arguments, daemon=True)
-    process.start()
-    if has_started.wait(_DRIVER_TIMEOUT_S):
-        yield
-        process.join(_DRIVER_TIMEOUT_S)
-    if process.exitcode != -signal.SIGKILL:
-        raise RuntimeError(f"The other driver must be killed, got exit code {process.exitcode}.")
-
-
 def measure_memory(rows: int, concurrency: int, through: str) -> Memory:
     """Measure the peak memory of a one-step job from Parquet to Parquet.
 
@@ -151,11 +120,8 @@ def measure_memory(rows: int, concurrency: int, through: str) -> Memory:
         batch = _batch(coordinator, None if through == "ray-data" else source, concurrency)
         if through == "ray-data":
             batch.map_dataset(ray.data.read_parquet(source)).write_parquet(str(folder / "out"))
-        elif through == "run":
-            batch.run(output=folder / "out")
         else:
-            with _killed_driver(cluster, source, concurrency, rows):
-                batch.run(output=folder / "out")
+            batch.run(output=folder / "out")
         stats = cluster.stats()
 
         def peak(role: str) -> int:

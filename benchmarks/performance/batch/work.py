@@ -1,4 +1,4 @@
-"""The workload that AgentRaft and plain Ray Data both run. Workers import this module."""
+"""The workloads of the batch benchmarks. Workers import this module."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ import os
 import signal
 import time
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from agentraft_ray import Pipeline, Step, StepContext
 
-__all__ = ["STEPS", "STEP_S", "PlainStage", "instant", "paid"]
+__all__ = ["HELD", "PAID", "PERIOD", "STEPS", "STEP_S", "PlainStage", "instant", "orders", "paid"]
 
 STEPS = ("first", "second", "third")
 STEP_S = 0.2
+# The remainders of the orders that have an effect, and of the orders that wait for a human.
+PERIOD, PAID, HELD = 100, 7, 57
 
 
 async def paid_call(row: Mapping[str, Any], step: str) -> str:
@@ -49,6 +52,31 @@ async def _instant_step(ctx: StepContext) -> str:
     return f"The answer for row {ctx.task.inputs['id']}."
 
 
+@dataclass
+class Order:
+    """The typed output of a row."""
+
+    number: int
+    code: str
+
+
+def _pay(ledger: str, number: int) -> str:
+    with Path(ledger).open("a") as file:
+        file.write(f"{number}\n")
+    return "paid"
+
+
+async def _order(ctx: StepContext) -> Order:
+    row = ctx.task.inputs
+    if row["id"] % PERIOD == PAID:
+        await ctx.once("pay", _pay, row["ledger"], row["id"])
+    return Order(row["id"], row["text"][:12])
+
+
+orders = Pipeline(
+    [Step("order", _order, needs_approval=lambda order: order.number % PERIOD == HELD)],
+    name="orders",
+)
 paid = Pipeline([Step(name, _paid_step) for name in STEPS], name="paid")
 instant = Pipeline([Step("answer", _instant_step)], name="instant")
 

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import multiprocessing
 import os
 import signal
 import time
-from collections.abc import Callable
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
@@ -23,15 +20,14 @@ from agentraft_ray.cluster import Cluster
 from agentraft_ray.evaluation import evaluate
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark
-from benchmarks.harness.processes import cpu_s, descendants, peak_rss_bytes
+from benchmarks.harness.drivers import Drivers, tree_cpu_s
+from benchmarks.harness.processes import peak_rss_bytes
 from benchmarks.harness.results import Results, keep_data_on_failure
 from benchmarks.harness.terminal import progress_on, table
 from benchmarks.performance.trials.work import tasks
 
 _TRIALS_PER_TASK = 50
 _MAX_DRIVER_MIB = 500
-_POLL_S = 0.5
-_MAX_STALL_S = 1_800
 
 
 class _Load(msgspec.Struct, frozen=True):
@@ -75,40 +71,6 @@ def _drive(address: str, load: _Load, directory: Path, done: Any) -> None:
     (directory / "summary.json").write_bytes(msgspec.json.encode(summary))
 
 
-class _Watcher:
-    """The observer of the drivers.
-
-    Attributes:
-        done: The number of rows that have ended, in shared memory.
-    """
-
-    def __init__(self, count: int, progress: Callable[[int, int], None]) -> None:
-        self.done = multiprocessing.get_context("spawn").Value("q", 0, lock=False)
-        self._count, self._progress = count, progress
-
-    def wait(self, driver: BaseProcess, rows: float = float("inf")) -> None:
-        """Wait until this many rows have ended, or the driver has."""
-        seen, seen_at = self.done.value, time.monotonic()
-        while driver.is_alive() and self.done.value < rows:
-            self._progress(min(self.done.value, self._count), self._count)
-            if self.done.value != seen:
-                seen, seen_at = self.done.value, time.monotonic()
-            elif time.monotonic() - seen_at > _MAX_STALL_S:
-                raise RuntimeError("the evaluation makes no progress")
-            driver.join(_POLL_S)
-        if driver.exitcode:
-            raise RuntimeError(f"the driver exited with status {driver.exitcode}")
-
-
-def _cpu_s() -> float:
-    """Return the CPU seconds of this process tree, without any worker that Ray has not reaped."""
-    total = 0.0
-    for pid in (os.getpid(), *descendants(os.getpid())):
-        with contextlib.suppress(OSError):
-            total += cpu_s(pid)
-    return total
-
-
 def _run(directory: Path, load: _Load, *, kills: bool) -> Results:
     count = load.tasks
     cluster = Cluster.launch(
@@ -119,39 +81,32 @@ def _run(directory: Path, load: _Load, *, kills: bool) -> Results:
     )
     with contextlib.ExitStack() as stack:
         stack.callback(cluster.shutdown)
-        watcher = _Watcher(count, stack.enter_context(progress_on("tasks")))
-        arguments = ray.get_runtime_context().gcs_address, load, directory, watcher.done
-
-        def start() -> BaseProcess:
-            driver = multiprocessing.get_context("spawn").Process(target=_drive, args=arguments)
-            driver.start()
-            stack.callback(driver.kill)
-            return driver
-
-        started, idle_s, peak_mib, driver = time.monotonic(), _cpu_s(), 0.0, start()
+        drivers = Drivers(count, stack.enter_context(progress_on("tasks")))
+        stack.callback(drivers.close)
+        arguments = ray.get_runtime_context().gcs_address, load, directory, drivers.done
+        started, idle_s = time.monotonic(), tree_cpu_s()
+        drivers.start(_drive, *arguments)
         if kills:
-            watcher.wait(driver, count / 4)
+            drivers.wait(count / 4)
             worker = next(it["pid"] for name, it in cluster.stats().items() if "/worker/" in name)
             os.kill(worker, signal.SIGKILL)
-            watcher.wait(driver, count / 2)
-            peak_mib = peak_rss_bytes(driver.pid) / 2**20
-            driver.kill()
-            driver = start()
-        watcher.wait(driver)
-        seconds, used_s = time.monotonic() - started, _cpu_s() - idle_s
+            drivers.wait(count / 2)
+            drivers.start(_drive, *arguments)
+        drivers.wait()
+        seconds, used_s = time.monotonic() - started, tree_cpu_s() - idle_s
     summary = msgspec.json.decode((directory / "summary.json").read_bytes(), type=_Summary)
     figures = _counted(directory / "trials.parquet", count) | {
         "trials in the report": summary.trials,
         "trials per second": summary.trials / seconds,
         "trials per CPU second": summary.trials / used_s,
-        "peak MiB of the driver": max(peak_mib, summary.peak_mib),
+        "peak MiB of the driver": max(drivers.peak_mib, summary.peak_mib),
     }
     print(table(("figure", "value"), [(name, f"{value:,.0f}") for name, value in figures.items()]))
     problems = {
         "Trials are missing or counted twice.": figures["missing"]
         or figures["duplicates"]
         or summary.trials != count * _TRIALS_PER_TASK,
-        f"The driver exceeded {_MAX_DRIVER_MIB} MiB.": max(peak_mib, summary.peak_mib)
+        f"The driver exceeded {_MAX_DRIVER_MIB} MiB.": max(drivers.peak_mib, summary.peak_mib)
         > _MAX_DRIVER_MIB,
         "The second driver did not resume the evaluation.": kills and not summary.is_resumed,
     }
