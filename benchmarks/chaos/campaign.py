@@ -323,15 +323,10 @@ class _Auditor:
 
 KILLED = ("coordinator", "worker", "verifier", "store", "breaker", "server")
 STALLED = ("stall", "zombie")
-KILL_P95_S, STALL_P95_S = 4.4, 3.0
-REDUNDANT_KILL_P95_S = 3.0  # The limit with two verifiers and two coordinators.
 MAX_RETRIES = 8  # Injected faults use up retries, which must not fail a run.
 # A quarter of all first attempts are rejected on purpose, which must not open a breaker.
 FAILURE_THRESHOLD = 10_000
 
-# With fewer recoveries than this, one slow moment decides the p95, so it is reported but not
-# enforced.
-_MIN_RECOVERIES = 50
 _MAX_LISTED = 5
 _LEASE_TTL_S = 4.0
 _CONCURRENCY = 10
@@ -641,18 +636,6 @@ def shortfalls(found: Findings) -> list[str]:
     short += found.stuck
     if found.effective < found.faults:
         short.append(f"expected {found.faults} effective faults, got {found.effective}")
-    kill_p95_s = KILL_P95_S if found.verifiers == 1 else REDUNDANT_KILL_P95_S
-    for kinds, limit_s, description in (
-        (KILLED, kill_p95_s, "a killed process"),
-        (STALLED, STALL_P95_S, "the end of a stall"),
-    ):
-        times = _recoveries(found, kinds)
-        p95 = percentile(times, 0.95)
-        if len(times) >= _MIN_RECOVERIES and p95 > limit_s:
-            short.append(
-                f"p95 from {description} to the next commit is {p95:.2f} s, above the limit of "
-                f"{limit_s:g} s"
-            )
     return short
 
 

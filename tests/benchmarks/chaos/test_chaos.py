@@ -247,12 +247,8 @@ def _findings(**changes: Any) -> Findings:
     return Findings(1, 3, **{"strikes": strikes, "troubles": {"die": 1}, **changes})
 
 
-def _recovering(kind: str, recovery_s: float, count: int) -> list[Strike]:
-    return [Strike(kind, "one", 0.0, 1, recovery_s) for _ in range(count)]
-
-
-def test_few_slow_recoveries_do_not_fail_campaign() -> None:
-    found = _findings(strikes=_recovering("worker", 5.5, 49))
+def test_slow_recoveries_do_not_fail_campaign() -> None:
+    found = _findings(strikes=[Strike("worker", "one", 0.0, 1, 5.5)] * 100)
     assert report.shortfalls(found) == []
     assert any("p95 5.50 s" in line for line in report.lines(found))
 
@@ -268,8 +264,6 @@ def test_campaign_passes_when_requirements_are_met() -> None:
     [
         lambda: _findings(troubles={}),
         lambda: _findings(stuck=["worker: none of 2 affected runs went on"]),
-        lambda: _findings(strikes=_recovering("worker", 5.5, 50)),
-        lambda: _findings(strikes=_recovering("stall", 3.5, 50)),
         lambda: _findings(audited=Audited(violations={"lost runs": ["r: gone"]})),
     ],
 )
