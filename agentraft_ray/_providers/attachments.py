@@ -6,8 +6,11 @@ import asyncio
 import contextlib
 import itertools
 import shlex
+import threading
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import NamedTuple
+
+from cachetools import LRUCache, cached
 
 from agentraft_ray._providers.base import ProviderConfig
 from agentraft_ray._util.blocking import runtime_threads
@@ -23,6 +26,7 @@ Content = str | Sequence[str | Attachment]
 
 _MAX_LOADED_BYTES = 64_000_000  # A request in flight holds several copies of these bytes.
 _MAX_LOADING = 4
+_MAX_CACHED_BYTES = 64_000_000
 _MAX_FILE_BYTES = 1_000_000_000
 _MAX_LARGE_IMAGES = 20  # Anthropic accepts more images only if they have at most 2,000 pixels.
 _PAGE_TOKENS = 3_000  # Providers charge for both the image and the text of a page.
@@ -86,7 +90,7 @@ def _attachments_in(content: Content) -> list[Attachment]:
     return [] if isinstance(content, str) else [it for it in content if isinstance(it, Attachment)]
 
 
-def unpacked(file: File) -> list[str | File]:
+def unpacked(file: File) -> Sequence[str | File]:
     """Return the content of any file as text, PDFs and images. This call blocks.
 
     Raises:
@@ -103,10 +107,25 @@ def unpacked(file: File) -> list[str | File]:
             f"({EXTENSIONS.get(file.media_type, 'unknown')}). Convert an Office file with: soffice "
             f"--headless --convert-to pdf {shlex.quote(file.location or 'FILE')}"
         )
-    parts = [it for part in read_parts(file) for it in _embedded(part, file)]
+    parts = _cached_parts(file) if file.media_type == MAIL else _parts(file)
     if all(isinstance(part, str) and not part.strip() for part in parts):
         raise InvalidFile(f"{file!r} is empty. Replace it.")
     return parts
+
+
+def _parts(file: File) -> Sequence[str | File]:
+    return [it for part in read_parts(file) for it in _embedded(part, file)]
+
+
+def _bytes_in(parts: Sequence[str | File]) -> int:
+    return sum(len(part) if isinstance(part, str) else part.size_bytes for part in parts)
+
+
+_cached_parts = cached(
+    LRUCache(_MAX_CACHED_BYTES, _bytes_in),
+    lambda file: (file.digest, file.location),
+    condition=threading.Condition(),
+)(_parts)
 
 
 def _embedded(part: str | MailFile, outer: File) -> Iterator[str | File]:

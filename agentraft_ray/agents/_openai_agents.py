@@ -473,6 +473,6 @@ def _content(part: str | File) -> dict[str, Any]:
     if extension in ("mp3", "wav"):
         return {"type": "input_audio", "input_audio": {"data": data, "format": extension}}
     raise NonRetryableError(
-        f"{part!r} must be an image, a document, or MP3 or WAV audio, got {part.media_type}. "
+        f"{part!r} must be an image, a PDF, or MP3 or WAV audio, got {part.media_type}. "
         "Pass prompt= to omit it."
     )

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
+from agentraft_ray._providers.base import merged
 from agentraft_ray.testing import _wire_streams as streams
 
 __all__ = ["ProviderRequest", "Reply", "WireFormat", "parse_request"]
@@ -119,7 +120,7 @@ class WireFormat(NamedTuple):
             more, body = self.failure(reply)
             headers, data = headers | more, json.dumps(body).encode()
         else:
-            body = _merged(self.success(reply, request), reply.fields)
+            body = merged(self.success(reply, request), reply.fields)
             if request.is_streamed and self.stream:
                 headers["content-type"] = self.stream.content_type
                 data = _streamed(self.stream, reply, body)
@@ -141,12 +142,6 @@ def parse_request(
                 wire.parse(found, headers, body), is_streamed=bool(is_streamed), path=target
             )
     return None
-
-
-def _merged(old: Any, new: Any) -> Any:
-    if not (isinstance(old, dict) and isinstance(new, dict)):
-        return new
-    return old | {key: _merged(old.get(key), value) for key, value in new.items()}
 
 
 def _streamed(stream: streams.StreamFormat, reply: Reply, body: dict[str, Any]) -> bytes:

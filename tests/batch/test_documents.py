@@ -50,7 +50,7 @@ def batch_of(coordinator: Coordinator, rows: Any) -> Any:
 
 @pytest.mark.parametrize("place", ["tmp_path", pytest.param("s3", marks=pytest.mark.slow)])
 def test_folders_and_globs(place: str, request: pytest.FixtureRequest) -> None:
-    names = ["a.pdf", "b #1%20.PDF", "c.png", "sub/d.pdf", ".DS_Store"]
+    names = ["a.pdf", "b #1%20.PDF", "c.png", "sub/d.pdf", ".DS_Store", "sub/desktop.ini"]
     root = folder(f"{request.getfixturevalue(place)}/in [1]", {it: it.encode() for it in names})
     wanted = {"": names[:4], "*.pdf": names[:2], "**/*.pdf": [*names[:2], names[3]]}
     for pattern, ids in {**wanted, "a.pdf": names[:1]}.items():

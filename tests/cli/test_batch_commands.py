@@ -77,6 +77,8 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
     advice = agentraft("batch", "status", "a", "--durability", "fsync").err
     assert "agentraft batch retry a --durability fsync" in advice
     assert len((project / "a.jsonl").read_text().splitlines()) == 3
+    exploded = agentraft("batch", "export", "a", "b.csv", "--explode", "lines", code=2)
+    assert "explode must be the name of one list" in exploded.err
     listed = agentraft("batch", "rows", "a", "--status", "failed").out
     assert "no address" in listed
     assert "\x1b" not in listed

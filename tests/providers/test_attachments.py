@@ -7,6 +7,7 @@ import io
 import json
 from concurrent.futures import ThreadPoolExecutor
 from email.message import EmailMessage
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -172,6 +173,18 @@ def test_pixels_become_square(kind: str, orientation: int, size: tuple[int, int]
 def test_black_and_white_stays_lossless() -> None:
     scan = Image.effect_noise((300, 400), 90).convert("1")
     assert pages(saved(scan, "TIFF"))[0].tobytes() == scan.convert("L").tobytes()
+
+
+def test_avif_photo_is_converted() -> None:
+    [page] = pages(saved(Image.new("RGB", (64, 96), "gray"), "AVIF"))
+    assert (page.size, page.getpixel((9, 9))) == ((64, 96), pytest.approx(128, abs=3))
+
+
+def test_voters_share_an_unpacked_mail(tmp_path: Path) -> None:
+    (path := tmp_path / "bill.eml").write_bytes(bytes(mail(picture("red"))))
+    first = load([file := File(path)], FileLimits())
+    path.unlink()
+    assert load([file], FileLimits()) == first
 
 
 def test_heic_photo_is_converted() -> None:

@@ -107,6 +107,14 @@ async def test_options_extend_the_request(
     assert server.requests[0].mechanism == "schema"
 
 
+async def test_extra_headers_are_sent_as_headers(server: ModelServer) -> None:
+    server.script = needing(10)
+    (await run(server, options={"extra_headers": {"x-team": "tax"}})).raise_for_error()
+    [request] = server.requests
+    assert request.headers["x-team"] == "tax"
+    assert "extra_headers" not in request.body
+
+
 async def test_options_are_by_model_and_count_for_the_version(server: ModelServer) -> None:
     server.script, versions = needing(10), []
     for effort, limit in [("low", None), ("low", 50), ("high", None)]:
