@@ -1,0 +1,191 @@
+"""A repeated run skips unchanged files, and an export reads its inputs in bulk."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from agentraft_ray import Coordinator, RedisCheckpointStore, Step, StepContext
+from agentraft_ray.batch._input import RowReader
+from agentraft_ray.errors import ArchiveFileMissing
+from tests.batch.shop import batch_of, coordinator_of
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
+
+ROWS = [{"id": number, "text": text} for number, text in enumerate(["a", "b", "c", "held"])]
+
+
+async def echo(ctx: StepContext) -> str:
+    return str(ctx.task.inputs["text"])
+
+
+STEP = Step("echo", echo, needs_approval=lambda text: text == "held")
+
+
+@pytest.fixture
+async def coordinator() -> AsyncIterator[Coordinator]:
+    async with coordinator_of(STEP) as opened:
+        yield opened
+
+
+def write(path: Path, rows: list[Any]) -> Path:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    os.utime(path, (1, 1))
+    return path
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    return write(tmp_path / "in.jsonl", ROWS)
+
+
+async def outputs(coordinator: Coordinator, source: Any) -> list[str | None]:
+    await (batch := batch_of(coordinator, source)).run()
+    return list((await batch.to_arrow())["output"].to_pylist())
+
+
+@pytest.mark.parametrize("history", ["none", "gone", "invalid", "reordered", "erased"])
+async def test_unchanged_file_is_not_compared_and_has_the_same_plan(
+    coordinator: Coordinator, file: Path, history: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await (batch := batch_of(coordinator, file)).run()
+    edits = {"gone": ROWS[1:], "invalid": [*ROWS, ROWS[0], {}], "reordered": ROWS[::-1]}
+    write(file, rows := edits.get(history, ROWS))
+    if history == "erased":
+        await coordinator.client.erase(batch=batch.name, row="0")
+    if history != "none":
+        await batch.run()
+    compared = batch_of(coordinator, rows)
+    plans = await compared.plan(), await compared.plan("fork", "echo", ids=[0, 1])
+    monkeypatch.delattr(RowReader, "read")
+    assert (await batch.plan(), await batch.plan("fork", "echo", ids=[0, 1])) == plans
+    assert await batch.accept() == 1
+    assert (await batch.run()).state == "finished"
+    assert (await batch_of(coordinator, None).run()).state == "finished"
+
+
+async def test_edit_with_the_same_size_and_time_is_found(
+    coordinator: Coordinator, file: Path
+) -> None:
+    await outputs(coordinator, file)
+    write(file, [{"id": 0, "text": "z"}, *ROWS[1:]])
+    assert await outputs(coordinator, file) == ["z", "b", "c", None]
+
+
+@pytest.mark.parametrize("how", ["process", "partial", "fewer", "more", "reordered"])
+async def test_file_is_compared_after_another_input(
+    coordinator: Coordinator, file: Path, how: str
+) -> None:
+    first, edit = await outputs(coordinator, file), [{"id": 0, "text": "z"}]
+    if how == "process":
+        await batch_of(coordinator, None).process(edit)
+    elif how == "partial":
+        await batch_of(coordinator, edit).run(allow="partial_input")
+    else:
+        rows = {"fewer": ROWS[1:], "more": [*ROWS, {"id": 9, "text": "z"}], "reordered": ROWS[::-1]}
+        await batch_of(coordinator, rows[how]).run()
+    assert await outputs(coordinator, file) == first
+
+
+async def test_new_goal_changes_the_rows(coordinator: Coordinator, file: Path) -> None:
+    await outputs(coordinator, file)
+    assert (await batch_of(coordinator, file, goal="Translate").plan()).changed == 4
+
+
+async def test_renamed_partition_changes_the_rows(coordinator: Coordinator, tmp_path: Path) -> None:
+    (folder := tmp_path / "text=a").mkdir()
+    write(folder / "in.jsonl", [{"id": 0}])
+    assert await outputs(coordinator, tmp_path) == ["a"]
+    folder.rename(tmp_path / "text=b")
+    assert await outputs(coordinator, tmp_path) == ["b"]
+
+
+async def test_file_that_changes_while_it_is_read_is_not_remembered(
+    coordinator: Coordinator, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    take = RowReader._take
+
+    def edit_and_take(reader: RowReader) -> list[Any]:
+        monkeypatch.setattr(RowReader, "_take", take)
+        write(file, [{"id": 0, "text": "z"}, *ROWS[1:]])
+        return take(reader)
+
+    monkeypatch.setattr(RowReader, "_take", edit_and_take)
+    assert (await outputs(coordinator, file))[0] == "z"
+    assert (await outputs(coordinator, write(file, ROWS)))[0] == "a"
+
+
+@pytest.mark.parametrize("cancels", [False, True])
+async def test_unstarted_rows_receive_their_input(file: Path, cancels: bool) -> None:
+    async def pause_once(ctx: StepContext) -> str:
+        if ctx.task.id == "2":
+            await batch.pause()
+        return "done"
+
+    async with coordinator_of(Step("pause", pause_once)) as coordinator:
+        await batch_of(coordinator, ROWS[:1]).run()
+        batch = batch_of(coordinator, file, max_concurrency=1)
+        assert (await batch.run()).pending == 1
+        if cancels:
+            await batch.cancel(ids=[3])
+        assert (await (batch.retry(ids=[3]) if cancels else batch.run())).succeeded == 4
+
+
+@pytest.mark.parametrize("is_shown", [True, False])
+async def test_long_plan_and_export_show_progress(
+    coordinator: Coordinator,
+    file: Path,
+    is_shown: bool,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    await batch_of(coordinator, ROWS).run()
+    monkeypatch.setattr("agentraft_ray.batch._display.in_ray_job", lambda: True)
+    monkeypatch.setattr("agentraft_ray.batch._display._QUIET_S", 0)
+    monkeypatch.setattr("agentraft_ray._util.terminal._PLAIN_S", 0)
+    (batch := batch_of(coordinator, file)).shows_progress = is_shown
+    await batch.plan()
+    await batch.export(file.with_name("out.csv"))
+    passes = {"Reading the input", "Planning", "Reading the results", "Writing the table"}
+    lines = [line for line in capsys.readouterr().err.splitlines() if line.endswith("/4 rows")]
+    assert {line.partition(":")[0] for line in lines} == (passes if is_shown else set())
+
+
+@pytest.mark.slow
+@pytest.mark.server
+@pytest.mark.parametrize("event", ["nothing", "archiving", "loss"])
+async def test_inputs_come_from_the_server_and_the_archive(
+    tmp_path: Path, event: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = RedisCheckpointStore.embedded(tmp_path, archive=tmp_path / "archive")
+    metas = store.metas
+
+    async def archive_after_metas(run_ids: Any) -> Any:
+        found = await metas(run_ids)
+        if len(run_ids) == len(ROWS):
+            assert (await store.archive_finished()).runs == 1
+        return found
+
+    try:
+        async with coordinator_of(STEP, store=store) as coordinator:
+            await batch_of(coordinator, ROWS[:2]).run()
+            assert (await store.archive_finished()).runs == 2
+            await (batch := batch_of(coordinator, ROWS)).run()
+            if event == "loss":
+                shutil.rmtree(tmp_path / "archive")
+                with pytest.raises(ArchiveFileMissing):
+                    await batch.to_arrow()
+                return
+            if event == "archiving":
+                monkeypatch.setattr(store, "metas", archive_after_metas)
+            else:
+                monkeypatch.setattr(store, "read", None)  # No log is read on its own.
+            assert (await batch.to_arrow()).select(["id", "text"]).to_pylist() == ROWS
+    finally:
+        await store.close()
