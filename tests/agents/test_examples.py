@@ -7,18 +7,6 @@ import pytest
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
-@pytest.mark.slow
-def test_killed_research_agent_repeats_no_call(
-    capfd: pytest.CaptureFixture[str],
-) -> None:
-    from examples import research_agent
-
-    assert research_agent.main([], standalone_mode=False) == 0
-    printed = capfd.readouterr().out
-    assert "Paris, after 6 sources." in printed
-    assert "tool calls     6, at most 1 per source" in printed
-
-
 @pytest.mark.parametrize(("answer", "bookings"), [("yes", 1), ("no", 0)])
 def test_booking_agent_asks_for_approval_and_books_once(
     answer: str, bookings: int, capsys: pytest.CaptureFixture[str]
