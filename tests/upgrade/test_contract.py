@@ -25,18 +25,26 @@ REMOVED = {
 }
 
 
-def test_stored_types_only_gain_fields_with_defaults() -> None:
-    present = contract.layouts()
-    for name, fields in json.loads((RELEASED / "layouts.json").read_text()).items():
-        assert {*fields} - {*present[name]} == REMOVED.get(name, set()), (
+@pytest.mark.parametrize(("release", "removed"), [("v0_4", REMOVED), ("v0_5", {})])
+def test_stored_types_only_gain_fields_with_defaults(
+    release: str, removed: dict[str, set[str]]
+) -> None:
+    present, folder = contract.layouts(), RELEASED.with_name(release)
+    for name, fields in json.loads((folder / "layouts.json").read_text()).items():
+        assert {*fields} - {*present[name]} == removed.get(name, set()), (
             f"a field of {name} was moved or changed"
         )
         assert all("=" in field for field in {*present[name]} - {*fields}), name
 
 
 @pytest.mark.usefixtures("_with_token_limit")
-def test_identities_are_unchanged() -> None:
+def test_identities_of_0_4_are_unchanged() -> None:
     assert contract.identities() == json.loads((RELEASED / "identities.json").read_text())
+
+
+def test_identities_of_0_5_are_unchanged() -> None:
+    stored = RELEASED.with_name("v0_5") / "identities.json"
+    assert contract.identities() == json.loads(stored.read_text())
 
 
 def test_new_counters_start_at_zero() -> None:

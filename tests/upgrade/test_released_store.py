@@ -1,4 +1,4 @@
-"""A test that finishes the batch which release 0.4.0 left behind. See `v0_4/write.py`."""
+"""Tests that finish the batches which releases left behind. See each folder's `write.py`."""
 
 from __future__ import annotations
 
@@ -13,15 +13,21 @@ from agentraft_ray.testing.model_server import ModelServer
 from tests.checkpoint.servers import binaries, running
 from tests.upgrade import dumps, models
 from tests.upgrade.v0_4 import shop
+from tests.upgrade.v0_5 import bank
 
 RELEASED = Path(shop.__file__).parent
 BOUND = RELEASED / "bound.json"
 
 
 @pytest.fixture
-def url() -> Iterator[str]:
+def release() -> str:
+    return "v0_4"
+
+
+@pytest.fixture
+def url(release: str) -> Iterator[str]:
     with running(binaries()["bundled"]) as server, server.client() as client:
-        dumps.restore(client, (RELEASED / "store.txt").read_text())
+        dumps.restore(client, (RELEASED.with_name(release) / "store.txt").read_text())
         yield server.url
 
 
@@ -128,3 +134,33 @@ async def test_stale_prompt_keeps_its_decisions_and_effects(url: str, effects: l
 def test_bound_is_void_after_an_edit() -> None:
     with pytest.raises(InvalidConfig, match="have changed: prompt or model settings"):
         shop.coordinator("memory", BOUND, prompt="Total of {claim}")
+
+
+@pytest.mark.smoke
+@pytest.mark.server
+@pytest.mark.parametrize("release", ["v0_5"])
+async def test_rollbacks_children_and_refusals_continue(
+    url: str, provider: ModelServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(bank, "payments", [])
+    monkeypatch.setattr(bank, "watched", set())  # Only the stored refusal can stop the transfer.
+    async with bank.coordinator(url) as coordinator:
+        client, batch = coordinator.client, coordinator.batch(bank.ROWS, name="statements").aio
+        status = await batch.run()
+        assert (status.succeeded, status.waiting, status.failed, status.stale) == (1, 2, 1, 0)
+        runs = {row.id: row.run_id for row in await batch.rows()}
+        repaired = await coordinator.result(runs["repaired"])
+        assert (repaired.rollbacks, repaired.steps[0].output) == (1, [10, -5])
+
+        [part] = await client.waits(runs["child"])
+        assert part.run_id != runs["child"]
+        await client.accept(part.run_id, "page", 20, by="tom")
+        await client.accept(runs["blamed"], "read", [10, -3], by="tom")
+        await batch.retry()
+        [refused] = await batch.rows(status="waiting")
+        [wait] = await client.waits(refused.run_id)
+        assert "rita has refused" in wait.question
+
+        assert (await batch.fork("pay", ids=["repaired"])).succeeded == 3
+    assert sorted(bank.payments) == [("blamed", 7), ("child", 30)]
+    assert not provider.requests
