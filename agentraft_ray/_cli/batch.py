@@ -678,6 +678,7 @@ def rows_command(
     default=True,
     help="Put an apostrophe before CSV text that a spreadsheet would evaluate (the default).",
 )
+@quiet_option
 @filter_options
 @json_option
 @store_options
@@ -689,6 +690,7 @@ def export(
     explode: str | None,
     bookkeeping: bool,
     escape_formulas: bool,
+    quiet: bool,
     filters: RowFilter,
     printer: Printer,
     deployment: ClusterSettings,
@@ -706,6 +708,7 @@ def export(
 
     async def write(client: Client) -> tuple[int, BatchStatus]:
         opened = AsyncBatch(client, name)
+        opened.shows_progress = not quiet
         written = await opened.export(
             destination,
             inputs=inputs or None,

@@ -78,7 +78,7 @@ _SCALARS = {bool, int, float, dt.datetime, dt.date, dt.timedelta}
 def python_scalar(value: Any) -> Any:
     """Convert a NumPy scalar to an exactly equal Python value, or return it unchanged."""
     numpy = sys.modules.get("numpy")
-    if numpy is None or not isinstance(value, numpy.generic):
+    if numpy is None or not isinstance(value, getattr(numpy, "generic", ())):
         return value
     found = value.item()
     is_time = isinstance(value, (numpy.datetime64, numpy.timedelta64))
@@ -91,7 +91,7 @@ def python_scalar_type(kind: Any) -> Any:
     numpy = sys.modules.get("numpy")
     if (
         numpy is None
-        or not issubclass(kind, numpy.generic)
+        or not issubclass(kind, getattr(numpy, "generic", ()))
         or issubclass(kind, (numpy.datetime64, numpy.timedelta64, numpy.longdouble))
     ):
         return kind

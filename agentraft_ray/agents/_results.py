@@ -92,8 +92,8 @@ class ResultCodec(Codec):
         return result if is_intact else packed[_SHOWN]
 
     def _special(self, value: Any, kind: type, depth: int) -> Any:
-        numpy = sys.modules.get("numpy")
-        if numpy is not None and kind is numpy.ndarray and value.dtype.kind not in "OV":
+        array = getattr(sys.modules.get("numpy"), "ndarray", None)
+        if kind is array and value.dtype.kind not in "OV":
             value = _Array(value.dtype.str, value.shape, value.tobytes())
         return super()._special(value, type(value), depth)
 

@@ -963,14 +963,16 @@ class AsyncBatch:
         )
         await self._refresh(table)
         values, is_selected = list[list[Any]](), list[bool]()
-        async for rows in keyed_chunks(await self._reader(source, head), table, head):
-            positions = await table.positions_of([row.key for row in rows])
-            entries = {entry.key: entry for entry in await table.entries([*positions.values()])}
-            shown = [entry_of(given, entries.get(given.key)) for given in rows]
-            is_selected += (mask := [await selection.matches(entry) for entry in shown])
-            shown = list(itertools.compress(shown, mask))
-            steps = [steps for _, steps in await included.read(table, shown)]
-            values += map(columns.values, await self._rows(table, shown), steps)
+        with self._counting("Reading the results", len(source)) as advance:
+            async for rows in keyed_chunks(await self._reader(source, head), table, head):
+                positions = await table.positions_of([row.key for row in rows])
+                entries = {entry.key: entry for entry in await table.entries([*positions.values()])}
+                shown = [entry_of(given, entries.get(given.key)) for given in rows]
+                is_selected += (mask := [await selection.matches(entry) for entry in shown])
+                shown = list(itertools.compress(shown, mask))
+                steps = [steps for _, steps in await included.read(table, shown)]
+                values += map(columns.values, await self._rows(table, shown), steps)
+                advance(len(rows))
         included.finish()
         columns.warn_about_names(layout.kinds if view.inputs is None else view.inputs)
         return columns.beside(selected(source, is_selected, view.inputs), values, view.explode)

@@ -27,12 +27,14 @@ class RowChecksum:
         return self._value.to_bytes(_BYTES)
 
     def add_row(self, row: InputRow, place: int | None) -> None:
-        self._add(row.key, row.content, row.answer, row.label, place, row.task is not None)
+        self._add(row.key, row.content, row.answer, row.label, place, row.reason)
 
     def add_entry(self, entry: Entry) -> None:
         latest = entry.correction or entry
-        is_valid = entry.correction.task is not None if entry.correction else not entry.is_invalid
-        self._add(entry.key, latest.content, latest.answer, entry.label, entry.place, is_valid)
+        reason: str | None = entry.reason if entry.is_invalid else ""
+        if entry.correction and entry.correction.task is None:
+            reason = None  # Its reason is not stored, so it matches no input.
+        self._add(entry.key, latest.content, latest.answer, entry.label, entry.place, reason)
 
     def _add(self, *fields: object) -> None:
         self._value ^= int.from_bytes(hashlib.sha256(msgpack.encode(fields)).digest())

@@ -122,7 +122,8 @@ def _open_rows(source: Any) -> tuple[int | None, Iterator[Any]]:
 
 
 def _is_instance(value: object, module: str, name: str) -> bool:
-    return module in sys.modules and isinstance(value, getattr(sys.modules[module], name))
+    # Another thread may still be importing the module.
+    return isinstance(value, getattr(sys.modules.get(module), name, ()))
 
 
 def is_frame(source: object) -> bool:

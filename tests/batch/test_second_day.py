@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
+from redis.asyncio.client import Pipeline
 
 from agentraft_ray import Coordinator, RedisCheckpointStore, Step, StepContext
 from agentraft_ray.batch._input import RowReader
@@ -91,6 +94,24 @@ async def test_file_is_compared_after_another_input(
         rows = {"fewer": ROWS[1:], "more": [*ROWS, {"id": 9, "text": "z"}], "reordered": ROWS[::-1]}
         await batch_of(coordinator, rows[how]).run()
     assert await outputs(coordinator, file) == first
+
+
+async def test_reason_of_an_invalid_row_follows_its_line(
+    coordinator: Coordinator, file: Path
+) -> None:
+    file.write_text(file.read_text() + "{\n")
+    await (batch := batch_of(coordinator, file)).run()
+    file.write_text("\n" + file.read_text())
+    await batch.fork("echo", ids=[0])
+    await batch.run()
+    assert (await batch.rows(status="failed"))[0].reason.startswith("Line 6 ")
+
+
+async def test_another_thread_may_be_importing_pandas(
+    coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "pandas", ModuleType("pandas"))
+    assert (await batch_of(coordinator, ROWS).run()).succeeded == 3
 
 
 async def test_new_goal_changes_the_rows(coordinator: Coordinator, file: Path) -> None:
@@ -189,3 +210,30 @@ async def test_inputs_come_from_the_server_and_the_archive(
             assert (await batch.to_arrow()).select(["id", "text"]).to_pylist() == ROWS
     finally:
         await store.close()
+
+
+@pytest.mark.slow
+@pytest.mark.server
+async def test_server_buffers_few_large_inputs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, execute, sizes = (
+        RedisCheckpointStore.embedded(tmp_path, archive="off"),
+        Pipeline.execute,
+        [],
+    )
+    rows = [row | {"scan": "x" * 3_000_000} for row in ROWS]
+
+    async def measure(*arguments: Any, **options: Any) -> Any:
+        replies = await execute(*arguments, **options)
+        sizes.append(sum(len(reply) for reply in replies if isinstance(reply, bytes)))
+        return replies
+
+    try:
+        async with coordinator_of(STEP, store=store) as coordinator:
+            await (batch := batch_of(coordinator, rows)).run()
+            monkeypatch.setattr(Pipeline, "execute", measure)
+            assert [row.inputs for row in await batch.rows(with_inputs=True)] == rows
+    finally:
+        await store.close()
+    assert max(sizes) < 7_000_000

@@ -16,7 +16,7 @@ import math
 import secrets
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
@@ -43,9 +43,11 @@ from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas"]
+__all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas", "in_round_trips"]
 
 Metas = Callable[[Sequence[str]], Awaitable[list[RunMeta | StoreError | None]]]
+
+T = TypeVar("T")
 
 FILE_BYTES = 32 * 1024 * 1024
 """The size of the logs in a full file, before compression."""
@@ -173,7 +175,9 @@ class Archiver:
             math.ceil((survey.now_s - older_than_s) * 1_000_000) + 999, strays
         ):
             exported = [
-                export for chunk in _chunks(candidates) for export in await self._export(chunk)
+                export
+                for chunk in in_round_trips(candidates, lambda it: it.meta)
+                for export in await self._export(chunk)
             ]
             written += [await self._write(group) for group in _by_expiry(exported)]
             del exported
@@ -469,12 +473,13 @@ def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
     ]
 
 
-def _chunks(candidates: Sequence[_Candidate]) -> Iterator[Sequence[_Candidate]]:
+def in_round_trips(runs: Sequence[T], meta_of: Callable[[T], RunMeta]) -> Iterator[Sequence[T]]:
+    """Yield the runs in groups whose logs the server can buffer in one reply."""
     start = size = 0
-    for end, candidate in enumerate(candidates, 1):
-        size += candidate.meta.size_bytes
-        if size >= _CHUNK_BYTES or end - start == _CHUNK_RUNS or end == len(candidates):
-            yield candidates[start:end]
+    for end, run in enumerate(runs, 1):
+        size += meta_of(run).size_bytes
+        if size >= _CHUNK_BYTES or end - start == _CHUNK_RUNS or end == len(runs):
+            yield runs[start:end]
             start, size = end, 0
 
 

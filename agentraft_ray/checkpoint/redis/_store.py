@@ -23,6 +23,7 @@ from collections.abc import (
     Sequence,
 )
 from copy import copy
+from functools import partial
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
@@ -61,7 +62,7 @@ from agentraft_ray.checkpoint.redis._archived_runs import (
     ArchivedRuns,
     archive_settings,
 )
-from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas
+from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas, in_round_trips
 from agentraft_ray.checkpoint.redis._connections import is_foreign_type, pack
 from agentraft_ray.checkpoint.redis._durability import parse_durability
 from agentraft_ray.checkpoint.redis._file_erasure import (
@@ -791,22 +792,24 @@ class RedisCheckpointStore(LoggedCheckpointStore):
 
     async def read_first(self, run_ids: Sequence[str]) -> dict[str, bytes]:
         """Return the first stored record of several runs, reading each archive file once."""
-        metas = zip(run_ids, map(_raised, await self.metas(run_ids)), strict=True)
-        places = {run_id: meta.archived for run_id, meta in metas if meta and not meta.expired}
-        stored = [run_id for run_id, pointer in places.items() if pointer is None]
 
-        async def fetch(client: Any) -> dict[str, bytes]:
+        async def fetch(part: Sequence[str], client: Any) -> dict[str, bytes]:
             pipeline = client.pipeline(transaction=False)
-            for run_id in stored:
+            for run_id in part:
                 pipeline.lindex(self.keys.run(run_id).log, 0)
             replies = map(_unless_foreign, await pipeline.execute(raise_on_error=False))
-            return {run_id: data for run_id, data in zip(stored, replies, strict=True) if data}
+            return {run_id: data for run_id, data in zip(part, replies, strict=True) if data}
 
-        found = await self._calls.read(fetch, "")
-        if pointers := [*filter(None, places.values())]:
+        pairs = zip(run_ids, map(_raised, await self.metas(run_ids)), strict=True)
+        metas = {run_id: meta for run_id, meta in pairs if meta and not meta.expired}
+        stored = [run_id for run_id, meta in metas.items() if meta.archived is None]
+        found: dict[str, bytes] = {}
+        for part in in_round_trips(stored, metas.__getitem__):
+            found |= await self._calls.read(partial(fetch, part), "")
+        if pointers := [meta.archived for meta in metas.values() if meta.archived]:
             found |= await self._archived.run(self._archived.first_records, pointers)
         # A single read follows a run that has just moved, or raises the reason why it is missing.
-        return found | await super().read_first([*places.keys() - found.keys()])
+        return found | await super().read_first([*metas.keys() - found.keys()])
 
     async def blob(self, run_id: str, name: bytes) -> bytes | None:
         """Return a blob of a run, or None if it does not exist.
