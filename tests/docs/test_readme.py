@@ -14,7 +14,7 @@ from PIL import Image
 from agentraft_ray.testing.model_server import ModelServer, Reply
 
 README = Path(__file__).resolve().parents[2] / "README.md"
-DOCUMENTS, GUARD = re.findall(
+LOOP, DOCUMENTS, GUARD = re.findall(
     r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL
 )
 
@@ -37,6 +37,11 @@ async def output_of(code: str, replies: list[Reply], folder: Path) -> str:
         output, _ = await process.communicate()
     assert not replies
     return output.decode()
+
+
+async def test_check_rolls_back_an_earlier_step(tmp_path: Path) -> None:
+    replies = [Reply(verdict={"value": value}) for value in ([100, 30], 70, [100, -30], 70)]
+    assert await output_of(LOOP, replies, tmp_path) == "[100, -30] 1\n"
 
 
 @pytest.mark.parametrize(("total", "status"), [(18.0, "succeeded"), (13.0, "waiting")])
