@@ -264,7 +264,7 @@ class BatchPages(AsyncBatch):
             decode_output((await self._client.logs.first_record(row.run_id)).task.inputs)
         )
         if entry.status == "succeeded" and entry.output is None:
-            row.output = _preview(await self._output(table, entry))
+            row.output = _preview((await self._rows(table, [entry]))[0].output)
         elif entry.status == "waiting" or entry.is_undecided:
             logs = self._client.logs
             waits = partial(bulk_waits, self._client, row.run_id)

@@ -26,9 +26,14 @@ def play(sequence: Sequence, subject: str = "runs") -> Machine:
     return state
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.parametrize("subject", MACHINES)
+@pytest.mark.parametrize(
+    "subject",
+    [
+        pytest.param(it, marks=pytest.mark.smoke if it == "runs" else pytest.mark.slow)
+        for it in MACHINES
+    ],
+)
 def test_generated_sequences(store: str, subject: str) -> None:
     report = search(STORES.index(store), 8, store, subject)
     assert not report.failure, report.failure
