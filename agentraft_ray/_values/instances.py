@@ -78,7 +78,8 @@ _SCALARS = {bool, int, float, dt.datetime, dt.date, dt.timedelta}
 def python_scalar(value: Any) -> Any:
     """Convert a NumPy scalar to an exactly equal Python value, or return it unchanged."""
     numpy = sys.modules.get("numpy")
-    if numpy is None or not isinstance(value, getattr(numpy, "generic", ())):
+    generic: Any = getattr(numpy, "generic", ())  # Another thread may still be importing it.
+    if numpy is None or not isinstance(value, generic):
         return value
     found = value.item()
     is_time = isinstance(value, (numpy.datetime64, numpy.timedelta64))

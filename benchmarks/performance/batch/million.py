@@ -193,7 +193,7 @@ def _run(directory: Path, rows: int, text_bytes: int) -> Results:
     second, last = figures["CPU s of tenth 2"], figures["CPU s of tenth 10"]
     if rows >= _MIN_TIMED_ROWS and last > _MAX_GROWTH * second:
         problems.append(f"The last tenth cost {last / second:.2f} times the CPU of the second.")
-    return Results(figures | violations, problems)
+    return Results({**figures, **violations}, problems)
 
 
 @benchmark(quick={"rows": 20_000})
