@@ -20,7 +20,6 @@ from typing import Any, Protocol, cast
 import msgspec
 from msgspec.structs import replace
 
-from agentraft_ray import __version__
 from agentraft_ray._protocol.records import TaskRecord
 from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._util.identity import digest_of_parts
@@ -32,6 +31,7 @@ from agentraft_ray.batch._outcomes import error_cause
 from agentraft_ray.batch._schema import with_locations
 from agentraft_ray.batch._sources import Document, Unreadable, open_source
 from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS, BatchSettings, key_of
+from agentraft_ray.checkpoint._format import RELEASE
 from agentraft_ray.checkpoint._log.outputs import TASK_INPUTS
 from agentraft_ray.checkpoint._log.run_log import task_record
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
@@ -173,7 +173,7 @@ class RowReader:
         """Return a digest of the files and settings that determine the rows, or None if unknown."""
         settings = self._settings
         columns = settings.id_column, settings.answer_column, settings.goal
-        rules = repr((__version__, columns, self._needs_goal, self._limits)).encode()
+        rules = repr((RELEASE, columns, self._needs_goal, self._limits)).encode()
         with contextlib.suppress(OSError):  # Reading the rows reports the error.
             if self._tables:
                 return digest_of_parts(rules, *(file.digest() for file in self._tables))
