@@ -116,8 +116,11 @@ def _rendered(file: File, data: bytes, fit: Fit) -> Iterator[Attachment]:
                 # A small page may hold a detailed scan.
                 scale = min(max(_PDF_SCALE, _MIN_SIDE / max(size)), _max_scale(size, fit))
                 # PDFium rounds the size up.
-                with contextlib.closing(page.render(scale=scale * (1 - 1e-9))) as bitmap:
-                    image = bitmap.to_pil().convert("RGB")
+                scale *= 1 - 1e-9
+                # Pillow uses RGBX without a copy. Python owns the pixels, which outlive the bitmap.
+                bitmap = page.render(scale=scale, rev_byteorder=True, prefer_bgrx=True)
+                with contextlib.closing(bitmap):
+                    image = bitmap.to_pil()
             yield _encoded(image, image.size, fit, is_bilevel=False)
 
 
