@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import hashlib
-
 from msgspec import msgpack
 
+from agentraft_ray._util.identity import digest
 from agentraft_ray.batch._input import InputRow
 from agentraft_ray.checkpoint._batches.table import Entry
 
@@ -37,4 +36,4 @@ class RowChecksum:
         self._add(entry.key, latest.content, latest.answer, entry.label, entry.place, reason)
 
     def _add(self, *fields: object) -> None:
-        self._value ^= int.from_bytes(hashlib.sha256(msgpack.encode(fields)).digest())
+        self._value ^= int.from_bytes(digest(msgpack.encode(fields)))
