@@ -579,7 +579,9 @@ class Recording:
         name, calls, counts = self.plan.name(step), self._calls(step), Counter[str]()
         effects = {call.path for _, call in calls if call.kind == "effect"}
         enclosing = {outer for _, call in calls for outer in enclosing_paths(call.path)}
-        for position, call in calls:
+        # Labels must not depend on which of several concurrent children or effects ends first.
+        starts = {position: self._starts.get(call.id, position) for position, call in calls}
+        for position, call in sorted(calls, key=lambda found: starts[found[0]]):
             assert call.details is not None
             if (child := self._child_of(call)) and effects.isdisjoint(enclosing_paths(call.path)):
                 counts[call.details.name] += 1
@@ -588,7 +590,7 @@ class Recording:
                         kind=site.kind,
                         step=step,
                         label=f"{name}/{call.details.name}.{counts[call.details.name]}/{site.label}",
-                        cut=self._cuts[self._start_of(call, position)],
+                        cut=self._cuts[starts[position]],
                         call=site.call,
                         child=site.child or (child, site),
                         child_name=call.child.name if call.child else "",
@@ -607,7 +609,7 @@ class Recording:
                 # Faults are injected only into innermost calls, and never inside an effect.
                 continue
             counts[call.details.name] += 1
-            began = self._start_of(call, position) if call.kind == "effect" else -1
+            began = starts[position] if call.kind == "effect" else -1
             label, cut = (
                 f"{name}/{call.details.name}.{counts[call.details.name]}",
                 self._cuts[position if began < 0 else began],
@@ -630,13 +632,14 @@ class Recording:
         traced = traced_call(call, 0, is_repeat=False)
         return traced.kind == "model" and _text_of(traced) in ("", decode_output(self.output(step)))
 
-    def _start_of(self, effect: CallRecorded, end: int) -> int:
-        starts = (
-            index
-            for index, record in enumerate(self.records[:end])
-            if isinstance(record, CallRecorded) and record.id == effect.id
-        )
-        return next(starts, end)
+    @cached_property
+    def _starts(self) -> dict[bytes, int]:
+        """The position of the first record of each effect, child run and question, by its id."""
+        return {
+            record.id: position
+            for position, record in reversed(list(enumerate(self.records)))
+            if isinstance(record, CallRecorded) and record.id
+        }
 
     def _first_record_of_output(self, step: int) -> int:
         certificate, end = self.commit(step).certificate, self.state.position(step)

@@ -104,6 +104,25 @@ async def test_fault_in_a_child_repeats_no_call_of_its_siblings(is_nested: bool)
     assert sorted(calls) == [0, 0, 1, 1]
 
 
+@pytest.mark.parametrize("slow", [0, 1])
+async def test_trial_names_the_same_child_whichever_ends_first(slow: int) -> None:
+    async def page(ctx: StepContext) -> int:
+        return int(ctx.task.inputs["number"])
+
+    async def is_known(output: int, number: int) -> bool:
+        await asyncio.sleep(0.1 * (number == slow))
+        return output == number or number == 1
+
+    child = Step("page", page, verifier=is_known)
+
+    async def read(ctx: StepContext) -> list[int]:
+        return await asyncio.gather(*(ctx.run(child, {"number": n}) for n in range(2)))
+
+    trials = await trials_of([Step("read", read, children=[child])], [OUTPUT], controls=0)
+    found = {it.id.split("/")[2]: it.verified.outcome for it in trials if it.child}
+    assert found == {"page.1": "recovered", "page.2": "silent"}
+
+
 async def test_fault_reaches_one_voter_of_a_child() -> None:
     trials = await trials_of([pages([], vote=Vote(["a", "b"]))], [OUTPUT])
     assert [outcomes(trial)[::2] for trial in trials] == [("stopped", "silent")] * 2
