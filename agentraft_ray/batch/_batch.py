@@ -208,9 +208,9 @@ class AsyncBatch:
         return f"{type(self).__name__}({self.name!r})"
 
     def _counting(
-        self, activity: str, total: int | None
+        self, activity: str, total: int | None, unit: str = "rows"
     ) -> contextlib.AbstractContextManager[Callable[[int], None]]:
-        return counting(activity, total, is_enabled=self.shows_progress)
+        return counting(activity, total, unit, is_enabled=self.shows_progress)
 
     async def _call(self, work: Callable[[BatchTable], Coroutine[Any, Any, T]]) -> T:
         """Call `work` on an event loop where the store is open."""
@@ -418,24 +418,33 @@ class AsyncBatch:
         )
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
             reader = None
+            # The digest of a partial input would not describe the batch's rows.
+            open_input = functools.partial(
+                self._reader, is_hashed="partial_input" not in command.allow
+            )
             if source is not None:
                 self._is_consumed = isinstance(source, Iterator)
-                reader = await self._reader(source, head)
+                reader = await open_input(source, head)
                 if may_stream and not head.size and filters is None:
                     planner.stream(reader)
                 else:
                     await planner.read(reader)
             elif runner is not None and head.source and "stored_input" not in command.allow:
                 try:
-                    await planner.read(await self._reader(head.source, head), is_reference=True)
+                    await planner.read(await open_input(head.source, head), is_reference=True)
                 except (InvalidConfig, OSError) as error:
                     planner.note_unreadable(error)
             yield planner, reader
 
-    async def _reader(self, source: BatchInput, head: Head) -> RowReader:
-        compiled = self._require_runner().compiled
-        reader = functools.partial(RowReader, needs_goal=compiled.needs_goal)
-        return await user_threads.run(reader, source, self._settings_over(head), compiled.limits)
+    async def _reader(
+        self, source: BatchInput, head: Head, *, is_hashed: bool = False
+    ) -> RowReader:
+        compiled, settings = self._require_runner().compiled, self._settings_over(head)
+        with self._counting("Hashing the input", None, "bytes") as advance:
+            reader = functools.partial(
+                RowReader, needs_goal=compiled.needs_goal, on_hashed=advance if is_hashed else None
+            )
+            return await user_threads.run(reader, source, settings, compiled.limits)
 
     async def _apply(
         self,
@@ -685,6 +694,7 @@ class AsyncBatch:
                 has_new_code = head.code != version.code and version.id in head.versions
                 head.code = version.code
                 self._configure(head, runner)
+                head.definition = msgpack.encode(importable_part(runner.compiled))
                 _use_version(head, version.id)
                 if "mixed_versions" in allow:
                     head.mixed_version = version.id
@@ -741,7 +751,6 @@ class AsyncBatch:
             head.canary_started, head.canary_marks = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
         head.fingerprint = runner.compiled.plan.fingerprint
-        head.definition = msgpack.encode(importable_part(runner.compiled))
         head.columns = merged(
             head.columns if head.ended or head.counts["running"] else {},
             runner.compiled.output_types[-1],

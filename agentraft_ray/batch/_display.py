@@ -54,25 +54,26 @@ def default_progress() -> Iterator[Callable[[BatchStatus], None] | None]:
 
 @contextlib.contextmanager
 def counting(
-    activity: str, total: int | None, *, is_enabled: bool
+    activity: str, total: int | None, unit: str = "rows", *, is_enabled: bool
 ) -> Iterator[Callable[[int], None]]:
-    """Yield a function that counts rows, and shows a long pass like `default_progress`."""
+    """Yield a function that counts units, and shows a long pass like `default_progress`."""
     done, due_at = 0, time.monotonic() + _QUIET_S
     is_shown = is_enabled and (in_notebook() or in_ray_job() or stderr_is_terminal())
     bar: _NotebookBar | ProgressLine | None = None
 
-    def advance(rows: int) -> None:
+    def advance(count: int) -> None:
         nonlocal done, due_at, bar
-        done += rows
+        done += count
         if is_shown and time.monotonic() >= due_at:
             due_at = time.monotonic() + _UPDATE_S
             bar = bar or (_NotebookBar() if in_notebook() else ProgressLine())
             share = f"{done:,}" if total is None else f"{done:,}/{total:,}"
-            bar.update(f"{activity}: {share} rows", done, total)
+            bar.update(f"{activity}: {share} {unit}", done, total)
 
     try:
         yield advance
     finally:
+        is_shown = False  # After a cancellation, a thread may still be counting.
         if bar is not None:
             bar.erase()
 

@@ -14,7 +14,7 @@ import sqlite3
 import sys
 import time
 import weakref
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Protocol, cast
 
 import msgspec
@@ -138,6 +138,9 @@ def _canonical(value: Any) -> Any:
 class RowReader:
     """A single-pass reader of input rows, whose memory use is independent of their number.
 
+    Args:
+        on_hashed: Receives each number of bytes that is hashed. Without it, `digest` is None.
+
     Attributes:
         total: The number of rows, if it is known without reading them.
         layout: The columns of the input.
@@ -154,12 +157,13 @@ class RowReader:
         limits: Limits,
         *,
         needs_goal: bool = True,
+        on_hashed: Callable[[int], None] | None = None,
     ) -> None:
         self._needs_goal = needs_goal
         self._settings = settings
         self._limits = limits
         self.total, self._records, self.skipped, schema, self._tables = open_source(source)
-        self.digest = self.current_digest()
+        self.digest = None if on_hashed is None else self.current_digest(on_hashed)
         self._ahead = self._take()
         self._check_columns()
         self.layout, self._labels = layout_of(source, schema, self._ahead), labels_of(source)
@@ -169,14 +173,14 @@ class RowReader:
         weakref.finalize(self, self._seen.close).atexit = False
         self._seen.execute("CREATE TABLE seen (key TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID")
 
-    def current_digest(self) -> bytes | None:
+    def current_digest(self, advance: Callable[[int], None]) -> bytes | None:
         """Return a digest of the files and settings that determine the rows, or None if unknown."""
         settings = self._settings
         columns = settings.id_column, settings.answer_column, settings.goal
         rules = repr((RELEASE, columns, self._needs_goal, self._limits)).encode()
         with contextlib.suppress(OSError):  # Reading the rows reports the error.
             if self._tables:
-                return digest_of_parts(rules, *(file.digest() for file in self._tables))
+                return digest_of_parts(rules, *(file.digest(advance) for file in self._tables))
         return None
 
     def _take(self) -> list[Any]:

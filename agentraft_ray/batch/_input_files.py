@@ -38,12 +38,13 @@ class InputFile(NamedTuple):
     path: str
     open: Callable[[], IO[bytes]]
 
-    def digest(self) -> bytes:
-        """Return the SHA-256 digest of the name and content. Raises OSError."""
+    def digest(self, advance: Callable[[int], None]) -> bytes:
+        """Return the SHA-256 digest of the name and content, counting bytes. Raises OSError."""
         state = hashlib.sha256(os.fsencode(self.name) + b"\0")
         with self.open() as stream:
             while block := stream.read(_BLOCK_BYTES):
                 state.update(block)
+                advance(len(block))
         return state.digest()
 
 

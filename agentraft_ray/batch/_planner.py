@@ -123,7 +123,8 @@ class Planner:
         if not self._is_unchanged:
             with self._counting("Reading the input", reader.total) as advance:
                 await self._spool_rows(reader, advance, is_reference=is_reference)
-            await self._note_digest(reader)
+            with self._counting("Hashing the input again", None, "bytes") as advance:
+                await self._note_digest(reader, advance)
 
     async def _has_rows_of(self, reader: RowReader) -> bool:
         """Return True if a comparison would change no row, and no row needs its input to start.
@@ -131,7 +132,7 @@ class Planner:
         The entries are checked too, because other inputs and interrupted plans change them.
         """
         known, found = self._head.known_input, RowChecksum()
-        if known is None or known[0] != reader.digest or self._allows("partial_input"):
+        if known is None or known[0] != reader.digest:
             return False
         idle = ("failed",) if self._request.selection else ("failed", "cancelled")
         with self._counting("Checking the rows", self._head.size) as advance:
@@ -144,14 +145,16 @@ class Planner:
                 advance(len(entries))
         return bytes(found) == known[1]
 
-    async def _note_digest(self, reader: RowReader) -> None:
+    async def _note_digest(self, reader: RowReader, advance: Callable[[int], None]) -> None:
         """Keep the digest of files that were read to their end and did not change meanwhile."""
-        if reader.digest and reader.digest == await user_threads.run(reader.current_digest):
+        if reader.digest and reader.digest == await user_threads.run(
+            reader.current_digest, advance
+        ):
             self._digest = reader.digest
 
     async def _store_digest(self) -> None:
-        if (digest := self._digest) and not self._allows("partial_input"):
-            known = digest, bytes(self._checksum)
+        if self._digest:
+            known = self._digest, bytes(self._checksum)
             await self._table.change_head(lambda head: setattr(head, "known_input", known))
 
     async def _spool_rows(
@@ -450,7 +453,7 @@ class Planner:
                 for row in rows:
                     self._checksum.add_row(row, next(places))
                 yield rows
-            await self._note_digest(self._stream)
+            await self._note_digest(self._stream, lambda _: None)  # The run shows its progress.
         await self._store_digest()
         for rows in self._spool.starting():
             yield rows

@@ -14,8 +14,16 @@ from typing import Any
 import pytest
 from redis.asyncio.client import Pipeline
 
-from agentraft_ray import Coordinator, RedisCheckpointStore, Step, StepContext
+from agentraft_ray import (
+    Coordinator,
+    InMemoryCheckpointStore,
+    RedisCheckpointStore,
+    Step,
+    StepContext,
+    Vote,
+)
 from agentraft_ray.batch._input import RowReader
+from agentraft_ray.batch._input_files import InputFile
 from agentraft_ray.errors import ArchiveFileMissing
 from tests.batch.shop import batch_of, coordinator_of
 
@@ -96,6 +104,38 @@ async def test_file_is_compared_after_another_input(
     assert await outputs(coordinator, file) == first
 
 
+async def test_file_is_hashed_only_for_a_comparison(
+    coordinator: Coordinator, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(InputFile, "digest")
+    assert (await batch_of(coordinator, file).run(allow="partial_input")).succeeded == 3
+    assert len(await batch_of(coordinator, None).process(file)) == 4
+
+
+@pytest.mark.parametrize("votes", [False, True])
+async def test_edited_child_is_noticed_although_the_file_is_unchanged(
+    file: Path, votes: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def parent(version: str) -> Step:
+        async def sign(ctx: StepContext) -> str:
+            return f"{ctx.task.inputs['text']} {version}"
+
+        child = Step("sign", sign, version=version, vote=Vote(["a", "b"]) if votes else None)
+
+        async def delegate(ctx: StepContext) -> str:
+            return await ctx.run(child, {"text": ctx.task.inputs["text"]}, returns=str)
+
+        return Step("delegate", delegate, children=[child])
+
+    store = InMemoryCheckpointStore()
+    async with coordinator_of(parent("1"), store=store) as first:
+        assert (await outputs(first, file))[0] == "a 1"
+    monkeypatch.delattr(RowReader, "read")
+    async with coordinator_of(parent("2"), store=store) as second:
+        assert (await (batch := batch_of(second, file)).retry(stale=True)).succeeded == 4
+        assert [row.output for row in await batch.rows()] == [f"{it['text']} 2" for it in ROWS]
+
+
 async def test_reason_of_an_invalid_row_follows_its_line(
     coordinator: Coordinator, file: Path
 ) -> None:
@@ -173,9 +213,10 @@ async def test_long_plan_and_export_show_progress(
     (batch := batch_of(coordinator, file)).shows_progress = is_shown
     await batch.plan()
     await batch.export(file.with_name("out.csv"))
-    passes = {"Reading the input", "Planning", "Reading the results", "Writing the table"}
-    lines = [line for line in capsys.readouterr().err.splitlines() if line.endswith("/4 rows")]
-    assert {line.partition(":")[0] for line in lines} == (passes if is_shown else set())
+    passes = ["Reading the input", "Planning", "Reading the results", "Writing the table"]
+    hashed = f"Hashing the input: {file.stat().st_size} bytes"
+    expected = {hashed, *(f"{name}: 4/4 rows" for name in passes)}
+    assert expected & {*capsys.readouterr().err.splitlines()} == (expected if is_shown else set())
 
 
 @pytest.mark.slow
