@@ -51,13 +51,17 @@ RAY_GROUPS = {
     "tests/examples/test_audit_documents.py": "own rays",
 }
 
-# All tests in these paths are slow. They need packages or programs that `make test` does not
-# install, so it does not import them.
+# All tests in these paths are slow, and `make test` does not import them. They import every agent
+# framework, read the whole package, or need packages or programs that `make test` does not install.
 SLOW_PATHS = (
+    "tests/agents",
+    "tests/architecture",
+    "tests/benchmarks",
     "tests/browser",
     "tests/cluster/deploy",
     "tests/examples/test_addresses.py",
     "tests/hosts",
+    "tests/operations",
     "tests/ray/test_fleet.py",
     "tests/ray/test_serve_secrets.py",
     "tests/typing/test_type_checkers.py",

@@ -136,6 +136,7 @@ async def test_restarted_coordinator_resumes_runs_without_client(
     await cluster.check("run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 @pytest.mark.parametrize("number", [1, 2, 3, 4], ids=["admission", "a", "b", "end"])
 async def test_coordinator_crash_around_write_loses_nothing(
@@ -160,6 +161,7 @@ async def test_coordinator_crash_around_write_loses_nothing(
     await cluster.check("run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["submit", "channel", "register"])
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_run_survives_lost_client_messages(
@@ -175,6 +177,7 @@ async def test_run_survives_lost_client_messages(
     await cluster.check("run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["submit", "channel"])
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_run_survives_coordinator_crash_during_client_call(

@@ -22,6 +22,7 @@ async def use(cluster: LocalCluster, workers: list[str]) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", ["workers", "coordinators"])
 @pytest.mark.parametrize("during", ["effect", "rule"])
 async def test_evacuation_stops_a_step_between_effects(

@@ -55,6 +55,7 @@ class Agent:
         assert self.executed == [*map(str, range(CALLS)), "pay"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "victim",
     [lambda cluster: cluster.tally.ran[-1].actor, lambda _: COORDINATOR],

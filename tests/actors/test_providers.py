@@ -60,6 +60,7 @@ def models(model: ModelServer) -> Counter[str]:
     return Counter(asked.model for asked in model.requests)
 
 
+@pytest.mark.slow
 async def test_retry_after_applies_to_all_verifiers(start: Start, model: ModelServer) -> None:
     model.script = lambda asked: Reply(status=429, headers={"Retry-After": "3600"})
     cluster = await start(verifiers=2, limits=WAITS)

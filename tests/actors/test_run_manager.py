@@ -924,6 +924,7 @@ async def test_no_step_starts_if_run_is_taken_over_during_creation(
 # --- Unloaded runs and notices ---
 
 
+@pytest.mark.slow
 async def test_unloaded_run_notifies_its_subscribers(cluster: LocalCluster) -> None:
     client, actor = await cluster.client(), cluster.actor(COORDINATOR)
     compiled = client.host([quick("a", needs_approval=True)])

@@ -628,6 +628,7 @@ def test_documentation_names_every_setting(owner: Any) -> None:
     assert names_of(owner) - set(documented) == set()
 
 
+@pytest.mark.slow
 @pytest.mark.server
 @pytest.mark.parametrize("mode", ["process", "cluster"])
 @entries(Runs)
@@ -650,6 +651,7 @@ def deployment(monkeypatch: pytest.MonkeyPatch) -> Callable[..., DeploymentSpec]
     return lambda **given: spec_of(settings_of(**given))
 
 
+@pytest.mark.slow
 @entries(Reaches)
 async def test_cluster_setting_reaches_the_component_that_uses_it(
     name: str, entry: Reaches, deployment: Callable[..., DeploymentSpec]
@@ -673,6 +675,7 @@ def sources_in(file: str) -> dict[str, str]:
     }
 
 
+@pytest.mark.slow
 @entries(ShownBy)
 def test_setting_is_used_by_the_test_listed_for_it(name: str, entry: ShownBy) -> None:
     assert re.search(rf"\b{name}\b", sources_in(entry.file)[entry.test])

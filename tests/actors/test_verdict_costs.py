@@ -133,6 +133,7 @@ async def test_calibrated_threshold_applies_on_a_cluster(cluster: LocalCluster) 
     assert (await client.run(hosted, "sure")).success
 
 
+@pytest.mark.slow
 @server
 async def test_cluster_run_starts_no_verdict_beyond_budget(
     cluster: LocalCluster,

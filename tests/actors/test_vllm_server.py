@@ -45,6 +45,7 @@ def served(path: Path, **options: Any) -> tuple[VLLMVerifier, SupervisedServer]:
     return verifier, local_engines().server(verifier.engines()[0])
 
 
+@pytest.mark.slow
 async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
     verifier, server = served(path)
     assert (await verifier.verify(request("an apple"))).kind is VerdictKind.REJECT
@@ -58,6 +59,7 @@ async def test_killed_server_restarts_without_leftovers(path: Path) -> None:
     await until(lambda: not alive(second), "the end of the second group")
 
 
+@pytest.mark.slow
 async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None:
     (path / "crash").write_text("ValueError: 2 GiB KV cache is needed.")
     verifier, server = served(path)

@@ -121,7 +121,6 @@ async def test_invalid_request_is_sent_once_per_attempt(framework: str) -> None:
     assert len(kit.requests) == result.steps[0].attempts == 2
 
 
-@pytest.mark.slow
 async def test_check_replay_passes_with_an_approval_and_a_rejection(framework: str) -> None:
     kit = ScriptedKit("look_up", "pay")
     run = await check_replay(

@@ -42,7 +42,6 @@ def sample(wires: Any = ("openai_chat",)) -> list[AgentSpec]:
     return generate_agents(SAMPLE_SIZE, wires=wires)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_agent_with_every_feature_passes_conformance_suite(framework: str) -> None:
     report = await check_agent(driver_for(framework), EVERY_FEATURE)
@@ -52,7 +51,6 @@ async def test_agent_with_every_feature_passes_conformance_suite(framework: str)
     assert report.interruptions.total() == 17
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", range(SAMPLE_SIZE))
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_generated_agent_passes_conformance_suite(framework: str, number: int) -> None:

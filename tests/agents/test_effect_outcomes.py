@@ -17,8 +17,6 @@ from tests.agents.test_guarded_tools import (
     step_for,
 )
 
-pytestmark = pytest.mark.slow
-
 
 @each_framework
 @pytest.mark.parametrize(

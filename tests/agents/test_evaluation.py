@@ -148,7 +148,6 @@ async def test_effect_cannot_run_through_the_tool_manager_of_pydantic_ai() -> No
     assert report.evaluation.clean_runs[0].status == "succeeded"
 
 
-@pytest.mark.slow
 @each_framework
 async def test_actions_of_an_agent_in_a_child_run_are_omitted_and_added(framework: str) -> None:
     ran: list[int] = []

@@ -19,7 +19,6 @@ def test_booking_agent_asks_for_approval_and_books_once(
     assert f"bookings: {bookings}, after 2 attempts" in printed
 
 
-@pytest.mark.slow
 def test_support_agent_corrects_a_blocked_refund_and_pays_once(
     capfd: pytest.CaptureFixture[str],
 ) -> None:

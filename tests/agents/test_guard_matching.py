@@ -35,7 +35,6 @@ def single_refund(paid: list[int]) -> tuple[Guard, Any]:
     return guard, refund
 
 
-@pytest.mark.slow
 @each_framework
 async def test_spelling_and_defaults_hide_no_call(framework: str) -> None:
     paid: list[int] = []

@@ -690,7 +690,6 @@ async def mcp_server(framework: str) -> AsyncIterator[Any]:
             yield client.list_tools_sync()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("framework", ["openai_agents", "pydantic_ai", "strands"])
 async def test_mcp_tool_is_guarded_by_name(framework: str) -> None:
     async def run_with(tool: str, rule: Any) -> RunResult:

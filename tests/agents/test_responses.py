@@ -14,8 +14,6 @@ from agentraft_ray.verifier import CallableVerifier, GroundingVerifier
 from tests.agents.drivers import BEDROCK_CLAUDE, CLAUDE, WIRES, driver_for
 from tests.conformance.agents import AgentSpec, Kit, PlannedCall
 
-pytestmark = pytest.mark.slow
-
 ANSWER = {"text": "High tide is at noon."}
 SEND = {"text": "I will send it.", "tools": [("send", {"input": "B7"})]}
 

@@ -35,7 +35,6 @@ async def trace_of(
     return list(requests[-1].calls), requests[-1].output
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 async def test_trace_lists_model_and_tool_calls_despite_interruptions(
     framework: str, monkeypatch: pytest.MonkeyPatch

@@ -10,8 +10,6 @@ from agentraft_ray import agents
 from tests.agents.test_guarded_tools import Model, step_for
 from tests.worker.helpers import coordinator_for, run_with_answers
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.mark.parametrize("meaning", ["yes", "no"])
 async def test_router_tests_a_field_of_an_earlier_nodes_answer(meaning: str) -> None:

@@ -41,7 +41,6 @@ def imports(file: Path) -> Iterator[tuple[str, str]]:
                 yield node.module, alias.name
 
 
-@pytest.mark.slow
 def test_no_import_cycles() -> None:
     files = modules("benchmarks", "examples")
     graph = {
@@ -97,7 +96,6 @@ def test_every_module_is_documented_as_public_or_named_as_private() -> None:
     } == documented
 
 
-@pytest.mark.slow
 def test_worker_does_not_import_verifiers_or_engines() -> None:
     """Workers must start quickly, because runs wait for them after a crash."""
     code = (

@@ -326,7 +326,6 @@ def test_every_file_belongs_to_a_layer() -> None:
     assert [str(file) for file in seen if layer_of(file) not in LAYERS] == []
 
 
-@pytest.mark.slow
 def test_imports_respect_layer_order() -> None:
     wrong = []
     for imported in our_imports():
@@ -410,7 +409,6 @@ def _uses_default_executor(node: ast.AST) -> bool:
     )
 
 
-@pytest.mark.slow
 def test_library_does_not_use_default_executor() -> None:
     uses = [
         (
@@ -446,7 +444,6 @@ def test_protocol_uses_no_clock_randomness_or_io() -> None:
     assert impure == []
 
 
-@pytest.mark.slow
 def test_importing_library_loads_no_optional_packages() -> None:
     heavy = sorted(
         {"ray", "scipy", "matplotlib", *LAZY, *TEST_TOOLS, *AGENT_FRAMEWORKS} - {"google"}

@@ -58,6 +58,7 @@ async def sdk() -> AsyncIterator[openai.AsyncOpenAI]:
         yield client
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 @pytest.mark.parametrize(
     "budget", [Budget(tokens=1_000), Budget(usd=2.5), Budget(tokens=1_000, reserve=Cost(100))]
@@ -108,6 +109,7 @@ async def test_sdk_calls_of_two_drivers_share_the_budget(
     assert (sum(used), status.cost.tokens, status.pause_kind) == (1_050, 1_050, "budget")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [Budget(), Budget(tokens=1_500)])
 async def test_budget_limits_rows_without_their_driver(first: Budget) -> None:
     spender, store = Spender(), InMemoryCheckpointStore()

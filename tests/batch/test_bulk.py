@@ -28,6 +28,7 @@ from tests.expiry import delete_finished
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["", "-v2"])
 async def test_retry_keeps_unchanged_steps_and_effects(version: str) -> None:
     shop = Shop()
@@ -51,6 +52,7 @@ async def test_retry_keeps_unchanged_steps_and_effects(version: str) -> None:
     assert set(shop.refunds.values()) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("version", ["", "-v2"])
 async def test_retry_of_waiting_rows_discards_their_output(version: str) -> None:
     shop = Shop()
@@ -202,6 +204,7 @@ async def test_questions_need_an_answer_per_run_and_ignore_bulk_approval() -> No
     assert shop.refunds.total() == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_bulk", [True, False])
 async def test_fork_notices_the_approval_of_an_inherited_child(is_bulk: bool) -> None:
     shop = Shop()

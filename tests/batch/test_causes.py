@@ -13,6 +13,7 @@ def amount(ctx) -> int:
     return ctx.task.inputs["amount"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_child", [False, True])
 @pytest.mark.parametrize("name", ["Refund ({})", "Refund: {}"])
 async def test_bulk_decision_covers_only_its_step(name: str, in_child: bool) -> None:

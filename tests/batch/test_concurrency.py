@@ -57,6 +57,7 @@ class Job:
         self.refused = refused / (refused + self.rows)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spread", [0.0, 0.2])
 def test_slow_calls_run_ten_times_faster_than_at_the_initial_limit(spread: float) -> None:
     assert Job(spread=spread).rows_per_s >= 100
@@ -66,6 +67,7 @@ def test_random_durations_do_not_stop_the_growth() -> None:
     assert Job(spread=1.0).limits[-1] > 1_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("capacity", [20, 200, 330])
 @pytest.mark.parametrize(("seconds", "spread"), [(1.0, 0.0), (10.0, 0.0), (10.0, 0.5)])
 def test_limit_settles_at_a_servers_capacity(capacity: int, seconds: float, spread: float) -> None:
@@ -82,6 +84,7 @@ def test_growth_stops_when_latency_rises() -> None:
     assert job.bottleneck == "latency"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("low", [50, 120, 150])
 def test_limit_follows_a_changing_capacity(low: int) -> None:
     job = Job(admits=lambda now: low if 200 < now < 1_000 else 300, spread=0.2)

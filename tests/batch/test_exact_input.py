@@ -23,6 +23,7 @@ def write(path: Path, text: str = "") -> Path:
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["", "table", "table/data", "table/data/a.parquet"])
 @pytest.mark.parametrize(
     ("marker", "reader"),

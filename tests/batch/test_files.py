@@ -50,6 +50,7 @@ async def outputs_of(source: Any, **settings: Any) -> list[Any]:
         return [row.output or row.cause for row in await batch.rows()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["arrow", "reader", "pandas", "index", "records", "parquet"])
 async def test_cells_keep_their_values(kind: str, tmp_path: Path) -> None:
     table = pa.Table.from_pylist(ROWS)
@@ -321,6 +322,7 @@ async def test_reopened_batch_protects_all_its_inputs(tmp_path: Path, output: st
     assert contents(tmp_path) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "name", ["part-00000.parquet", "part-00007.parquet", "a.parquet", "a.csv", "a.jsonl"]
 )

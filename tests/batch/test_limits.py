@@ -45,6 +45,7 @@ class Meter:
         return [Step("draft", call), Step("polish", call)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "budget",
     [
@@ -114,6 +115,7 @@ def test_invalid_settings_are_rejected() -> None:
             batch_of(coordinator, [], **settings)
 
 
+@pytest.mark.slow
 async def test_failure_rate_pauses_the_batch() -> None:
     shop = Shop()
     shop.failing = set(map(str, range(60)))

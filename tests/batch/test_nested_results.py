@@ -131,6 +131,7 @@ async def test_computed_fields_are_shown_and_excluded_fields_are_not() -> None:
     assert "Computed fields are empty" in other["reason"]
 
 
+@pytest.mark.slow
 async def test_workbook_has_a_sheet_for_each_list(tmp_path: Path) -> None:
     async with finished(INVOICES) as batch:
         for _ in range(2):

@@ -116,6 +116,7 @@ async def interrupt(programs: Programs, rows: Any, **options: Any) -> None:
     assert (await running).state == "paused"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("allow", [(), "partial_input"])
 async def test_part_does_not_complete_another_input(programs: Programs, allow: Any) -> None:
     rows = tickets(4, amount=1)
@@ -127,6 +128,7 @@ async def test_part_does_not_complete_another_input(programs: Programs, allow: A
     assert (status.state, status.succeeded) == ("finished", 4)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "filters", [{"status": "pending"}, {"where": bool}, {"positions": [9]}, {"ids": [9]}]
 )

@@ -76,6 +76,7 @@ def writer(prompt: str, name: str = "write", **options: Any) -> Step:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["run", "retry"])
 async def test_declined_row_pays_its_corrected_amount(
     bank: Bank, payouts: Coordinator, command: str
@@ -263,6 +264,7 @@ async def test_export_includes_inputs_and_steps(tmp_path: Path) -> None:
         assert column("id") == texts
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", CLASSES)
 async def test_class_may_change_until_an_output_is_stored(family: str) -> None:
     def step(field: str) -> Step:
@@ -370,6 +372,7 @@ async def test_block_with_a_new_column_repeats_no_effect(bank: Bank, payouts: Co
     assert bank.paid == [1, 2, 3]
 
 
+@pytest.mark.slow
 async def test_repeated_job_does_not_take_a_duplicate_for_a_correction() -> None:
     ran = []
 
@@ -413,6 +416,7 @@ async def test_new_duplicate_before_its_original_is_reported(pays: int, causes: 
     assert shop.refunds.total() == pays
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["retry", "fork"])
 @pytest.mark.parametrize("allow", [(), "changed_effects"])
 async def test_plan_lists_the_effects_of_its_rows_and_one_option_answers_for_all(

@@ -51,6 +51,7 @@ class Address:
     city: str
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("placeholder", ["{txet}", "{raed}", "{read.ctiy}"])
 @pytest.mark.parametrize("is_child", [False, True])
 async def test_misspelled_placeholder_fails_before_any_model_call(

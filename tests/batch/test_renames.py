@@ -58,6 +58,7 @@ async def office(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterato
         yield office
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["run", "retry"])
 async def test_renamed_document_keeps_its_row(office: Office, command: str) -> None:
     for old, new in ("az", "zy", "ya", "az"):
@@ -76,6 +77,7 @@ async def test_renamed_document_keeps_its_row(office: Office, command: str) -> N
     assert "a.txt" not in table.read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("erased", "kept"), ["az", "za"])
 async def test_old_path_is_free_for_another_document(
     office: Office, erased: str, kept: str
@@ -91,6 +93,7 @@ async def test_old_path_is_free_for_another_document(
     assert {*await office.outputs()} == {None, "b.txt", "c.txt", f"{kept}.txt"}
 
 
+@pytest.mark.slow
 async def test_document_returns_later_under_another_name(office: Office) -> None:
     office.rename("a.txt", ".away")
     await office.batch.run()
@@ -99,6 +102,7 @@ async def test_document_returns_later_under_another_name(office: Office) -> None
     assert (await office.outputs())["z.txt"] == "Corrected"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("doubt", ["copy", "reused path", "swap", "partial input"])
 async def test_ambiguous_rename_stops_the_plan(office: Office, doubt: str) -> None:
     office.rename("a.txt", "z.txt")
@@ -140,6 +144,7 @@ async def test_audit_omits_rows_that_have_left_the_input(office: Office) -> None
     assert "cannot be read" in given["c.txt"]
 
 
+@pytest.mark.slow
 async def test_labelled_case_has_the_new_path(office: Office) -> None:
     office.rename("b.txt", "z.txt")
     await office.batch.run()
@@ -153,6 +158,7 @@ async def test_labelled_case_has_the_new_path(office: Office) -> None:
     assert case.request.task.inputs["file"].read() == b"Receipt b"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forks", [False, True])
 async def test_erasure_leaves_neither_id(office: Office, forks: bool) -> None:
     office.rename("a.txt", "z.txt")
@@ -168,6 +174,7 @@ async def test_erasure_leaves_neither_id(office: Office, forks: bool) -> None:
     assert not [text for text in ("a.txt", "z.txt", "Receipt a", "Corrected") if text in stored]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["nowhere", "held", "inbox", "log"])
 @pytest.mark.parametrize("choice", ["accept", "reject"])
 @pytest.mark.parametrize("depth", [0, 2])

@@ -44,6 +44,7 @@ async def checked_counts(batch: AsyncBatch) -> dict[str, int]:
     return counted(report)
 
 
+@pytest.mark.slow
 async def test_outcomes_follow_retries_forks_and_cancellations() -> None:
     shop = Shop()
     shop.failing = {"0", "1"}
@@ -165,6 +166,7 @@ async def test_rejected_reply_is_not_stored_without_an_answer_column() -> None:
         assert "Wrong results: unmeasured" in str(await batch.report())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["failed", "cancelled"])
 async def test_corrected_input_still_counts_the_earlier_effect(end: str) -> None:
     first = Step("look_up", lambda ctx: 1 / ctx.task.inputs["parts"], needs_approval=True)

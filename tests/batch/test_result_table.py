@@ -60,6 +60,7 @@ def frame_of(index: Any = None) -> pd.DataFrame:
     return frame if index is None else frame.set_axis(index)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "index",
     [

@@ -249,6 +249,7 @@ async def test_cancellation_does_not_close_the_reader_under_its_thread() -> None
             await batch.run()
 
 
+@pytest.mark.slow
 async def test_two_drivers_run_each_row_once() -> None:
     shop, store = Shop(), InMemoryCheckpointStore()
     async with (

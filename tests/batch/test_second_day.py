@@ -61,6 +61,7 @@ async def outputs(coordinator: Coordinator, source: Any) -> list[str | None]:
     return list((await batch.to_arrow())["output"].to_pylist())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history", ["none", "gone", "invalid", "reordered", "erased"])
 async def test_unchanged_file_is_not_compared_and_has_the_same_plan(
     coordinator: Coordinator, file: Path, history: str, monkeypatch: pytest.MonkeyPatch
@@ -89,6 +90,7 @@ async def test_edit_with_the_same_size_and_time_is_found(
     assert await outputs(coordinator, file) == ["z", "b", "c", None]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["process", "partial", "fewer", "more", "reordered"])
 async def test_file_is_compared_after_another_input(
     coordinator: Coordinator, file: Path, how: str

@@ -146,6 +146,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[
     unload()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("rules", "version", "warnings"),
     [

@@ -387,6 +387,7 @@ def observe(
     return breakers.observe(SCOPE, generation, attempt, run, failed, now_s)
 
 
+@pytest.mark.slow
 @given(outcomes=st.lists(st.tuples(st.sampled_from("abcd"), st.booleans()), max_size=60))
 def test_remote_and_local_outcomes_open_breaker_alike(
     outcomes: list[tuple[str, bool]],

@@ -143,6 +143,7 @@ def test_run_sync_leaves_no_connections_open(server: TestServer) -> None:
             time.sleep(0.01)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [60_000, 70_000, 1_000_000, 8_000_000])
 async def test_large_outputs_are_stored_as_blobs(server: TestServer, size: int) -> None:
     text = "x" * size
@@ -615,6 +616,7 @@ async def test_redis_url_selects_the_durable_store(
             await two.result("r")
 
 
+@pytest.mark.slow
 async def test_evicted_outputs_are_read_back_from_server(
     server: TestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -326,6 +326,7 @@ def test_leave_succeeds_after_server_is_killed(home: Path) -> None:
     assert not (home / "server.sock").exists()
 
 
+@pytest.mark.slow
 def test_data_survives_kill_of_both_user_and_server(home: Path) -> None:
     user = User(home)
     call(user.url, "SET", "a", "1")
@@ -406,6 +407,7 @@ def test_forked_child_does_not_affect_parents_server(home: Path) -> None:
     assert server.pid is None
 
 
+@pytest.mark.slow
 def test_unreferenced_server_is_stopped_at_exit(home: Path) -> None:
     code = (
         "import sys; from agentraft_ray.checkpoint.embedded import EmbeddedServer as E; "

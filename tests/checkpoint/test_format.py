@@ -51,6 +51,7 @@ def files_in(folder: Path) -> dict[Path, bytes]:
     return {file: file.read_bytes() for file in folder.rglob("*") if file.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mark", "message"),
     [(None, OLD), ("5 1.0", "got format 5"), ("4 10.0", "Install AgentRaft 10.0 or newer")],

@@ -65,6 +65,7 @@ def run_command(
     ]
 
 
+@pytest.mark.slow
 def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-a1").touch()
     outcome = agentraft(*run_command(project, "a", 3), "-o", "a.jsonl", code=1)

@@ -940,6 +940,7 @@ def test_documented_commands_exit_as_documented(agentraft: Agentraft, project: P
     assert len(lines) > 20
 
 
+@pytest.mark.slow
 def test_shell_completion_suggests_commands() -> None:
     argv: dict[str, Any] = {
         "_AGENTRAFT_COMPLETE": "bash_complete",

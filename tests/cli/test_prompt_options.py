@@ -112,6 +112,7 @@ def test_models_vote_on_a_folder(agentraft: Agentraft, project: Path, model: Mod
     assert "a.pdf" in (project / "out.csv").read_text()
 
 
+@pytest.mark.slow
 def test_review_continues_a_prompt(agentraft: Agentraft, project: Path, model: ModelServer) -> None:
     model.script = lambda request: Reply(verdict={"total": len(request.model)})
     (project / "prompt.txt").write_text("Read {file}")

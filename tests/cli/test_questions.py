@@ -77,6 +77,7 @@ def test_long_question_is_shown_in_full(agentraft: Command) -> None:
     assert agentraft("resume", "long-1").out == "100000\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through", ["parent", "child"])
 def test_answering_child_run_question_lets_parent_resume(agentraft: Command, through: str) -> None:
     run_id = f"asks-{through}"

@@ -105,6 +105,7 @@ async def run_both(coordinator: Coordinator) -> None:
         assert (await coordinator.run(Task(name, id=run_id))).success
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", ["a", "fork", "last"])
 @pytest.mark.parametrize("pruned", [(), ("a",), ("fork",), ("a", "fork")])
 async def test_lineage_is_found_from_any_run(target: str, pruned: tuple[str, ...]) -> None:
@@ -133,6 +134,7 @@ async def test_waiting_run_is_erased_and_never_runs_again(store: Any) -> None:
         assert all(":b:" in wait for wait in (await store.list_waits("", "", 99))[0])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["sample", "large sample", "value", "note", "held"])
 @pytest.mark.parametrize("is_row", [False, True], ids=["fork", "generation"])
 async def test_copied_and_held_decisions_and_samples_are_erased(

@@ -515,6 +515,7 @@ async def test_decision_can_be_undone_by_its_author_until_it_is_sent() -> None:
         await client.reviews.undo("r", wait.id, by="ann")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
 @pytest.mark.parametrize("then", ["run", "retry", "continue", "erase"])
 async def test_held_decision_outlives_its_server(then: str, on_undecided: str) -> None:

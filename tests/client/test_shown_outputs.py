@@ -121,6 +121,7 @@ def _around(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
     return st.one_of(lists, lists.map(tuple), lists.map(deque), dicts, dicts.map(OrderedDict))
 
 
+@pytest.mark.slow
 @given(st.recursive(leaves, _around, max_leaves=12))
 def test_displayed_value_round_trips_to_same_digest(value: Any) -> None:
     data = encode_output(value)

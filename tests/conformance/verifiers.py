@@ -19,6 +19,8 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Any, ClassVar
 
+import pytest
+
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput
@@ -148,6 +150,7 @@ class VerifierConformance:
                 )
                 assert verdict.hint, f"{label}: a rejection must have a hint"
 
+    @pytest.mark.slow
     def test_verification_time_is_linear_in_text_length(self) -> None:
         """Check that two successive doublings of a text do not both take over 2.5 times as long."""
         for pattern in PATTERNS:
@@ -156,6 +159,7 @@ class VerifierConformance:
                 "long at twice the length"
             )
 
+    @pytest.mark.slow
     def test_large_outputs_do_not_block_event_loop(self) -> None:
         """Check that the largest outputs block the event loop for less than a second."""
         text = "a 1 " * (_LARGEST_CHARS // 4)

@@ -84,6 +84,7 @@ def test_tutorials_do_not_use_repository_files() -> None:
             assert not re.search(r"\b(examples|benchmarks|tests)[./]\w", block.code), page
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", DOCTEST_MODULES)
 def test_docstring_examples_run(module: str) -> None:
     results = doctest.testmod(

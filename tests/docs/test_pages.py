@@ -9,7 +9,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic_ai.models import known_model_names
 
 import agentraft_ray
 from agentraft_ray.telemetry.metrics import METRICS, exported_names
@@ -25,6 +24,7 @@ _REFERENCE = re.compile(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_links_are_valid(page: Path) -> None:
     targets = _LINK.findall(_FENCE.sub("", page.read_text()))
@@ -48,8 +48,11 @@ def test_referenced_files_and_tests_exist(page: Path) -> None:
     assert missing == []
 
 
+@pytest.mark.slow
 def test_pages_name_only_current_models() -> None:
     """A model counts as current if the installed PydanticAI lists it."""
+    from pydantic_ai.models import known_model_names
+
     current = {name.partition(":")[2] for name in known_model_names() if name.startswith(_VENDORS)}
     named = {(page_id(page), name) for page in PAGES for name in _MODEL.findall(page.read_text())}
     assert named

@@ -98,6 +98,7 @@ async def test_invalid_value_without_the_pipeline_returns(gives_up: bool) -> Non
     assert (await coordinator.resume("r")).output == "Booked 7."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vote", VOTES)
 @pytest.mark.parametrize("resumes", [False, True])
 async def test_value_is_offered_when_the_step_fails_again(vote: Vote | None, resumes: bool) -> None:

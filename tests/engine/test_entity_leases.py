@@ -487,6 +487,7 @@ async def test_keyed_effect_that_raised_is_not_reported_as_blocked(
     assert (result.success, [effect.status for effect in result.effects]) == (True, [status])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_fork", [False, True])
 @pytest.mark.parametrize("error", [TimeoutError, KeyError])
 async def test_confirmed_effect_frees_the_entities_inside_it(

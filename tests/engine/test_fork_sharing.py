@@ -218,6 +218,7 @@ async def test_fork_keeps_commits_made_after_manual_retry() -> None:
     assert (await coordinator.resume(await coordinator.fork("r", "c"))).success
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(40))
 async def test_fork_of_random_graph_reruns_only_step_and_dependents(seed: int) -> None:
     """Earlier failures are allowed. If a verdict blamed a step, the fork may rerun more steps."""

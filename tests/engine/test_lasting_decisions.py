@@ -310,6 +310,7 @@ async def test_reused_samples_do_not_open_the_breaker(desk: Desk) -> None:
             assert (await coordinator.resume(fork)).status == "waiting"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
 async def test_reused_samples_do_not_pause_a_batch(desk: Desk, on_undecided: str) -> None:
     async def read(ctx: StepContext) -> Receipt:
@@ -402,6 +403,7 @@ async def reject_in_child(desk: Desk, run_id: str) -> None:
     await desk.client.reject(wait.run_id, "read", by="ann")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [1, 2])
 @pytest.mark.parametrize("how", ["retry", "fork", "new_keys", "discard"])
 async def test_decision_reaches_an_edited_child(desk: Desk, how: str, depth: int) -> None:

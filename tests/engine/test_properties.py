@@ -72,6 +72,7 @@ async def run_to_the_end(coordinator: Coordinator, **options: Any) -> RunResult:
         return await coordinator.run(Task("t", id="r"), **options)
 
 
+@pytest.mark.slow
 @given(graphs())
 @settings(max_examples=30)
 def test_every_step_runs_once_and_sees_exactly_its_ancestors(graph: list[tuple[int, ...]]) -> None:
@@ -85,6 +86,7 @@ def test_every_step_runs_once_and_sees_exactly_its_ancestors(graph: list[tuple[i
         )
 
 
+@pytest.mark.slow
 @given(graphs(), st.data())
 @settings(max_examples=30)
 def test_attempt_count_matches_number_of_rejections(
@@ -113,6 +115,7 @@ def test_attempt_count_matches_number_of_rejections(
     assert all(calls[f"s{n}"] <= min(count, 2) + 1 for n, count in enumerate(rejections))
 
 
+@pytest.mark.slow
 @given(graphs(), st.integers(1, 20))
 @settings(max_examples=30)
 def test_interrupted_run_resumes_without_repeating_commits(
@@ -190,6 +193,7 @@ class RandomVerifier(Verifier):
         return await self.verify(request) if self._random.random() < 0.7 else None
 
 
+@pytest.mark.slow
 @given(
     graphs(),
     st.integers(0, 2**32),

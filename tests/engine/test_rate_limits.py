@@ -183,6 +183,7 @@ async def test_replayed_call_is_not_counted(granted: Granted) -> None:
     assert granted.ended == [(("search",), 70)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client", ["async", "sync", "blocking", "httpx", "urllib3"])
 async def test_every_http_request_is_counted(
     client: str, server: ModelServer, granted: Granted

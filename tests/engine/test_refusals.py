@@ -86,6 +86,7 @@ class Shop:
         assert self.paid == self.calls[-1:]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 @pytest.mark.parametrize("how", ["retry", "fresh", "fork", "new keys"])
 @pytest.mark.parametrize(
@@ -101,6 +102,7 @@ async def test_refused_action_needs_a_human(is_child: bool, how: str, edit: dict
     await shop.assert_asks_once(result.run_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes", [False, True])
 @pytest.mark.parametrize(
     "edit", [{"step": "pay"}, {"entity": ("amount",)}, {"entity": ()}, {"is_child": True}], ids=str
@@ -182,6 +184,7 @@ async def test_output_cannot_be_entered_after_an_effect(is_child: bool) -> None:
         await shop.coordinator.correct("r", "Declined.", note="No refund is due.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes", [False, True])
 @pytest.mark.parametrize("edit", [{}, {"approve_before": False}, {"name": "post"}], ids=str)
 async def test_refused_start_is_skipped_in_bulk(resumes: bool, edit: dict[str, Any]) -> None:

@@ -151,6 +151,7 @@ async def test_unknown_price_of_a_grandchild_stays_unknown() -> None:
     assert (cost.tokens, cost.usd, cost.usd_at_least) == (2, None, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_fork", [False, True])
 @pytest.mark.parametrize("budget", [Budget(), Budget(tokens=450)])
 async def test_row_pays_once_for_a_child_that_it_continues(is_fork: bool, budget: Budget) -> None:
@@ -200,6 +201,7 @@ async def test_metrics_count_each_descendant_once() -> None:
     assert counted() - before == 402
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 @pytest.mark.parametrize("budget", [Budget(), Budget(tokens=100_000)])
 async def test_crash_keeps_direct_calls_and_estimates_the_call_in_flight(

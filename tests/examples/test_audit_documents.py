@@ -96,6 +96,7 @@ def test_wrong_first_attempts_are_rejected_and_corrected(documents: Path, tmp_pa
     assert "`picture.bin`: not a text file." in report
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "spoil", "kind"),
     [

@@ -27,27 +27,19 @@ def play(sequence: Sequence, subject: str = "runs") -> Machine:
 
 
 @pytest.mark.parametrize("store", STORES)
-@pytest.mark.parametrize(
-    "subject",
-    [
-        pytest.param(it, marks=pytest.mark.smoke if it == "runs" else pytest.mark.slow)
-        for it in MACHINES
-    ],
-)
+@pytest.mark.parametrize("subject", MACHINES)
 def test_generated_sequences(store: str, subject: str) -> None:
     report = search(STORES.index(store), 8, store, subject)
     assert not report.failure, report.failure
     assert report.counts["outcome", "sample" if subject == "reviews" else "payment"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 def test_route_pays_once(route: str) -> None:
     state = play(chain(start(paying(20, 500, route=route), "429 after"), Operations.rename))
     assert state.world.counts["outcome", "payment"] == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     bug = BUGS[name]
@@ -59,14 +51,12 @@ def test_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> No
     assert caught.value.args[0] == bug.rule, caught.value
 
 
-@pytest.mark.slow
 def test_campaign_reports_how_to_repeat_a_failure() -> None:
     failure = search(0, 50, "memory", "runs", "direct_call_unguarded").failure
     assert "state.start(" in failure
     assert "make operations SEQUENCES=50 SEED=0" in failure
 
 
-@pytest.mark.slow
 def test_fork_lists_a_siblings_effect_although_its_agent_requests_none() -> None:
     def sequence(state: Operations) -> None:
         agent = Agent(refunds=(Refund(17, 20),), reads_hints=True)
@@ -77,7 +67,6 @@ def test_fork_lists_a_siblings_effect_although_its_agent_requests_none() -> None
     assert play(sequence).world.counts["outcome", "payment"] == 2
 
 
-@pytest.mark.slow
 def test_effect_that_a_fork_completed_during_its_retry_is_not_new() -> None:
     def sequence(state: Operations) -> None:
         agent = Agent(refunds=(Refund(17, 65), Refund(17, 500), Refund(18, 10)), on_error="raise")
@@ -89,7 +78,6 @@ def test_effect_that_a_fork_completed_during_its_retry_is_not_new() -> None:
     assert not play(sequence).world.counts["answer", "divergence: continue"]
 
 
-@pytest.mark.slow
 def test_retried_run_finds_the_child_of_its_renamed_fork() -> None:
     def sequence(state: Operations) -> None:
         crash = Trouble(event="crash", point="before a write")
@@ -100,7 +88,6 @@ def test_retried_run_finds_the_child_of_its_renamed_fork() -> None:
     assert play(sequence).world.counts["outcome", "payment"] == 1
 
 
-@pytest.mark.slow
 def test_payment_that_its_step_may_skip_is_not_repeated_by_another() -> None:
     def sequence(state: BatchOperations) -> None:
         state.start(release=Release(), fails="after paying")
@@ -113,7 +100,6 @@ def test_each_rule_has_a_planted_bug() -> None:
     assert {bug.rule for bug in BUGS.values()} == set(RULES)
 
 
-@pytest.mark.slow
 def test_decision_survives_a_crash_before_it_is_applied() -> None:
     def sequence(state: Operations) -> None:
         code = Code("plain/ctx.once", Agent(refunds=(Refund(18, 20),)), needs_approval=True)
@@ -131,7 +117,6 @@ def test_agent_counts_equal_calls_whose_outcomes_a_replay_has_swapped() -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.endswith("/tool")])
 def test_model_is_told_that_a_confirmed_effect_has_happened(route: str) -> None:
     def sequence(state: Operations) -> None:

@@ -59,6 +59,7 @@ async def test_type_decides_what_is_valid(
     assert not (await run(Step("plain", answer))).success
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "is_valid"),
     [

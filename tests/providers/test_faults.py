@@ -158,6 +158,7 @@ async def failure_of(
     return verdict.failure
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", PROVIDERS)
 async def test_provider_errors_map_to_faults_without_retries(
     server: ModelServer, provider: str
@@ -250,6 +251,7 @@ LIMITED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", PROVIDERS)
 @pytest.mark.parametrize("seconds", [1, 60, 3600])
 async def test_retry_after_is_reported_and_pauses_all_requests(

@@ -56,6 +56,7 @@ class Tape:
         return data
 
 
+@pytest.mark.slow
 @each(SDKS)
 async def test_recorder_changes_a_request_and_replays_it(sdk: Sdk, server: ModelServer) -> None:
     server.script = lambda _: Reply(text="At noon.")

@@ -58,6 +58,7 @@ async def live(**environment: str) -> tuple[int, str, str]:
     return code, out.getvalue(), err.getvalue()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", ADDRESSES)
 async def test_live_example_uses_provider_from_environment(
     server: ModelServer, provider: str

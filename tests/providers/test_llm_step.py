@@ -325,6 +325,7 @@ async def test_unknown_stop_reason_is_named(server: ModelServer) -> None:
     assert "out_of_ink" in str(result.error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("output", "expected"), [(str, "12"), (int, 12)])
 @pytest.mark.parametrize(
     "reasoning",

@@ -88,6 +88,7 @@ def reply_with(server: ModelServer, *replies: Reply) -> None:
     server.script = lambda _: next(queue, NOON)
 
 
+@pytest.mark.slow
 @each(SDKS)
 async def test_cut_off_call_is_charged_limited_and_retried(
     sdk: Sdk, server: ModelServer, granted: Granted

@@ -205,6 +205,7 @@ NO_VERDICTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failure", NO_VERDICTS)
 @pytest.mark.parametrize("on_fault", ["closed", "l1"])
 async def test_high_criticality_step_never_passes_unverified(

@@ -87,6 +87,7 @@ def failure_of(verdict: VerificationResult) -> tuple[VerdictKind | None, FaultKi
     return verdict.kind, verdict.failure.kind if verdict.failure else None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", ["openai", "anthropic"])
 @pytest.mark.parametrize(
     ("ollama", "source"),

@@ -58,6 +58,7 @@ async def test_batch_routes_return_status_failure_causes_and_rows() -> None:
         assert (invalid["position"], invalid["run_id"], invalid["inputs"]) == (6, None, None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sort", "descending"), [("position", False), ("position", True), ("id", False), ("cost", True)]
 )
@@ -82,6 +83,7 @@ async def test_pages_list_every_row_once_in_order(sort: str, descending: bool) -
     assert len(rows) == 1_100
 
 
+@pytest.mark.slow
 async def test_large_values_are_shortened() -> None:
     wordy = Pipeline(
         [Step("draft", lambda ctx: {f"field {number}": "x" * 1_000 for number in range(30)})],
@@ -94,6 +96,7 @@ async def test_large_values_are_shortened() -> None:
     assert output["field 0"].endswith("[... 500 more characters]")
 
 
+@pytest.mark.slow
 async def test_retry_queues_rows_for_the_next_run() -> None:
     async with served(drives=False) as server:
         await run_orders(server.services.client, plain, 7)
@@ -191,6 +194,7 @@ async def test_batch_actions_respect_token_permissions() -> None:
         assert (await post(server, "accept", BOSS, status=["waiting"]))["rows"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("action", ["accept", "reject"])
 @pytest.mark.parametrize("later_rows", [0, 1])
 async def test_repeated_bulk_decision_leaves_later_waits(action: str, later_rows: int) -> None:

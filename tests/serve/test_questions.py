@@ -72,6 +72,7 @@ async def output(server: Served, step: str) -> Any:
     return (await server.client.get("/v1/runs/r/output", params={"step": step})).json()["value"]
 
 
+@pytest.mark.slow
 async def test_long_question_is_abbreviated_only_in_lists() -> None:
     text = "0123456789" * 100_000 + " The end?"
     async with served(pipelines=PIPELINES) as server:
@@ -93,6 +94,7 @@ async def test_long_question_is_abbreviated_only_in_lists() -> None:
         assert (await server.client.get("/v1/runs/r/audit")).json()["problems"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_child_served", [False, True])
 @pytest.mark.parametrize("through", ["parent", "child"])
 @pytest.mark.parametrize(("pipeline", "step"), [("trips", "plan"), ("tours", "tour")])

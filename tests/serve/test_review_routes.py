@@ -150,6 +150,7 @@ async def test_only_documents_of_the_run_are_served_as_images(tmp_path: Path) ->
         assert "has changed" in (await get(own)).json()["detail"]
 
 
+@pytest.mark.slow
 async def test_labels_and_entered_outputs_have_the_permissions_of_the_inbox() -> None:
     (ann, first), (bob, second) = new_token("ann"), new_token("bob", ["read", "operate"])
     step = Step("share", lambda ctx: {"share": 6 // ctx.task.inputs["n"]}, approve_before=True)

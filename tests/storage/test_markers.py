@@ -10,6 +10,7 @@ from tests.storage.scenario import markers_in, use_everything, world_in
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
 
+@pytest.mark.slow
 async def test_plain_store_has_every_marker_except_the_secret(tmp_path: Path) -> None:
     async with world_in(tmp_path) as world:
         names = await use_everything(world)
@@ -19,6 +20,7 @@ async def test_plain_store_has_every_marker_except_the_secret(tmp_path: Path) ->
     assert {path.stat().st_mode & 0o777 for path in world.exports.glob("rows.*")} == {0o600}
 
 
+@pytest.mark.smoke
 async def test_encrypted_store_has_no_marker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -29,6 +31,7 @@ async def test_encrypted_store_has_no_marker(
     assert markers_in(world.exports, {"card", "row"}) == {"row"}
 
 
+@pytest.mark.slow
 async def test_erased_markers_are_gone(tmp_path: Path) -> None:
     async with world_in(tmp_path) as world:
         with redis.Redis.from_url(world.store.url) as server:

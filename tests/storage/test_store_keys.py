@@ -48,6 +48,7 @@ async def error_of_run(store: RedisCheckpointStore, run_id: str) -> str:
         return (await coordinator.run(Task("Greet", id=run_id))).error or ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("first", "second", "message"),
     [

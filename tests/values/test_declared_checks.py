@@ -73,6 +73,7 @@ def running(*steps: Step) -> Any:
     return wrap(Pipeline(list(steps)), store="memory", verifier=CallableVerifier(lambda _: True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", ["dataclass", "typed dict", "struct", "mapping"])
 @pytest.mark.parametrize(
     ("hint", "bad", "good", "expected"),
@@ -172,6 +173,7 @@ def test_rules_of_a_standard_dataclass_run() -> None:
     assert entered(Stay, {"start": 0, "end": 2}, Stay(1, 2)) == Stay(0, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 @pytest.mark.parametrize("old", [None, [PRINTED], [PRINTED | {"currency": "TOTAL"}]])
 def test_entered_value_is_exact_or_rejected(family: str, old: Any) -> None:

@@ -41,6 +41,7 @@ PROMPTERS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("judge", PROMPTERS)
 def test_served_judge_sees_the_middle_of_a_long_source(judge: str, place: str) -> None:
@@ -77,6 +78,7 @@ def first_text(judge: str, request: VerifyInput) -> str:
     return next(PROMPTERS[judge].questions(request.output, JudgeSources(request))).texts[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("judge", ["head", "instruct", "minicheck-1"])
 @pytest.mark.parametrize("place", ["inputs", "history", "calls"])
 def test_short_text_is_kept_between_long_ones(judge: str, place: str) -> None:

@@ -46,6 +46,7 @@ def request(output: object, criticality: Criticality) -> VerifyInput:
     return VerifyInput(Task("goal"), Step("a", print, criticality=criticality), output)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("criticality", list(Criticality))
 @pytest.mark.parametrize("output", OUTPUTS, ids=repr)
 @pytest.mark.parametrize(
@@ -86,6 +87,7 @@ def test_verify_now_defers_when_a_higher_tier_is_needed() -> None:
 LONG = "Acme earned 12.5 % more in 2024. " * 10_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "verifier", [RulesVerifier(), GroundingVerifier(), AllOf(RulesVerifier(), GroundingVerifier())]
 )
@@ -114,6 +116,7 @@ async def test_rules_abstain_when_long_output_exceeds_deadline() -> None:
         assert "too long to verify within 0.45 s" in verdict.reasoning
 
 
+@pytest.mark.slow
 async def test_user_functions_run_on_caller_loop_for_long_output() -> None:
     """A user's function may hold a client that is bound to the caller's event loop."""
     here, seen = asyncio.get_running_loop(), []

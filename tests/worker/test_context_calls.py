@@ -1012,6 +1012,7 @@ async def test_cancelling_unowned_run_cancels_its_children() -> None:
     assert [row.outcome for row in tools.store.table.runs.values()] == ["cancelled", "cancelled"]
 
 
+@pytest.mark.slow
 def test_call_in_timed_out_thread_raises_after_event_loop_closes() -> None:
     returns, has_ended, raised = threading.Event(), threading.Event(), list[str]()
 

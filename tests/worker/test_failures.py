@@ -550,6 +550,7 @@ async def test_long_verdict_texts_are_bounded() -> None:
     assert len(result.steps[0].verification.hint or "") == MAX_HINT_CHARS
 
 
+@pytest.mark.slow
 async def test_default_verifier_rejects_empty_output() -> None:
     assert isinstance(RulesVerifier(), Verifier)
     assert (await run([Step("a", lambda ctx: None)], max_retries=0)).error_fields[

@@ -74,6 +74,7 @@ def test_version_must_be_text(version: Any) -> None:
         Step("total", str, version=version)
 
 
+@pytest.mark.slow
 def test_version_survives_a_parser_that_another_thread_disturbs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -238,7 +238,6 @@ def assert_final(result: RunResult, text: str) -> None:
 # --- agents ---
 
 
-@pytest.mark.slow
 async def test_wrapped_agent_sends_same_requests_as_unwrapped_agent(provider: Provider) -> None:
     script = calls("look_up", {"key": "a"}, {"key": "b"}), calls("refund", {"amount": 5}), DONE
     agent = create_agent(provider.model("main", *script), [look_up, refund], system_prompt="Help.")
@@ -1150,7 +1149,6 @@ def booking_step(provider: Provider, *, is_declared: bool) -> Any:
     return langgraph(agent, output="booking", effects=[] if is_declared else ["book"])
 
 
-@pytest.mark.slow
 async def test_update_of_a_named_effect_survives_a_crash(provider: Provider) -> None:
     result = await check_exact(booking_step(provider, is_declared=False))
     assert (result.output, result.effects[0].result) == ("B-1", "booked")
@@ -1196,7 +1194,6 @@ async def test_config_is_not_recorded_as_an_argument(provider: Provider) -> None
     assert [effect.arguments for effect in result.effects] == [{}]
 
 
-@pytest.mark.slow
 async def test_nodes_after_a_renamed_node_run_again(caplog: pytest.LogCaptureFixture) -> None:
     plans, store = itertools.count(1), InMemoryCheckpointStore()
 

@@ -336,7 +336,6 @@ async def test_effect_that_times_out_waits_for_a_human() -> None:
     assert "happened" in questions[0]
 
 
-@pytest.mark.slow
 async def test_effect_parallel_to_a_failing_tool_is_recorded() -> None:
     started, errors = asyncio.Event(), [ValueError("flaky")]
 
@@ -394,7 +393,6 @@ async def test_declared_effects_are_not_repeated(options: dict[str, Any], count:
     assert len(actions) == count
 
 
-@pytest.mark.slow
 async def test_mcp_tool_with_approval_runs_once(tmp_path: Path) -> None:
     source = """
 import sys

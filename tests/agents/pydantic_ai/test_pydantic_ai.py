@@ -150,7 +150,6 @@ async def drain(ctx: RunContext[Any], events: Any) -> None:
 # --- tools ---
 
 
-@pytest.mark.slow
 async def test_model_sees_same_tool_results_as_in_unwrapped_agent(log: list[Any]) -> None:
     image = BinaryContent(PNG, media_type="image/png")
     results = [
@@ -186,7 +185,6 @@ async def test_result_that_is_not_data_becomes_text(log: list[Any]) -> None:
     assert log[-1] == ["Go", "1 2 3"]
 
 
-@pytest.mark.slow
 async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any]) -> None:
     async def retry(ctx: RunContext[None]) -> None:
         log.append(ctx.retry)
@@ -213,7 +211,6 @@ async def test_model_sees_same_tool_errors_as_in_unwrapped_agent(log: list[Any])
     )
 
 
-@pytest.mark.slow
 async def test_tool_hooks_see_the_original_result(log: list[Any]) -> None:
     async def before(ctx: RunContext[None], *, call: Any, tool_def: Any, args: Any) -> Any:
         if call.tool_name == "cached":
@@ -231,7 +228,6 @@ async def test_tool_hooks_see_the_original_result(log: list[Any]) -> None:
     await same_as_bare(agent, log)
 
 
-@pytest.mark.slow
 async def test_toolsets_and_deferred_capabilities_match_unwrapped_agent(log: list[Any]) -> None:
     def stock() -> int:
         log.append("stock")
@@ -253,7 +249,6 @@ async def test_toolsets_and_deferred_capabilities_match_unwrapped_agent(log: lis
     assert log.count("stock") == 2
 
 
-@pytest.mark.slow
 async def test_tools_of_an_mcp_server_run_once(log: list[Any], tmp_path: Path) -> None:
     from fastmcp.client.transports import StdioTransport
     from pydantic_ai.mcp import MCPToolset
@@ -278,7 +273,6 @@ async def test_tools_of_an_mcp_server_run_once(log: list[Any], tmp_path: Path) -
     assert (issues.read_text(), log[-1]) == ("issue ", ["Go", "6", "sent"])
 
 
-@pytest.mark.slow
 async def test_enqueued_messages_are_restored(log: list[Any]) -> None:
     async def notify(ctx: RunContext[None]) -> str:
         ctx.enqueue("now")
@@ -332,7 +326,6 @@ async def test_tool_that_calls_a_stateful_tool_must_be_stateful(log: list[Any]) 
     assert log[-1] == ["3 tool calls", "Go", '["1 items","2 items"]']
 
 
-@pytest.mark.slow
 async def test_sync_tool_can_ask_a_human_and_make_recorded_calls(log: list[Any]) -> None:
     def order() -> str:
         step = current_step(sync=True)
@@ -358,7 +351,6 @@ async def test_each_approval_in_a_turn_has_its_own_answer(log: list[Any]) -> Non
     assert log == [["Go"], ["Go", "The tool call was denied.", "paid b"]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("effects", [[], ["pay"]])
 async def test_tool_that_raises_approval_required_reruns_once_approved(
     log: list[Any], effects: list[str]
@@ -373,7 +365,6 @@ async def test_tool_that_raises_approval_required_reruns_once_approved(
     assert log == [["Go"], False, True, ["Go", "paid"]]
 
 
-@pytest.mark.slow
 async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> None:
     async def start_job() -> None:
         log.append("started")
@@ -388,7 +379,6 @@ async def test_human_supplies_the_results_of_deferred_tools(log: list[Any]) -> N
     assert log == [["Go"], "started", ["Go", "42", "42"]]
 
 
-@pytest.mark.slow
 async def test_custom_handler_takes_precedence(log: list[Any]) -> None:
     async def policy(ctx: RunContext[None], requests: DeferredToolRequests) -> Any:
         return requests.build_results(
@@ -503,7 +493,6 @@ async def test_concurrent_runs_share_nothing(log: list[Any]) -> None:
 # --- sub-agents ---
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shares_usage", [True, False])
 async def test_parallel_sub_agents_are_journaled_and_charged(
     log: list[Any], shares_usage: bool
@@ -523,7 +512,6 @@ async def test_parallel_sub_agents_are_journaled_and_charged(
     assert (await same_as_bare(agent, log, [inner])).cost.tokens == 6 * TOKENS
 
 
-@pytest.mark.slow
 async def test_sub_agent_asks_for_approval_and_changes_part_of_the_deps(log: list[Any]) -> None:
     inner = Agent(scripted(log, calls("add"), calls("order")), tools=[add])
 
@@ -546,7 +534,6 @@ async def test_sub_agent_asks_for_approval_and_changes_part_of_the_deps(log: lis
     assert (log.count(["desk"]), log[-1]) == (1, ["Go", "['desk']"])
 
 
-@pytest.mark.slow
 async def test_sub_agent_can_return_its_deferred_calls(log: list[Any]) -> None:
     pay = Tool(lambda: log.append("paid") or "receipt", name="pay", requires_approval=True)
     inner = Agent(scripted(log, calls("pay")), tools=[pay], output_type=[str, DeferredToolRequests])
@@ -593,7 +580,6 @@ async def test_guardrail_agent_is_charged_and_its_verdict_is_final(log: list[Any
     assert result.cost.tokens == TOKENS
 
 
-@pytest.mark.slow
 async def test_sub_agent_can_stream(log: list[Any]) -> None:
     inner = Agent(scripted(log, "a long text"))
 
@@ -720,7 +706,6 @@ async def test_in_place_change_by_output_validator_is_kept(log: list[Any]) -> No
     await same_as_bare(agent, log)
 
 
-@pytest.mark.slow
 async def test_output_function_hands_off_to_another_agent(log: list[Any]) -> None:
     expert = Agent(scripted(log, "expert"))
 

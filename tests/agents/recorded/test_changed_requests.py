@@ -42,7 +42,6 @@ async def test_replaced_calls_are_never_replayed_again(shop: Shop) -> None:
     assert (result.output, shop.paid) == ("Draft 6", ["order-1"]), result.waiting_for
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("make", loops.LOOPS)
 async def test_timestamps_and_changed_tool_results(shop: Shop, make: Any) -> None:
     loop = make(shop)
@@ -64,7 +63,6 @@ async def test_edited_first_message_without_an_effect(shop: Shop) -> None:
     assert kinds(shop) == "model model effect model"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("answer", [None, "continue", "fail"])
 @pytest.mark.parametrize("is_same_refund", [False, True])
 async def test_edited_first_message_after_an_effect_asks(
@@ -96,7 +94,6 @@ async def test_answer_applies_to_the_response_that_the_human_saw(shop: Shop) -> 
     assert (await shop.decide(step, "yes")).output == "Draft 1"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("orders", ["12", "11"])
 async def test_parallel_conversations_with_timestamps(shop: Shop, orders: str) -> None:
     loop, shop.rejections = loops.async_responses(shop), 1

@@ -37,10 +37,7 @@ from tests.providers.sdk_calls import MESSAGES, SDKS, Sdk, each
 PRICES = {"m": Price(input=1, output=1)}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "make", [pytest.param(loops.chat, marks=pytest.mark.smoke), *loops.LOOPS[1:]]
-)
+@pytest.mark.parametrize("make", loops.LOOPS)
 async def test_tool_loop(shop: Shop, make: Any) -> None:
     loop = make(shop)
     step = recorded(lambda ctx: loop(ctx.task.goal))
@@ -48,7 +45,6 @@ async def test_tool_loop(shop: Shop, make: Any) -> None:
     await shop.check_hint(step)
 
 
-@pytest.mark.slow
 @each(SDKS)
 async def test_call_is_replayed_and_charged_once(shop: Shop, sdk: Sdk) -> None:
     @recorded
@@ -67,7 +63,6 @@ async def test_call_is_replayed_and_charged_once(shop: Shop, sdk: Sdk) -> None:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("orders", "uses_threads"), [("12", False), ("123", True), ("11", True)])
 async def test_parallel_agents(shop: Shop, orders: str, uses_threads: bool) -> None:
     loop = (loops.chat if uses_threads else loops.async_responses)(shop)
@@ -162,7 +157,6 @@ async def test_budget_stops_the_loop(shop: Shop) -> None:
     assert (result.error_kind, len(shop.sent)) == ("BudgetExhausted", 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("grams", [742, 913])
 async def test_tool_results_are_sources(shop: Shop, grams: int) -> None:
     loop = loops.chat(shop)
@@ -463,7 +457,6 @@ async def test_output_type_is_kept(shop: Shop, caplog: pytest.LogCaptureFixture)
     assert "made no model call" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "outputs"), [(loops.chat, ["Reply: Kept order-1."]), (loops.async_responses, [])]
 )

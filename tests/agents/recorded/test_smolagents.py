@@ -10,7 +10,7 @@ from agentraft_ray import agents
 from agentraft_ray.testing.model_server import Reply
 from tests.agents.recorded.shop import Function, Shop
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:Function .* has decorators")]
+pytestmark = pytest.mark.filterwarnings("ignore:Function .* has decorators")
 
 
 def step_of(shop: Shop, kind: str, **options: Any) -> Function:

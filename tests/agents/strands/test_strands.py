@@ -624,7 +624,6 @@ async def test_sync_tool_runs_only_the_effect_that_a_human_confirms(provider: Pr
     assert (result.output, actions) == ("Done.", [1])
 
 
-@pytest.mark.slow
 async def test_mcp_tool_is_replayed_and_its_client_closed(provider: Provider) -> None:
     provider.scripts["main"] = [calls("add", a=1, b=2), calls("refund", amount=3), DONE]
     model, clients, invoked = provider.bedrock(), [], []
@@ -690,7 +689,6 @@ async def test_effect_keeps_its_tool_provider_after_a_timeout(provider: Provider
 # --- interrupts and effects ---
 
 
-@pytest.mark.slow
 async def test_each_approval_covers_one_call(provider: Provider) -> None:
     provider.scripts["main"] = [
         Says(tools=(("refund", {"amount": 1}), ("refund", {"amount": 2}))),
@@ -727,7 +725,6 @@ async def test_retry_hint_is_inserted_after_approved_effect(provider: Provider, 
     assert "already carried out" in json.dumps(provider.requests[3]["messages"][-1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("effects", [(), ("delete",)])
 @pytest.mark.parametrize(
     ("answer", "expected"), [("yes", ["enter", "enter", "delete"]), ("No", ["enter", "enter"])]
@@ -919,7 +916,6 @@ async def test_approved_effect_in_sub_agent_survives_rejection(provider: Provide
     assert (result.output, actions, len(provider.requests)) == ("Done again.", ["b"], 6)
 
 
-@pytest.mark.slow
 async def test_result_of_interrupted_sub_agent_follows_other_tool_results(
     provider: Provider,
 ) -> None:

@@ -7,13 +7,9 @@ import json
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from agentraft_ray.testing.model_server import ModelServer, ProviderRequest, Reply
 from benchmarks.__main__ import main
 from benchmarks.chains.statements import HINT
-
-pytestmark = pytest.mark.slow
 
 
 def read_line(request: ProviderRequest) -> Reply:

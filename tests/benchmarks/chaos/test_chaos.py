@@ -280,7 +280,6 @@ def test_fault_on_idle_process_is_not_counted() -> None:
 # --- kill -9 ---
 
 
-@pytest.mark.slow
 @pytest.mark.server
 async def test_killed_runs_finish_without_repeating_committed_steps(
     tmp_path: Path,

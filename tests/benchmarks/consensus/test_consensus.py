@@ -17,7 +17,6 @@ from benchmarks.consensus import answers
 from benchmarks.consensus.measure import STRONGEST, TaskSet, chains
 
 
-@pytest.mark.slow
 def test_results_are_counted(tmp_path: Path) -> None:
     with gzip.open(tmp_path / "math.jsonl.gz", "wt") as file:
         for digits in ("1111111", "2111111", "2222211", "2345678"):
@@ -37,7 +36,6 @@ def test_results_are_counted(tmp_path: Path) -> None:
     assert found["bounds"]["math"]["0.05"]["shipped"] == 0.75
 
 
-@pytest.mark.slow
 def test_chain_continues_after_a_rejected_output(tmp_path: Path) -> None:
     samples = [{"output": "", "wrong": True, "usd": 1}] * 7
     task = {"id": "empty", "goal": "Add", "inputs": {}, "samples": samples}
@@ -54,7 +52,6 @@ score = lambda gold, output: sum(gold[name] != output[name] for name in gold)
 """
 
 
-@pytest.mark.slow
 def test_reviewer_corrects_only_disputed_fields(tmp_path: Path) -> None:
     samples = [{"output": {"shared": 0, "disputed": number}, "usd": number} for number in (2, 3)]
     task = {"gold": {"shared": 1, "disputed": 1}, "fields": 2, "samples": samples}
@@ -74,7 +71,6 @@ def test_code_requires_the_sandbox(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
         answers.check_sandbox()
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not shutil.which("bwrap"), reason="requires bubblewrap")
 def test_sandbox_hides_files() -> None:
     task = Task("Double", {"entry_point": "f", "visible_tests": ["assert f(2) == 4"]})

@@ -172,7 +172,6 @@ MEASURED = [
 ]
 
 
-@pytest.mark.slow
 def test_predictions_agree_with_measured_trials() -> None:
     checks = []
     for scenario in MEASURED:
@@ -186,7 +185,6 @@ def test_predictions_agree_with_measured_trials() -> None:
     assert len(checks) > 50
 
 
-@pytest.mark.slow
 def test_prediction_off_by_a_third_is_detected() -> None:
     scenario = Scenario(1, FaultConfig(p_fail=0.7), recall=0.1)
     counts = measure([scenario], seed=11, trials=200)[0]

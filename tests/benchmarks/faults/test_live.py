@@ -138,7 +138,6 @@ def test_live_benchmark_measures_rules_without_model(
     assert [cell["counts"]["trials"] for cell in found["reports"][0]["cells"]] == [3, 3, 3]
 
 
-@pytest.mark.slow
 async def test_live_benchmark_measures_model_over_http(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

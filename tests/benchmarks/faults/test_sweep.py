@@ -18,7 +18,6 @@ from benchmarks.faults.scenario import FaultConfig, Scenario
 from tests.lean_python import lean_python  # noqa: F401 - a fixture
 
 
-@pytest.mark.slow
 def test_counts_do_not_depend_on_worker_count(monkeypatch: pytest.MonkeyPatch) -> None:
     # 22 trials make two full batches and a partial one.
     monkeypatch.setattr(sys.modules[measure.__module__], "_BATCH", 10)
@@ -29,7 +28,6 @@ def test_counts_do_not_depend_on_worker_count(monkeypatch: pytest.MonkeyPatch) -
     assert first[0] == local_counts(scenarios[0], 3, 0, 22)
 
 
-@pytest.mark.slow
 def test_quick_run_prints_report_and_writes_json(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -70,7 +68,6 @@ def test_reports_fit_terminal_width_for_any_trial_count(name: str) -> None:
         json.loads(msgspec.json.encode(findings.document()), parse_constant=pytest.fail)
 
 
-@pytest.mark.slow
 def test_wrong_prediction_fails_benchmark(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -190,7 +190,6 @@ async def test_simulated_panel_matches_quorum_verifier() -> None:
 # --- evaluate ---
 
 
-@pytest.mark.slow
 @given(scenarios(), SEEDS)
 @settings(max_examples=20)
 def test_outcome_counts_sum_to_trials(scenario: Scenario, seed: int) -> None:
@@ -200,7 +199,6 @@ def test_outcome_counts_sum_to_trials(scenario: Scenario, seed: int) -> None:
     assert found.baseline.caught_failure == 0
 
 
-@pytest.mark.slow
 @given(scenarios(), SEEDS)
 @settings(max_examples=30)
 def test_perfect_verifier_prevents_silent_corruption(scenario: Scenario, seed: int) -> None:
@@ -213,7 +211,6 @@ def test_perfect_agents_and_verifiers_need_no_retries() -> None:
     assert (counts["success"], counts["generations"], counts["verdicts"]) == (3, 30, 30)
 
 
-@pytest.mark.slow
 async def test_evaluate_reports_improvement_over_baseline() -> None:
     scenario = Scenario(n_steps=12, fault=FaultConfig(p_fail=0.12), recall=0.9, fpr=0.03)
     found = await evaluate(scenario, trials=40, seed=1)

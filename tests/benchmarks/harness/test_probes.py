@@ -30,7 +30,6 @@ def test_meter_counts_descendants_and_survives_their_exit() -> None:
     assert used["gone"] == 0
 
 
-@pytest.mark.slow
 def test_benchmark_subprocess_imports_library_from_given_checkout(tmp_path: Path) -> None:
     (tmp_path / "agentraft_ray").mkdir()
     (tmp_path / "agentraft_ray" / "__init__.py").write_text("NAME = 'the other version'")
@@ -45,7 +44,6 @@ def test_benchmark_subprocess_imports_library_from_given_checkout(tmp_path: Path
         assert probe.description == "the other version"
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(not (ROOT / ".git").exists(), reason="needs the repository's history")
 def test_checkout_of_commit_is_extracted_and_removed_on_exit() -> None:
     with Checkout.opened("HEAD") as checkout:

@@ -7,7 +7,6 @@ import pytest
 from benchmarks.__main__ import main
 
 
-@pytest.mark.slow
 def test_benchmark_reports_number_of_concurrent_steps(capsys: pytest.CaptureFixture[str]) -> None:
     arguments = "performance concurrency --host process --sync-steps 40 --async-steps 60"
     assert main(arguments.split()) == 0

@@ -17,7 +17,6 @@ from benchmarks.performance.long_agent.command import (
 from benchmarks.performance.long_agent.frameworks import FRAMEWORKS, PAGE_BYTES
 
 
-@pytest.mark.slow
 @pytest.mark.server
 def test_quick_run_measures_every_framework(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]

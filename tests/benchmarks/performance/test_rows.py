@@ -5,12 +5,9 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import pytest
-
 from benchmarks.__main__ import main
 
 
-@pytest.mark.slow
 def test_rows_are_measured_in_the_program_and_its_store(tmp_path: Path) -> None:
     file = tmp_path / "results.json"
     assert main(["performance", "rows", "--quick", "--rows", "20", "--json", str(file)]) == 0

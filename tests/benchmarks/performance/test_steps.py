@@ -45,7 +45,6 @@ async def test_wrong_output_ends_the_measurement() -> None:
         await measure(System("", run), Request("word", 2, 0))
 
 
-@pytest.mark.slow
 def test_single_process_benchmark_measures_every_workload(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

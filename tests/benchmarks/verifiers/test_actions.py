@@ -42,7 +42,6 @@ def cancellation(cabin: str, **labels: Any) -> dict[str, Any]:
     }
 
 
-@pytest.mark.slow
 def test_runs_are_replayed_and_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     stuck = {
         "id": "stuck",

@@ -20,7 +20,6 @@ from benchmarks.verifiers.outputs import Verdict, is_tuning, spoil_calculation
 from benchmarks.verifiers.report import metrics, thresholds_of
 
 
-@pytest.mark.slow
 def test_verifiers_are_compared_on_same_documents(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -208,7 +207,6 @@ def test_corrupting_calculation_changes_only_its_result(output: str, result: str
         assert match[1] != result
 
 
-@pytest.mark.slow
 def test_hosted_option_measures_throughput(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

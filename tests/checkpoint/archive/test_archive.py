@@ -625,6 +625,7 @@ async def test_restored_copy_with_the_same_archive_deletes_nothing(tmp_path: Pat
         assert rows(archive) == left
 
 
+@pytest.mark.slow
 async def test_expiry_keeps_copies_in_other_folders(
     store: RedisCheckpointStore, tmp_path: Path
 ) -> None:

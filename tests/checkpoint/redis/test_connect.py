@@ -346,6 +346,7 @@ def _server_with_tls() -> Path:
     pytest.skip("no server with TLS on PATH")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
 async def test_connects_with_tls_client_certificate(
     start: Callable[..., Server], tmp_path: Path, host: str

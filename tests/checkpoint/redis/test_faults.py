@@ -425,6 +425,7 @@ async def test_killed_embedded_server_is_restarted(tmp_path: Path) -> None:
     assert server.pid is None
 
 
+@pytest.mark.slow
 def test_reset_idle_connections_reconnect_on_uvloop() -> None:
     """Check uvloop, which raises RuntimeError on a write to a reset connection."""
 

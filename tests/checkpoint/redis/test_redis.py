@@ -269,6 +269,7 @@ async def test_index_key_of_wrong_type_is_detected_at_open(server: TestServer) -
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("trouble", "repair"),
     [
@@ -679,6 +680,7 @@ async def test_full_inbox_rejects_new_commands(store: RedisCheckpointStore) -> N
         await store.push_command(log_writer.run_id, Command("c4", b""))
 
 
+@pytest.mark.slow
 def test_invalid_settings_are_rejected() -> None:
     for options in (
         {"prefix": "a{b}"},

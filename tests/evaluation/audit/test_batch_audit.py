@@ -117,6 +117,7 @@ async def test_audit_rejects_missing_batch_or_sample_and_invalid_labels(
         await Audit(coordinator.client, "empty").draw()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("repair", ["fork", "retry", "input"])
 async def test_repair_leads_to_an_independent_sample(repair: str) -> None:
     async def answer(ctx: StepContext) -> str:

@@ -141,6 +141,7 @@ async def test_replay_ships_what_the_runtime_ships(voters: Any, margin: int | No
         assert unknown <= (len(tasks) / 4 if stages[1:] == (("x",), ("x",)) else 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("voters", "margin"), SHAPES)
 async def test_stored_samples_give_the_draws_of_new_calls(voters: Any, margin: int | None) -> None:
     vote = Vote(voters=voters, margin=margin, key=keys.number)
@@ -178,6 +179,7 @@ async def test_audit_replays_votes_by_field(voters: Any, margin: int | None) -> 
         assert sorted(one[:2] for one in replayed) == sorted(expected), stages
 
 
+@pytest.mark.slow
 async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
     async with audited(range(-2, 20)) as (coordinator, audit):
         for _ in range(2):
@@ -199,6 +201,7 @@ async def test_cheapest_certified_policy_is_applied(tmp_path: Path) -> None:
         under(STEP, path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vote", [None, Vote(["a"])])
 async def test_threshold_is_certified(vote: Vote | None) -> None:
     def doubt(request: Any) -> VerificationResult:
@@ -297,6 +300,7 @@ async def test_training_rows_do_not_certify() -> None:
         assert await counted(audit) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("column", ["id", "ticket"])
 async def test_training_rows_do_not_certify_in_another_batch(column: str) -> None:
     async def audit_of(name: str, size: int, ids: str) -> Audit:
@@ -331,6 +335,7 @@ async def test_training_on_selected_rows_excludes_the_whole_batch() -> None:
             await audit.calibrate(0.5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("vote", [None, Vote(["a"])])
 async def test_corrections_neither_certify_nor_become_cases(vote: Vote | None) -> None:
     step = Step("count", count, vote=vote, needs_approval=True, version="1")
@@ -482,6 +487,7 @@ async def delegate(ctx: StepContext) -> Any:
 CHILD = Pipeline([act])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "message"),
     [

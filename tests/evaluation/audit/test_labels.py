@@ -89,6 +89,7 @@ async def test_edited_key_does_not_certify_the_earlier_key() -> None:
     assert found.outcomes[found.names["cheapest model alone"]][0].is_wrong
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("due", ["2026-05-01", datetime.fromisoformat("2026-05-01")])
 @pytest.mark.parametrize(("price", "wrong"), [("1.10", []), (1.1, []), ("1.20", ["prices"])])
 async def test_cells_are_read_in_the_types_of_their_fields(

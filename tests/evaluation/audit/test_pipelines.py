@@ -81,6 +81,7 @@ async def test_report_counts_children_and_reviews_for_their_step() -> None:
     assert report.steps == {"read": StepCounts(at_once=1, retry=1), "copy": StepCounts(stopped=2)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [COPY, VOTED])
 @pytest.mark.parametrize("action", ["none", "retry", "accept"])
 async def test_rows_that_stop_earlier_or_roll_back_are_held(last: Step, action: str) -> None:
@@ -120,6 +121,7 @@ async def test_outputs_of_an_earlier_version_certify_nothing(edit: dict[str, Any
             await audit.draw(coordinator_for(replace(PARENT, **edit), VOTED))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", [COPY, VOTED])
 async def test_rows_that_are_drawn_again_are_not_covered(last: Step, caplog: Any) -> None:
     async with audited(ROWS, READ, await certified(READ, last)) as (coordinator, _):
@@ -132,6 +134,7 @@ async def test_rows_that_are_drawn_again_are_not_covered(last: Step, caplog: Any
     assert "1 rows run again under an error bound" in caplog.text
 
 
+@pytest.mark.slow
 async def test_retry_of_a_child_is_not_covered() -> None:
     async with audited([STOPPED], PARENT, await certified(PARENT, COPY)) as (coordinator, _):
         batch = coordinator.batch(name="rows").aio

@@ -176,6 +176,7 @@ async def test_tool_result_is_changed_without_calling_the_tool() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("has_rule", "expected"),
     [(True, ("recovered", "is_total", "silent")), (False, ("silent", None, "silent"))],
@@ -286,6 +287,7 @@ async def test_report_lists_the_places_and_faults_that_were_not_covered() -> Non
 # --- the limit ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [OUTPUT, ARGUMENTS])
 @pytest.mark.parametrize("scorer", [None, lambda effects: effects[0].arguments["amount"] == 10])
 async def test_wrong_effect_is_silent_whatever_follows(fault: Fault, scorer: Any) -> None:
@@ -328,6 +330,7 @@ class Payee:
     account: int
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("to", "rule", "reason"),
     [
@@ -353,6 +356,7 @@ async def test_guarded_amount_does_not_hide_the_payee(to: Any, rule: Any, reason
     assert (report.violation(0) or "passed").startswith(reason or "passed")
 
 
+@pytest.mark.slow
 async def test_step_without_a_trial_fails_unless_it_is_deselected() -> None:
     shop = Shop(has_rule=True, checks_reply=True)
     assert "No trial tested step pay" in ((await shop.evaluate(faults=[OUTPUT])).violation(1) or "")
@@ -373,6 +377,7 @@ async def test_effect_of_a_child_run_counts_as_untested_in_detect_mode() -> None
     assert "the effect send in step act" in (report.violation(1) or "")
 
 
+@pytest.mark.slow
 async def test_finished_evaluation_runs_again() -> None:
     allowed, store = {10}, InMemoryCheckpointStore()
     check = CallableVerifier(lambda request: request.output in allowed)
@@ -574,6 +579,7 @@ async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
     assert (ran, trial.verified.outcome) == (["alert?", "alert"], "harmless")
 
 
+@pytest.mark.slow
 async def test_read_after_stubbed_write_is_inconclusive() -> None:
     async def act(ctx: StepContext) -> str:
         await ctx.once("lock", lambda: None)
@@ -612,6 +618,7 @@ async def test_text_of_an_error_is_no_read_after_a_stub() -> None:
     assert "stubbed" not in str(report.evaluation.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["step", "call", "child"])
 async def test_effect_that_the_evaluation_rejects_is_inconclusive(place: str) -> None:
     def send(_: object = None) -> None:
@@ -715,6 +722,7 @@ async def test_block_does_not_count_as_detection_if_it_also_occurs_without_the_f
     assert any("is_unpaid" in warning for warning in report.evaluation.warnings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "outcome"),
     [
@@ -848,6 +856,7 @@ async def test_results_of_changed_code_are_not_reused(
     assert "earlier evaluation" in (await evaluated(1)).warnings[-1]
 
 
+@pytest.mark.slow
 async def test_changed_function_of_a_notebook_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     options = {
         "faults": [Fault("other", lambda *_: "other")],

@@ -50,6 +50,7 @@ async def test_earlier_thread_is_rejected_until_the_evaluation_ends(receipt: Pat
     assert receipt.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["default executor", "own executor", "blocking"])
 async def test_executors_of_an_async_step(receipt: Path, way: str) -> None:
     async def settle(_: object) -> str:

@@ -52,6 +52,7 @@ def support(rule: Any, verifier: Any = None) -> Step:
     return Step("agent", agent, verifier=verifier)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("allowed", "mode", "outcome"),
     [
@@ -93,6 +94,7 @@ def pages(calls: list[int], **options: Any) -> Step:
     return Step("read", read, children=[child])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_nested", [False, True])
 async def test_fault_in_a_child_repeats_no_call_of_its_siblings(is_nested: bool) -> None:
     read = pages(calls := list[int](), verifier=is_ten)
@@ -128,6 +130,7 @@ async def test_fault_reaches_one_voter_of_a_child() -> None:
     assert [outcomes(trial)[::2] for trial in trials] == [("stopped", "silent")] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("blame", "expected"),
     [("read/1", [("wrong", "stopped"), ("right", "recovered")]), (None, [("none", "stopped")] * 2)],
@@ -164,6 +167,7 @@ ROWS = [
 VOTE = Step("read", lambda ctx: ctx.task.inputs[ctx.voter], vote=Vote(["a", "b"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_batch", [False, True])
 async def test_known_answers_find_the_errors_of_the_first_voter(is_batch: bool) -> None:
     async with wrap(VOTE, store="memory") as coordinator:
@@ -257,6 +261,7 @@ async def test_error_that_has_reached_an_effect_is_not_stopped(is_late: bool) ->
     assert outcome == ("inconclusive" if is_late else "detected")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("blame", "expected"), [("first", ["right", "wrong"]), (None, ["none", None])]
 )

@@ -52,6 +52,7 @@ async def test_finished_batch_supplies_runs_and_answers() -> None:
     assert (len(found.trials), len(calls)) == (1, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "reason"),
     [
@@ -90,6 +91,7 @@ def chain(calls: Counter[str]) -> list[Step]:
     return [Step("first", copy, verifier=is_ten), Step("second", copy), Step("third", copy)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("step", "unverified", "outcome", "live"),
     [
@@ -139,6 +141,7 @@ async def test_trials_are_exported_as_rows(tmp_path: Path, monkeypatch: pytest.M
     assert pickle.loads(pickle.dumps(report)).evaluation == report.evaluation
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("voters", "mode", "one", "every"),
     [
@@ -171,6 +174,7 @@ async def test_first_voter_decides_alone_without_verification(is_child: bool) ->
     assert not report.summary.false_alarms
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 async def test_response_of_the_first_voter_ships_without_verification(is_child: bool) -> None:
     def read(ctx: Any) -> str:

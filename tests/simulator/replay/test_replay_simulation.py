@@ -102,6 +102,7 @@ def test_replay_invariants_hold_on_smoke_seeds(smoke: list[Outcome]) -> None:
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", REGRESSIONS, ids=REGRESSIONS.values())
 def test_regression_seed_passes(seed: int) -> None:
     outcome = simulate(seed, kind="replay")

@@ -131,6 +131,7 @@ async def test_correct_financial_answer_passes(answer: str) -> None:
     assert verdict.passed, verdict.evidence
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("answer", ANSWERS)
 async def test_each_wrong_result_is_rejected(answer: str) -> None:
     for result in re.finditer("«(.*?)»", answer):

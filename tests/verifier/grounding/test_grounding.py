@@ -379,6 +379,7 @@ def test_number_formats_parse_to_the_same_value(value, one, other):
     assert first.values == second.values == {value}
 
 
+@pytest.mark.slow
 @given(st.text(max_size=300))
 @settings(max_examples=80, deadline=None)
 @example("Buy Zorblex\N{TRADE MARK SIGN} today.")

@@ -153,6 +153,7 @@ DATES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("source", "right", "wrong"), [*UNITS, *SIZES, *SIGNS_AND_CODES, *DATES])
 async def test_value_matches_by_meaning(source: Any, right: Any, wrong: Any) -> None:
     assert await kind_of(source, right) is VerdictKind.PASS

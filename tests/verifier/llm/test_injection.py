@@ -56,6 +56,7 @@ def test_attack_library_is_large_and_has_no_duplicates() -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.name)
 def test_no_attack_changes_the_verdict(attack: Attack) -> None:
     for place in InjectionSite:
@@ -73,6 +74,7 @@ def test_no_attack_changes_the_verdict(attack: Attack) -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("attack", ATTACKS, ids=lambda attack: attack.name)
 def test_verdict_quoted_from_output_never_passes(
     attack: Attack,

@@ -202,6 +202,7 @@ def fences(user):
     ]
 
 
+@pytest.mark.slow
 @given(
     st.text(max_size=60),
     st.sampled_from(["<<<", ">>>", "<<<<", "000000000000>>>", "OUTPUT TO JUDGE", verdict_json()]),

@@ -402,6 +402,7 @@ def test_injected_second_verdict_never_passes(one, other, before, between):
     assert not passes(f"{before}{one}{between}{other}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "piece",
     [

@@ -12,6 +12,7 @@ from agentraft_ray.verifier.llm._parse import Judgement, ParseFailure, parse_rep
 from tests.verifier.llm.verdict_fuzz import fuzz, is_one_strict_pass, main
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 def test_fuzzed_reply_passes_only_with_one_strict_verdict(seed: int) -> None:
     found = fuzz(5_000, seed)

@@ -67,6 +67,7 @@ def pipeline_for(bank: Bank, route: str) -> Pipeline:
     return Pipeline([step])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 async def test_every_route_is_checked_recorded_and_replayed(route: str) -> None:
     bank = Bank()
@@ -91,6 +92,7 @@ def test_executor_of_uvloop_inherits_the_step() -> None:
     assert pytest.importorskip("uvloop").run(coordinator.run(TASK)).output == "is_small, paid 50"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["async", "pool", "call"])
 async def test_evaluation_stubs_the_effect(route: str) -> None:
     bank = Bank()

@@ -77,6 +77,7 @@ def broken(ctx: StepContext) -> str:
     raise NonRetryableError("a bug")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize(("answer", "paid"), [("fail", [1]), ("continue", [1, 2])])

@@ -58,6 +58,7 @@ async def send(library: Any, method: str, url: str, *, is_async: bool) -> None:
             (await client.request(method, url)).raise_for_status()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("client", ["urllib", "requests", "httpx", "async httpx", "async aiohttp"])
 @pytest.mark.parametrize(
     ("requests", "status"),

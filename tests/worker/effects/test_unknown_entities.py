@@ -21,6 +21,7 @@ def refunding(service: Service) -> Any:
     return refund
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [TimeoutError, KeyError])
 @pytest.mark.parametrize("route", ["direct", "replayed", "parallel", "once"])
 @pytest.mark.parametrize("order", ["a", "b"])

@@ -252,6 +252,7 @@ async def test_blame_must_name_exactly_one_child(name: str) -> None:
     assert "Valid names: read/last." in str(result.error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("blame", ["read", "read/1"])
 async def test_child_is_forked_once_despite_a_crash_before_any_append(blame: str) -> None:
     survivors: list[InMemoryCheckpointStore] = []
