@@ -739,12 +739,16 @@ async def _summary(opened: AsyncBatch) -> _Summary:
     return await opened.status(), await opened.causes(), await opened.report(refresh=False)
 
 
+def _has_failures(status: BatchStatus) -> bool:
+    return status.failed + status.cancelled > status.gone_failed
+
+
 def _exit_code(status: BatchStatus) -> int:
     if status.state == "paused":
         return STOPPED
     if status.state in ("running", "interrupted"):
         return SUSPENDED
-    if status.failed or status.cancelled:
+    if _has_failures(status):
         return FAILED
     return APPROVAL if status.waiting or status.input_changed else OK
 
@@ -786,7 +790,7 @@ def _advice(status: BatchStatus) -> Iterator[str]:
     name, store = status.name, store_suffix()
     if status.state in ("paused", "interrupted"):
         yield "To continue: repeat the command or the program that started the batch."
-    if status.failed:
+    if status.failed and _has_failures(status):
         yield f"To see the failed rows: agentraft batch rows {name} --status failed{store}"
         yield f"To run them again: agentraft batch retry {name}{store}"
     if status.waiting > status.decided:

@@ -129,6 +129,8 @@ def leftovers(status: BatchStatus) -> Iterator[str]:
             f"{status.stale:,} rows belong to another version of the pipeline or its prompts. "
             f"Run them again with retry(stale=True) (batch retry {status.name} --stale)."
         )
+    if status.gone_failed:
+        yield f"{status.gone_failed:,} failed or cancelled rows are no longer in the input."
     if status.erased:
         yield f"{status.erased:,} rows were erased, and count as cancelled."
     if status.outdated:

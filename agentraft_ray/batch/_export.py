@@ -96,6 +96,11 @@ def check_destination(
         InvalidConfig: The destination is invalid, overlaps an input, or holds other data.
         MissingExtra: The format or location needs the extra `batch` or `excel`.
     """
+    if os.fspath(destination) == "-":
+        raise InvalidConfig(
+            "The output must be a file or directory, got '-'. A table cannot be written to "
+            "standard output."
+        )
     for source in inputs:
         if _overlaps(destination, source):
             raise InvalidConfig(

@@ -8,12 +8,12 @@ import logging
 from collections.abc import Sequence
 from typing import Any
 
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.records import StepCommitted, TaskRecord
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._schema import Record, with_locations
 from agentraft_ray.checkpoint._batches.table import BatchSettings, BatchTable, Entry
-from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.run_log import FoldedLog, RunLogs
 from agentraft_ray.client import Client
 from agentraft_ray.errors import InvalidConfig, RunExpired
 
@@ -41,10 +41,12 @@ class Included:
             raise InvalidConfig(
                 f"inputs and steps must be lists of names, got {inputs!r} and {steps!r}."
             )
+        if len({*steps}) < len(steps):
+            raise InvalidConfig(f"steps must name each step once, got {steps!r}.")
         self._client, self._settings, self._layout = client, settings, layout
         self._inputs, self._steps = inputs, steps
         self._unseen = {"inputs": {*(inputs or ())} - layout.kinds.keys(), "steps": {*steps}}
-        self._has_read, self._expired = False, 0
+        self._has_read, self._expired, self._unstarted = False, 0, 0
 
     async def read(
         self, table: BatchTable, entries: Sequence[Entry]
@@ -58,6 +60,8 @@ class Included:
         started = [entry for entry in entries if entry.has_run and needs_logs]
         tasks = await tasks_of_rows(self._client.logs, table, started)
         self._has_read |= bool(tasks)
+        if self._inputs is None or self._inputs:
+            self._unstarted += sum(map(_is_unstarted, entries))
         for entry in started:
             # Without either number, the run is being created.
             if entry.position not in tasks and (entry.log_index or entry.generation):
@@ -67,7 +71,9 @@ class Included:
             for entry in started
             if self._steps and entry.position in tasks
         }
-        outputs = await asyncio.gather(*map(self._outputs, runs.values()))
+        outputs: list[Record] = []
+        async for logs in self._client.logs.fold_many([*runs.values()]):
+            outputs += await asyncio.gather(*map(self._outputs, logs))
         steps = dict(zip(runs, outputs, strict=True))
         return [
             (
@@ -112,24 +118,35 @@ class Included:
         self._unseen["inputs"] -= cells.keys()
         return {name: cells.get(name) for name in self._inputs}
 
-    async def _outputs(self, run_id: str) -> Record:
-        state = await self._client.logs.fold(run_id)
+    async def _outputs(self, log: FoldedLog) -> Record:
+        state, found = log.state, {}
         steps = {name: at for name in self._steps if (at := state.plan.index_of(name)) is not None}
         self._unseen["steps"] -= steps.keys()
-        committed = tuple(filter(state.is_committed, steps.values()))
-        outputs = await self._client.outputs_of(state, None).fetch(committed)
-        return {name: decode_output(outputs[at]) for name, at in steps.items() if at in committed}
+        outputs = self._client.outputs_of(state, None)
+        for name, step in steps.items():
+            if state.is_committed(step):
+                commit = log.records[position := state.position(step)]
+                assert isinstance(commit, StepCommitted)
+                found[name] = decode_output(await outputs.fetch_payload(commit.output, position))
+        return found
 
     def finish(self) -> None:
-        """Warn about expired inputs, and raise InvalidConfig for a name that no run had."""
+        """Warn about missing inputs, and raise InvalidConfig for a name that no run had."""
         if self._expired:
             _log.warning("The inputs of %d rows have expired, and are left empty.", self._expired)
+        if self._unstarted:
+            message = "The inputs of %d rows are left empty, because those rows have not started."
+            _log.warning(message, self._unstarted)
         for kind, names in self._unseen.items():
             if names and self._has_read:
                 raise InvalidConfig(
                     f"{kind} must name {kind} of the selected rows, got {min(names)!r}. Correct "
                     "the name."
                 )
+
+
+def _is_unstarted(entry: Entry) -> bool:
+    return not (entry.has_run or entry.is_invalid or entry.is_erased)
 
 
 def _result_run(table: BatchTable, entry: Entry) -> str:

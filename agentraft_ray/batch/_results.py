@@ -126,7 +126,10 @@ class BatchStatus:
         blocked_actions: The calls that a guard blocked or a human refused in the rows' latest runs.
         blocked_rows: The number of rows with such a call.
         input_changed: The number of rows whose content has changed since they ran.
-        stale: The number of rows whose result or unfinished run has another pipeline version.
+        stale: The number of rows whose result or unfinished run has another pipeline version,
+            without the ended rows that the latest input lacks.
+        gone_failed: The number of failed or cancelled rows that the latest input lacks, such as
+            invalid rows that were corrected. They stay in `failed` and `cancelled`.
         erased: The number of cancelled rows that were erased.
         outdated: The number of rows with `BatchRow.outdated`.
         cost: The cost so far. A row in progress is counted when it ends or waits.
@@ -166,6 +169,7 @@ class BatchStatus:
     blocked_rows: int
     input_changed: int
     stale: int
+    gone_failed: int = 0
     erased: int = 0
     outdated: int
     cost: CostView

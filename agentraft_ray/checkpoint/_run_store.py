@@ -19,6 +19,7 @@ from collections.abc import (
     Callable,
     Collection,
     Container,
+    Iterator,
     Mapping,
     Sequence,
 )
@@ -65,6 +66,7 @@ __all__ = [
     "RunStatus",
     "RunStore",
     "check_entries",
+    "in_round_trips",
     "revoked",
 ]
 
@@ -75,6 +77,7 @@ LEASE_REVOKED_S = 24 * 3600  # How long a revoked owner cannot renew its lease.
 
 ERASED = "erased"  # The outcome in the tombstone of an erased run.
 _SCAN_RUNS = 64
+_TRIP_RUNS, _TRIP_BYTES = 500, 4 * 1024 * 1024
 
 T = TypeVar("T")
 RunStatus = Literal["open", "parked", "finished"]
@@ -732,18 +735,19 @@ class RunStore(ABC):
         """
         return []
 
-    async def read_first(self, run_ids: Sequence[str]) -> dict[str, bytes]:
-        """Return the first stored record of several runs, without the runs that have no log."""
-        logs = await asyncio.gather(*(self.read(run_id, 0, 1) for run_id in run_ids))
-        return {run_id: log[0] for run_id, log in zip(run_ids, logs, strict=True) if log}
+    async def read_first(self, run_ids: Sequence[str], count: int) -> dict[str, list[bytes]]:
+        """Return the first `count` stored records of several runs, omitting runs without a log."""
+        logs = await asyncio.gather(*(self.read(run_id, 0, count) for run_id in run_ids))
+        return {run_id: log for run_id, log in zip(run_ids, logs, strict=True) if log}
 
     async def first_records(self, known: Container[str]) -> AsyncIterator[tuple[str, bytes]]:
         """Yield the id and first record of each stored log. Runs in `known` may be omitted."""
         listed = (*await self.open_runs(), *await self.finished_runs())
         run_ids = [run_id for run_id in listed if run_id not in known]
         for start in range(0, len(run_ids), _SCAN_RUNS):
-            for found in (await self.read_first(run_ids[start : start + _SCAN_RUNS])).items():
-                yield found
+            logs = await self.read_first(run_ids[start : start + _SCAN_RUNS], 1)
+            for run_id, [record] in logs.items():
+                yield run_id, record
 
     async def archive_finished(self, older_than_s: float = 0) -> ArchiveReport:
         """Move finished runs to the archive, and delete expired archive files.
@@ -941,3 +945,13 @@ class PruneReport:
     dry_run: bool
     kept: int = 0
     evaluations: tuple[str, ...] = ()
+
+
+def in_round_trips(runs: Sequence[T], meta_of: Callable[[T], RunMeta]) -> Iterator[Sequence[T]]:
+    """Yield the runs in groups whose logs the server can buffer in one reply."""
+    start = size = 0
+    for end, run in enumerate(runs, 1):
+        size += meta_of(run).size_bytes
+        if size >= _TRIP_BYTES or end - start == _TRIP_RUNS or end == len(runs):
+            yield runs[start:end]
+            start, size = end, 0

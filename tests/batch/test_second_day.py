@@ -12,11 +12,13 @@ from types import ModuleType
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from redis.asyncio.client import Pipeline
 
 from agentraft_ray import (
     Coordinator,
     InMemoryCheckpointStore,
+    OutputRejected,
     RedisCheckpointStore,
     Step,
     StepContext,
@@ -24,7 +26,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.batch._input import RowReader
 from agentraft_ray.batch._input_files import InputFile
-from agentraft_ray.errors import ArchiveFileMissing
+from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, LogCorrupted
 from tests.batch.shop import batch_of, coordinator_of
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
@@ -138,6 +140,50 @@ async def test_edited_child_is_noticed_although_the_file_is_unchanged(
         assert [row.output for row in await batch.rows()] == [f"{it['text']} 2" for it in ROWS]
 
 
+async def test_row_that_left_the_input_is_not_stale(coordinator: Coordinator) -> None:
+    await batch_of(coordinator, ROWS[:3]).run()
+    await batch_of(coordinator, ROWS[:2]).run()
+    async with coordinator_of(
+        Step("echo", echo, version="2"), store=coordinator.client.store
+    ) as edited:
+        assert (await batch_of(edited, ROWS[:2]).retry(stale=True)).stale == 0
+        assert (await batch_of(edited, ROWS[:3]).run()).stale == 1
+
+
+async def test_export_warns_about_the_inputs_of_unstarted_rows(
+    file: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def pause(ctx: StepContext) -> str:
+        await batch.pause()
+        return "done"
+
+    async with coordinator_of(Step("pause", pause)) as coordinator:
+        batch = batch_of(coordinator, file, max_concurrency=1)
+        await batch.run()
+        await batch.to_arrow(inputs=[])
+        assert "have not started" not in caplog.text
+        assert (await batch.to_arrow())["text"].to_pylist() == ["a", None, None, None]
+    assert "3 rows are left empty, because those rows have not started" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("destination", "steps", "message"),
+    [("out.csv", ["echo", "echo"], "each step once"), ("-", [], "standard output")],
+)
+async def test_invalid_export_is_rejected(
+    coordinator: Coordinator,
+    file: Path,
+    destination: str,
+    steps: list[str],
+    message: str,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(file.parent)
+    await (batch := batch_of(coordinator, file)).run()
+    with pytest.raises(InvalidConfig, match=message):
+        await batch.export(destination, steps=steps)
+
+
 async def test_reason_of_an_invalid_row_follows_its_line(
     coordinator: Coordinator, file: Path
 ) -> None:
@@ -233,6 +279,7 @@ async def test_inputs_come_from_the_server_and_the_archive(
     async def archive_after_metas(run_ids: Any) -> Any:
         found = await metas(run_ids)
         if len(run_ids) == len(ROWS):
+            monkeypatch.setattr(store, "metas", metas)
             assert (await store.archive_finished()).runs == 1
         return found
 
@@ -250,9 +297,49 @@ async def test_inputs_come_from_the_server_and_the_archive(
                 monkeypatch.setattr(store, "metas", archive_after_metas)
             else:
                 monkeypatch.setattr(store, "read", None)  # No log is read on its own.
-            assert (await batch.to_arrow()).select(["id", "text"]).to_pylist() == ROWS
+            table = await batch.to_arrow(steps=["echo"])
+            assert table.select(["id", "text"]).to_pylist() == ROWS
+            assert table["steps_echo"].to_pylist() == ["a", "b", "c", None]
     finally:
         await store.close()
+
+
+@pytest.mark.parametrize("kind", ["short", "long log", "large output"])
+async def test_step_column_has_the_output_after_a_rollback(
+    file: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    padding = "." * 300_000 * (kind == "large output")
+
+    async def read(ctx: StepContext) -> str:
+        return f"{ctx.task.inputs['text']}{padding}" if ctx.hint else "wrong"
+
+    def is_read(read: str) -> bool:
+        if read == "wrong":
+            raise OutputRejected("Read it again.", blame="read")
+        return True
+
+    async with coordinator_of(
+        Step("read", read), Step("echo", echo, verifier=is_read)
+    ) as coordinator:
+        await (batch := batch_of(coordinator, file)).run()
+        if kind == "long log":
+            monkeypatch.setattr("agentraft_ray.checkpoint._log.run_log.MAX_READ_RECORDS", 3)
+        found = (await batch.to_arrow(steps=["read"]))["steps_read"].to_pylist()
+    assert found == [f"{row['text']}{padding}" for row in ROWS]
+
+
+async def test_step_column_is_not_read_from_a_log_with_another_head(
+    coordinator: Coordinator, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await (batch := batch_of(coordinator, write(file, ROWS[:2]))).run()
+    metas = coordinator.client.store.metas
+
+    async def with_another_head(run_ids: Any) -> Any:
+        return [replace(meta, head=bytes(32)) for meta in await metas(run_ids)]
+
+    monkeypatch.setattr(coordinator.client.store, "metas", with_another_head)
+    with pytest.raises(LogCorrupted):
+        await batch.to_arrow(steps=["echo"])
 
 
 @pytest.mark.slow

@@ -354,3 +354,19 @@ def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*command, code=3)
     agentraft("batch", "cancel", "halt", "--all")
     assert "BatchNotFound" in agentraft("batch", "pause", "typo", code=1).err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", ["g1,extra", '""', "g0", "broken"])
+def test_failed_row_that_left_the_input_does_not_fail_the_command(
+    agentraft: Agentraft, project: Path, line: str
+) -> None:
+    name = f"gone-{line.encode().hex()}"
+    command, file = run_command(project, name, 0), project / f"{name}.csv"
+    (project / "broken-broken").touch()
+    for second, code in [(line, 1), ("g1", 0), (line, 1)]:
+        file.write_text(f"order\ng0\n{second}\ng2\ng3\n")
+        agentraft(*command, code=code)
+        notes = agentraft("batch", "status", name).err
+        assert ("no longer in the input" in notes) == (code == 0)
+        assert ("To run them again" in notes) == (code == 1)

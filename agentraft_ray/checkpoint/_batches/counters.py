@@ -27,7 +27,16 @@ _Guarded = Literal["claims", "failures"]
 RATE_ROWS = 100  # The number of consecutive rows to which `max_failure_rate` applies.
 _NANO = 10**9
 _GUARDED = get_args(_Guarded)
-_SUMS = ("changed", "outdated", "ended", "sampled", "blocked_actions", "blocked_rows", *_GUARDED)
+_SUMS = (
+    "changed",
+    "outdated",
+    "ended",
+    "sampled",
+    "blocked_actions",
+    "blocked_rows",
+    "gone_failed",
+    *_GUARDED,
+)
 _RUNNING = ROW_STATUSES.index("running")
 
 
@@ -116,6 +125,7 @@ class Increment(msgspec.Struct, frozen=True, array_like=True, gc=False):
     largest: Amount | None
     pace: tuple[int, Bottleneck] | None
     last_failure: str | None
+    gone_versions: dict[str, int] = {}
 
 
 class _Draft(msgspec.Struct):
@@ -137,6 +147,9 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
         turns: The turn in `order` of each running row, by position.
         claims: How often a row has started, or was charged while it was not running.
         failures: How often a row was marked as failed or undecided.
+        gone_failed: The number of failed or cancelled rows that the latest input lacks. It omits
+            the rows that left under release 0.4, so it is negative if those rows return.
+        gone_versions: The part of `versions` for such rows that have ended, with the same limit.
     """
 
     counts: dict[RowStatus, int] = {}
@@ -158,6 +171,8 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
     turns: dict[int, int] = {}
     claims: int = 0
     failures: int = 0
+    gone_failed: int = 0
+    gone_versions: dict[str, int] = {}
 
     def __post_init__(self) -> None:
         # A head of an earlier release lacks the statuses and outcomes that were added since.
@@ -176,14 +191,16 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
             counts=self.counts.copy(),
             outcomes=self.outcomes.copy(),
             versions=self.versions.copy(),
+            gone_versions=self.gone_versions.copy(),
             turns=self.turns.copy(),
             order=StartOrder(self.order.first, self.order.marks.copy()),
         )
 
-    def count_version(self, version: str, increment: int) -> None:
+    def count_version(self, version: str, increment: int, *, is_gone: bool) -> None:
         """Add to the number of rows of a version."""
-        if count := self.versions.pop(version, 0) + increment:
-            self.versions[version] = count
+        _add(self.versions, {version: increment})
+        if is_gone:
+            _add(self.gone_versions, {version: increment})
 
     def note_status(self, position: int, status: RowStatus) -> None:
         """Note the status of a row that is written."""
@@ -239,6 +256,7 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
             None if self.largest == old.largest else self.largest,
             None if self.pace == old.pace else self.pace,
             None if self.last_failure == old.last_failure else self.last_failure,
+            _difference(self.gone_versions, old.gone_versions),
         )
 
     def add(self, increment: Increment) -> None:
@@ -250,8 +268,8 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
             self.counts[status] += count
         for outcome, count in increment.outcomes.items():
             self.outcomes[outcome] += count
-        for version, count in increment.versions.items():
-            self.count_version(version, count)
+        _add(self.versions, increment.versions)
+        _add(self.gone_versions, increment.gone_versions)
         for event in increment.turns:
             self._apply(event)
         for position, code in increment.statuses.items():
@@ -264,6 +282,12 @@ class Counters(msgspec.Struct, kw_only=True, dict=True):
             self.largest |= increment.largest
         self.pace = increment.pace or self.pace
         self.last_failure = increment.last_failure or self.last_failure
+
+
+def _add(counts: dict[K, int], increments: Mapping[K, int]) -> None:
+    for key, increment in increments.items():
+        if count := counts.pop(key, 0) + increment:
+            counts[key] = count
 
 
 def _difference(new: Mapping[K, int], old: Mapping[K, int]) -> dict[K, int]:

@@ -534,6 +534,12 @@ class Head(Counters):
         """Return the number of rows whose unfinished run or result has another version."""
         return sum(self.versions.values()) - self.versions.get(version, 0)
 
+    @property
+    def stale_in_input(self) -> int:
+        """The number of stale rows, without the ended rows that the latest input lacks."""
+        gone = (count for version, count in self.gone_versions.items() if version != self.version)
+        return self.stale(self.version) - sum(max(0, count) for count in gone)
+
     def count(self, entry: Entry, increment: int) -> None:
         """Add a row to the counts of rows, or with -1 remove it."""
         self.counts[entry.status] += increment
@@ -542,8 +548,11 @@ class Head(Counters):
         self.blocked_rows += increment * bool(entry.blocked)
         self.changed += increment * entry.input_changed
         self.outdated += increment * entry.is_outdated
+        has_failed = entry.status in ("failed", "cancelled")
+        self.gone_failed += increment * (entry.is_gone and has_failed)
         if version := entry.live_version:
-            self.count_version(version, increment)
+            has_ended = has_failed or entry.status == "succeeded"
+            self.count_version(version, increment, is_gone=entry.is_gone and has_ended)
 
     def mark_read(self, input_id: str) -> None:
         """Record that all rows of an input were added."""

@@ -6,7 +6,7 @@ import contextlib
 import copy
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -44,6 +44,7 @@ from agentraft_ray.checkpoint._run_store import (
     NewRun,
     RunMeta,
     RunStore,
+    in_round_trips,
 )
 from agentraft_ray.checkpoint.encryption import Cipher
 from agentraft_ray.errors import (
@@ -64,6 +65,7 @@ from agentraft_ray.telemetry._tracing import Tracing, current_trace, trace_text,
 __all__ = [
     "Acknowledged",
     "AcknowledgedLogs",
+    "FoldedLog",
     "PendingSubmission",
     "RunLogs",
     "append_entry",
@@ -198,6 +200,13 @@ def append_entry(run_id: str, ready: Ready, cipher: Cipher) -> AppendEntry:
         index_entries(cipher, run_id, ready.listed) if ready.listed else (),
         index_entries(cipher, run_id, ready.unlisted, all_keys=True) if ready.unlisted else (),
     )
+
+
+class FoldedLog(NamedTuple):
+    """The state of a run, and the records from which it was computed."""
+
+    state: RunState
+    records: list[Record]
 
 
 class RunLogs:
@@ -396,7 +405,7 @@ class RunLogs:
         """Return the tasks of the runs that have a log, by run id. May raise LogCorrupted."""
         records = {
             run_id: decode_record(self.cipher.decrypt(run_id, 0, stored))
-            for run_id, stored in (await self.store.read_first(run_ids)).items()
+            for run_id, [stored] in (await self.store.read_first(run_ids, 1)).items()
         }
         return {run_id: it.task for run_id, it in records.items() if isinstance(it, RunAdmitted)}
 
@@ -446,7 +455,7 @@ class RunLogs:
                 await self.meta(run_id)
                 batch = await self.store.read(run_id, 0, MAX_READ_RECORDS)
             for stored in batch:
-                record = decode_record(self.cipher.decrypt(run_id, state.index, stored, state.head))
+                record = self._next_record(state, stored)
                 if before is not None:
                     before(state, record)
                 state.apply(record, stored)
@@ -476,6 +485,30 @@ class RunLogs:
             if note is not None:
                 note(state, record)
         return state
+
+    async def fold_many(self, run_ids: Sequence[str]) -> AsyncIterator[list[FoldedLog]]:
+        """Yield runs in groups that are read in one round trip. See `replay` for the errors."""
+        metas = {
+            run_id: meta if isinstance(meta, RunMeta) else await self.meta(run_id)
+            for run_id, meta in zip(run_ids, await self.store.metas(run_ids), strict=True)
+        }
+        for group in in_round_trips(run_ids, metas.__getitem__):
+            logs = await self.store.read_first(group, MAX_READ_RECORDS)
+            yield [await self._folded(it, logs.get(it, []), metas[it]) for it in group]
+
+    async def _folded(self, run_id: str, log: Sequence[bytes], meta: RunMeta) -> FoldedLog:
+        state, records = RunState(run_id), list[Record]()
+        for stored in log:
+            records.append(self._next_record(state, stored))
+            state.apply(records[-1], stored)
+        if not log or (state.index, state.head) != (meta.index, meta.head):
+            # The log is longer than one read, is growing, has expired or is damaged.
+            records.clear()
+            state = await self.fold(run_id, lambda _, record: records.append(record))
+        return FoldedLog(state, records)
+
+    def _next_record(self, state: RunState, stored: bytes) -> Record:
+        return decode_record(self.cipher.decrypt(state.run_id, state.index, stored, state.head))
 
     def foreign_key_error(self, run_id: str) -> ForeignKey:
         return ForeignKey(

@@ -150,13 +150,15 @@ class ArchivedRuns:
         row = self._row(pointer)
         return self._group(pointer.file, row.group).records(row.run_id, start, count)
 
-    def first_records(self, pointers: Sequence[ArchivePointer]) -> dict[str, bytes]:
-        """Return the first record of each run by its id, except for runs in missing files."""
+    def first_records(
+        self, pointers: Sequence[ArchivePointer], count: int
+    ) -> dict[str, list[bytes]]:
+        """Return the first `count` records of each run by its id, except in missing files."""
         found = {}
         for pointer in sorted(pointers):
             with contextlib.suppress(ArchiveFileMissing):
-                if records := self.records(pointer, 0, 1):
-                    found[self._row(pointer).run_id] = records[0]
+                if records := self.records(pointer, 0, count):
+                    found[self._row(pointer).run_id] = records
         return found
 
     def blobs(self, pointer: ArchivePointer, name: bytes | None = None) -> dict[bytes, bytes]:

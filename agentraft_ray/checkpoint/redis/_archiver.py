@@ -15,7 +15,7 @@ import itertools
 import math
 import secrets
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -34,7 +34,13 @@ from agentraft_ray.checkpoint._archive.files import (
 )
 from agentraft_ray.checkpoint._archive.parquet import FinishedRun
 from agentraft_ray.checkpoint._retention import Retention
-from agentraft_ray.checkpoint._run_store import ArchivePointer, ArchiveReport, RunMeta, RunPlace
+from agentraft_ray.checkpoint._run_store import (
+    ArchivePointer,
+    ArchiveReport,
+    RunMeta,
+    RunPlace,
+    in_round_trips,
+)
 from agentraft_ray.checkpoint.redis._archive_catalog import CatalogFile, FileEntry
 from agentraft_ray.checkpoint.redis._archived_runs import ArchivedRuns, ArchiveSettings
 from agentraft_ray.checkpoint.redis._group_commit import Write
@@ -43,7 +49,7 @@ from agentraft_ray.checkpoint.redis._server_calls import ServerCalls
 from agentraft_ray.errors import ArchiveFileMissing, StoreError, StoreUnavailable
 from agentraft_ray.limits import MAX_RETENTION_S
 
-__all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas", "in_round_trips"]
+__all__ = ["FILE_BYTES", "MAX_RUN_BYTES", "Archiver", "Metas"]
 
 Metas = Callable[[Sequence[str]], Awaitable[list[RunMeta | StoreError | None]]]
 
@@ -56,8 +62,7 @@ MAX_RUN_BYTES = 256 * 1024 * 1024
 """The size limit of an archived run, which one script must be able to restore."""
 
 _MAX_FILE_RUNS = 10_000
-_CHUNK_RUNS = 500  # Runs per round trip.
-_CHUNK_BYTES = 4 * 1024 * 1024
+_CHUNK_RUNS = 500  # Due runs that are listed at once.
 _PAGE_RECORDS = 5_000
 # How much longer than its retention a run may be kept, to share a file.
 _OVERSTAY_SHARE, _MIN_OVERSTAY_S = 0.05, 60
@@ -471,16 +476,6 @@ def _by_expiry(exported: Sequence[_Exported]) -> list[list[_Exported]]:
         sorted(group, key=lambda entry: (entry.run.finished_us, entry.run.run_id))
         for group in groups
     ]
-
-
-def in_round_trips(runs: Sequence[T], meta_of: Callable[[T], RunMeta]) -> Iterator[Sequence[T]]:
-    """Yield the runs in groups whose logs the server can buffer in one reply."""
-    start = size = 0
-    for end, run in enumerate(runs, 1):
-        size += meta_of(run).size_bytes
-        if size >= _CHUNK_BYTES or end - start == _CHUNK_RUNS or end == len(runs):
-            yield runs[start:end]
-            start, size = end, 0
 
 
 async def _encode(runs: Sequence[FinishedRun]) -> tuple[bytes, FileIndex]:

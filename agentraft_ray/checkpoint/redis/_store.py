@@ -52,6 +52,7 @@ from agentraft_ray.checkpoint._run_store import (
     RunPart,
     RunPlace,
     check_entries,
+    in_round_trips,
     revoked,
 )
 from agentraft_ray.checkpoint._tables import DOCUMENT_TABLE, TableChange, TableReply
@@ -62,7 +63,7 @@ from agentraft_ray.checkpoint.redis._archived_runs import (
     ArchivedRuns,
     archive_settings,
 )
-from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas, in_round_trips
+from agentraft_ray.checkpoint.redis._archiver import Archiver, Metas
 from agentraft_ray.checkpoint.redis._connections import is_foreign_type, pack
 from agentraft_ray.checkpoint.redis._durability import parse_durability
 from agentraft_ray.checkpoint.redis._file_erasure import (
@@ -790,26 +791,26 @@ class RedisCheckpointStore(LoggedCheckpointStore):
             )
         )
 
-    async def read_first(self, run_ids: Sequence[str]) -> dict[str, bytes]:
-        """Return the first stored record of several runs, reading each archive file once."""
+    async def read_first(self, run_ids: Sequence[str], count: int) -> dict[str, list[bytes]]:
+        """Return the first `count` records of several runs, reading each archive file once."""
 
-        async def fetch(part: Sequence[str], client: Any) -> dict[str, bytes]:
+        async def fetch(part: Sequence[str], client: Any) -> dict[str, list[bytes]]:
             pipeline = client.pipeline(transaction=False)
             for run_id in part:
-                pipeline.lindex(self.keys.run(run_id).log, 0)
+                pipeline.lrange(self.keys.run(run_id).log, 0, count - 1)
             replies = map(_unless_foreign, await pipeline.execute(raise_on_error=False))
             return {run_id: data for run_id, data in zip(part, replies, strict=True) if data}
 
         pairs = zip(run_ids, map(_raised, await self.metas(run_ids)), strict=True)
         metas = {run_id: meta for run_id, meta in pairs if meta and not meta.expired}
         stored = [run_id for run_id, meta in metas.items() if meta.archived is None]
-        found: dict[str, bytes] = {}
+        found: dict[str, list[bytes]] = {}
         for part in in_round_trips(stored, metas.__getitem__):
             found |= await self._calls.read(partial(fetch, part), "")
         if pointers := [meta.archived for meta in metas.values() if meta.archived]:
-            found |= await self._archived.run(self._archived.first_records, pointers)
+            found |= await self._archived.run(self._archived.first_records, pointers, count)
         # A single read follows a run that has just moved, or raises the reason why it is missing.
-        return found | await super().read_first([*metas.keys() - found.keys()])
+        return found | await super().read_first([*metas.keys() - found.keys()], count)
 
     async def blob(self, run_id: str, name: bytes) -> bytes | None:
         """Return a blob of a run, or None if it does not exist.
