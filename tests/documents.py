@@ -31,6 +31,20 @@ def form(value: str, trailer: str = "") -> bytes:
     return _pdf([f"<<{text}>>" for text in objects], trailer)
 
 
+def layered(*, is_hidden: bool) -> bytes:
+    """Return a PDF of two pages, whose only content is a square in an optional layer."""
+    content, state = "/OC /draft BDC 0 0 50 50 re f EMC", "OFF" if is_hidden else "ON"
+    page = "/Type/Page/Parent 2 0 R/MediaBox[0 0 99 99]/Resources<</Properties<</draft 6 0 R>>>>"
+    objects = [
+        f"<</Type/Catalog/Pages 2 0 R/OCProperties<</OCGs[6 0 R]/D<</{state}[6 0 R]>>>>>>",
+        "<</Type/Pages/Kids[3 0 R 4 0 R]/Count 2>>",
+        *[f"<<{page}/Contents 5 0 R>>"] * 2,
+        f"<</Length {len(content)}>>\nstream\n{content}\nendstream",
+        "<</Type/OCG/Name(Draft)>>",
+    ]
+    return _pdf(objects, "")
+
+
 def text_pdf(
     *pages: str, font: str = "/Subtype/Type1/BaseFont/Helvetica", page: str = "", catalog: str = ""
 ) -> bytes:

@@ -25,7 +25,7 @@ from agentraft_ray._providers.pages import FITS, page_images
 from agentraft_ray.errors import InvalidFile
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import LLMVerifier
-from tests.documents import form, images_in, picture, text_pdf
+from tests.documents import form, images_in, layered, picture, text_pdf
 
 
 def pages(data: bytes) -> list[Any]:
@@ -148,6 +148,14 @@ def test_page_that_was_copied_from_a_form_keeps_its_value() -> None:
     source.close()
     target.close()
     assert pages(data.getvalue())[0].getextrema()[0] < 100
+
+
+@pytest.mark.parametrize("is_hidden", [True, False])
+def test_part_shows_only_the_visible_layers(is_hidden: bool) -> None:
+    """See findings/pdfium_shows_hidden_layers_of_a_copied_page.sh."""
+    [[page]] = load(File(layered(is_hidden=is_hidden)).split(pages=1)[1:], FileLimits())
+    assert not isinstance(page, str)
+    assert Image.open(io.BytesIO(page.data)).convert("L").getextrema()[0] == 255 * is_hidden
 
 
 def test_portfolio_is_rejected_for_every_provider() -> None:
