@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +12,7 @@ import pytest
 
 from agentraft_ray.verifier import VLLMVerifier
 from tests.docs.pages import DOCS, ENVIRONMENT, blocks_of, follow_tutorial
+from tests.vllm.conftest import DEADLINE_S
 from tests.vllm.server import serving
 
 pytestmark = pytest.mark.vllm
@@ -18,6 +20,7 @@ MODEL = "ibm-granite/granite-4.0-350m"
 
 
 def test_tutorial_ends_with_a_certified_threshold(tmp_path: Path) -> None:
+    signal.alarm(3 * DEADLINE_S)  # The model answers 740 rows with one thread.
     huggingface_hub.snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "*.jinja"])
     # The rest of the environment is kept, because it may configure the model's download.
     environment = {**os.environ, **ENVIRONMENT}
