@@ -17,7 +17,7 @@ CONDA := micromamba create --yes --quiet --channel conda-forge --prefix
 # Native tracebacks avoid ast.parse, which can raise SystemError in Python 3.11 beside Ray's threads.
 PYTEST := $(RUN) pytest --disable-plugin-autoload -p asyncio -p hypothesispytest -p xdist.plugin \
 	-W ignore::pytest.PytestAssertRewriteWarning $(if $(CI),--tb=native)
-TIER := $(PYTEST) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
+TIER = $(PYTEST) -n $(JOBS) --dist loadgroup --no-loadscope-reorder
 FRAMEWORKS := langchain langchain-anthropic langchain-aws langchain-openai langgraph \
 	openai-agents pydantic-ai-slim 'strands-agents[openai]'
 CORE_TESTS := --ignore=tests/coordinator/notify $(addprefix tests/,breaker client coordinator engine guard protocol util values worker)
@@ -56,6 +56,8 @@ else
 		$(MAKE) --silent $(VENV)/.ready-to-run && exec $(RUN) examples.audit_documents
 endif
 
+# Each process imports the whole suite, and these tests rarely wait.
+test: JOBS = 2
 test: $(VENV)/.ready-to-test ## Run the fast tests, and a sample on real Valkey and Ray
 	@$(TIER) -m "not slow" $(ARGS)
 

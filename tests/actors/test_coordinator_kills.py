@@ -263,6 +263,7 @@ async def test_verification_is_retried_after_verifier_crash(cluster: LocalCluste
     await cluster.check("run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_append_is_written_once_when_connection_breaks(
     cluster: LocalCluster, when: str
@@ -473,6 +474,7 @@ async def test_runs_of_lost_cluster_resume_after_lease_expires(
     await successor.check("run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lease_alive", [False, True])
 async def test_only_runs_of_the_given_pipelines_are_adopted(
     start: Start, is_lease_alive: bool
@@ -523,6 +525,7 @@ async def test_other_cluster_does_not_steal_runs_during_restart(
     await living.check("run")
 
 
+@pytest.mark.slow
 async def test_queued_step_of_dead_coordinator_does_not_run_late(
     start: Start,
 ) -> None:

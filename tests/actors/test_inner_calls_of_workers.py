@@ -78,6 +78,7 @@ async def test_crash_between_calls_repeats_no_call(
     await cluster.check("run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["before", "after"])
 async def test_lost_call_record_is_resent_and_stored_once(cluster: LocalCluster, when: str) -> None:
     agent = Agent(holds=False)
@@ -174,6 +175,7 @@ async def test_question_frees_worker_and_answer_repeats_no_call(start: Start) ->
     await cluster.check("run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_killed", [False, True])
 async def test_equal_effect_on_another_worker_is_awaited(start: Start, is_killed: bool) -> None:
     cluster = await start(workers=2, slots=1)

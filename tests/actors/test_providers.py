@@ -209,6 +209,7 @@ async def test_slow_provider_does_not_block_other_verdicts(
         assert (await client.result(run)).success
 
 
+@pytest.mark.slow
 async def test_open_provider_breaker_survives_actor_crashes(
     start: Start, model: ModelServer
 ) -> None:

@@ -568,6 +568,7 @@ async def test_run_whose_log_lost_records_waits_for_operator(
     await cluster.check("run", strict=False)
 
 
+@pytest.mark.slow
 async def test_corrupted_log_does_not_block_recovery_of_other_runs(
     cluster: LocalCluster, spec: StoreSpec
 ) -> None:
@@ -709,6 +710,7 @@ async def _rewind(
 # --- Draining, silent clients and late leases ---
 
 
+@pytest.mark.slow
 async def test_another_cluster_resumes_runs_of_drained_coordinator(
     start: Start, spec: StoreSpec
 ) -> None:

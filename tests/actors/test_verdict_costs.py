@@ -49,6 +49,7 @@ def answer(reply: Any) -> VerdictReturned:
     return reply
 
 
+@pytest.mark.slow
 async def test_verifier_actor_makes_no_model_call_beyond_its_budget() -> None:
     model = Model()
     here = await actor(judge(model))

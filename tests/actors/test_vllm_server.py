@@ -74,6 +74,7 @@ async def test_startup_error_names_root_cause_and_is_retried(path: Path) -> None
     assert (await verifier.verify(request())).passed
 
 
+@pytest.mark.slow
 async def test_failed_server_restart_is_reported_as_server_error(path: Path) -> None:
     verifier, server = served(path)
     await verifier.start()
@@ -99,6 +100,7 @@ async def test_cancellation_aborts_the_request(path: Path) -> None:
     await until(lambda: "aborted" in events(path), "the abort")
 
 
+@pytest.mark.slow
 async def test_hung_server_is_replaced(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     verifier, server = served(path)
     await verifier.start()
@@ -153,6 +155,7 @@ async def test_servers_on_one_gpu_start_one_at_a_time(
     await second.start()
 
 
+@pytest.mark.slow
 async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(
     path: Path, tmp_path: Path
 ) -> None:

@@ -18,6 +18,7 @@ async def columns(ctx: StepContext) -> list[str]:
     return list(ctx.task.inputs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("as_tasks", [False, True])
 async def test_steps_never_see_the_answers(as_tasks: bool) -> None:
     rows: list[Any] = [{"id": id_, "expected": cell} for id_, cell in enumerate([0, "", "c"])]

@@ -74,6 +74,7 @@ async def test_retry_of_waiting_rows_discards_their_output(version: str) -> None
     assert set(shop.refunds.values()) == {1}
 
 
+@pytest.mark.slow
 async def test_fork_counts_shared_cost_once() -> None:
     def paid(name: str, version: str = "") -> Step:
         def step(ctx: Any) -> str:
@@ -176,6 +177,7 @@ async def test_changing_an_unknown_id_is_rejected() -> None:
         assert [row.status for row in await batch.rows(ids=[1, 11])] == ["failed"]
 
 
+@pytest.mark.slow
 async def test_questions_need_an_answer_per_run_and_ignore_bulk_approval() -> None:
     shop = Shop()
 
@@ -263,6 +265,7 @@ async def test_row_that_was_retried_by_its_run_id_is_updated() -> None:
         assert (await batch.retry(stale=True)).stale == 0
 
 
+@pytest.mark.slow
 async def test_unfinished_rows_of_another_pipeline_wait_for_a_retry() -> None:
     shop = Shop()
     async with coordinator_of(*shop.steps(needs_approval=True)) as old:

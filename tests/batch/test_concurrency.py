@@ -101,6 +101,7 @@ def test_limit_recovers_if_most_rows_are_refused_at_any_load() -> None:
     assert Job(rows=5_000, flaky=0.7, spread=0.2).limits[-1] >= 90
 
 
+@pytest.mark.slow
 def test_longer_rows_become_the_new_baseline() -> None:
     job = Job(rows=40_000, seconds=lambda row: 1.0 if row < 2_000 else 10.0)
     assert job.limits[-1] > job.limits[2_000]

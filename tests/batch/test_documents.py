@@ -163,6 +163,7 @@ async def test_row_without_its_file_fails_before_the_request(server: ModelServer
     assert [request.user for request in server.requests] == ["Read one"]
 
 
+@pytest.mark.slow
 async def test_deleted_file_does_not_block_a_new_version(
     server: ModelServer, tmp_path: Path
 ) -> None:

@@ -169,6 +169,7 @@ async def test_budget_is_exact(store: RunStore) -> None:
     assert (await change_all(tables, range(32), started)).counts["running"] == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rate", "failures"), [(0.1, 11), (None, 50)])
 async def test_failures_of_all_writers_count(rate: float | None, failures: int) -> None:
     tables = await writers(RacingStore(), 8, 120, max_failure_rate=rate)

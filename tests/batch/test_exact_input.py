@@ -62,6 +62,7 @@ async def test_links_stay_inside_the_input_and_hidden_files_are_reported(
         await outputs_of(tmp_path / "in")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "texts"),
     [
@@ -111,6 +112,7 @@ async def test_parquet_checksums_are_verified(tmp_path: Path) -> None:
         await outputs_of(path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "value", [pd.Timestamp(1), pd.Timedelta(1), np.datetime64(1, "ns"), np.array([1], "m8[ns]")]
 )

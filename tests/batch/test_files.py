@@ -261,6 +261,7 @@ async def test_stray_quote_does_not_hide_rows(tmp_path: Path) -> None:
     assert "lines 3 to 5" in bad.reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("id_column", ["id", None])
 async def test_rows_do_not_change_when_a_null_turns_integers_into_floats(
     id_column: str | None,
@@ -282,6 +283,7 @@ async def test_repeated_arrow_column_is_rejected() -> None:
         await outputs_of(pa.table([[1], [2], [3]], names=["id", "amount", "amount"]))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output", ["in", "in/out.jsonl", "in/results/", "link/out.csv"])
 async def test_output_inside_the_input_is_rejected(tmp_path: Path, output: str) -> None:
     shop = Shop()
@@ -309,6 +311,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("output", ["monday", "monday/rows.jsonl", "tuesday/out.csv"])
 async def test_reopened_batch_protects_all_its_inputs(tmp_path: Path, output: str) -> None:
     async with coordinator_of(*Shop().steps()) as coordinator:
@@ -375,6 +378,7 @@ async def test_export_keeps_a_part_that_was_rewritten(tmp_path: Path) -> None:
             await batch.export(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["out.parquet", "out.csv", "out.jsonl"])
 async def test_export_replaces_a_named_export(tmp_path: Path, name: str) -> None:
     async with coordinator_of(*Shop().steps()) as coordinator:

@@ -184,6 +184,7 @@ async def test_rows_of_a_dead_driver_do_not_block_the_canary() -> None:
         assert (await batch.process(tickets(3)))["status"].to_pylist() == ["succeeded"] * 3
 
 
+@pytest.mark.slow
 async def test_invalid_key_pauses_without_failing_rows() -> None:
     requests, key = [], "wrong"
 

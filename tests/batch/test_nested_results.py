@@ -83,6 +83,7 @@ async def test_each_format_has_the_natural_shape(tmp_path: Path) -> None:
     assert table["lines"].to_pylist() == [[line.model_dump() for line in LINES], []]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [Invoice, Any])
 @pytest.mark.parametrize("table", [list, pd.DataFrame])
 async def test_explode_keeps_rows_without_items(table: Any, kind: Any) -> None:

@@ -106,6 +106,7 @@ async def test_paid_row_is_held_until_it_is_selected(bank: Bank, payouts: Coordi
     assert (row.inputs["note"], row.attempts, bank.paid) == ("new", 2, [5])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("edited", [[], [{"id": 2, "amount": object()}]])
 async def test_gone_or_invalid_row_is_not_retried(
     bank: Bank, payouts: Coordinator, edited: list[Any]
@@ -117,6 +118,7 @@ async def test_gone_or_invalid_row_is_not_retried(
     assert bank.paid == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [False, True])
 async def test_retry_notices_an_edited_file(
     bank: Bank, payouts: Coordinator, tmp_path: Path, is_deleted: bool
@@ -142,6 +144,7 @@ async def test_edit_without_an_id_column_repeats_no_effect(
     assert (caught.value.risks, len(bank.paid)) == (("repeated_effects",), 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_child", [False, True])
 async def test_running_row_starts_no_effect_after_its_correction(
     bank: Bank, is_child: bool
@@ -176,6 +179,7 @@ async def test_correction_needs_a_new_approval(bank: Bank) -> None:
         assert ((await batch.run()).waiting, bank.paid) == (1, [])
 
 
+@pytest.mark.slow
 async def test_edited_prompts_of_parallel_steps_run_again() -> None:
     def steps(text: str) -> list[Step]:
         roots = [writer(text, name, after=[]) for name in "ab"]
@@ -298,6 +302,7 @@ def test_blocking_batch_has_every_method() -> None:
     assert {name for name in vars(AsyncBatch) if name[0] != "_"} <= set(vars(Batch))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [(), ("write",)])
 async def test_retry_or_fork_does_not_mix_versions_unasked(step: tuple[str, ...]) -> None:
     async with coordinator_of(writer("old")) as old:
@@ -309,6 +314,7 @@ async def test_retry_or_fork_does_not_mix_versions_unasked(step: tuple[str, ...]
             assert (await command(*step, ids=[0], allow="mixed_versions")).stale == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("prompt", ["old", "new"])
 @pytest.mark.parametrize("command", ["resume", "retry"])
 async def test_row_names_the_version_of_another_process(prompt: str, command: str) -> None:
@@ -345,6 +351,7 @@ async def test_block_withdraws_the_approval_of_a_corrected_row(bank: Bank) -> No
     assert bank.paid == []
 
 
+@pytest.mark.slow
 async def test_changed_row_runs_after_its_run_has_expired(bank: Bank) -> None:
     async def pay(ctx: StepContext) -> int:
         return ctx.task.inputs["amount"] and await bank.step(ctx)
@@ -400,6 +407,7 @@ async def test_repeated_job_does_not_take_a_duplicate_for_a_correction() -> None
     assert ran == [1, 4, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pays", "causes"), [(0, [None, "DuplicateId"]), (1, ["InputChanged", None])]
 )

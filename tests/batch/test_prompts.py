@@ -78,6 +78,7 @@ async def test_goal_is_required_where_it_is_read(server: ModelServer) -> None:
                 await coordinator.batch(ROWS[:1], name="cities").aio.run()
 
 
+@pytest.mark.slow
 async def test_edited_prompt_is_tried_without_a_name(server: ModelServer) -> None:
     store = InMemoryCheckpointStore()
     for template in ("City of {text}", "Town of {text}"):

@@ -58,7 +58,7 @@ async def office(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterato
         yield office
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("command", ["run", "retry"])
 async def test_renamed_document_keeps_its_row(office: Office, command: str) -> None:
     for old, new in ("az", "zy", "ya", "az"):
@@ -118,6 +118,7 @@ async def test_ambiguous_rename_stops_the_plan(office: Office, doubt: str) -> No
     assert (await office.outputs())["a.txt"] == "Corrected"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("id_column", [None, "text"])
 async def test_replaced_row_with_a_decision_is_reported(
     id_column: str | None, caplog: pytest.LogCaptureFixture
@@ -133,6 +134,7 @@ async def test_replaced_row_with_a_decision_is_reported(
     assert "1 rows with decisions of reviewers are gone" in caplog.text
 
 
+@pytest.mark.slow
 async def test_audit_omits_rows_that_have_left_the_input(office: Office) -> None:
     (office.folder / "b.txt").unlink()
     await office.batch.run()

@@ -180,6 +180,7 @@ async def test_corrected_input_still_counts_the_earlier_effect(end: str) -> None
         assert await checked_counts(batch) == {f"{end}_after_effect": 1}
 
 
+@pytest.mark.slow
 async def test_outcomes_include_the_verification_of_child_runs() -> None:
     child = Pipeline([Step("reply", reply, verifier=NOT_BAD)], "child")
 

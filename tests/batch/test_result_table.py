@@ -122,6 +122,7 @@ async def test_late_row_changes_no_value(coordinator: Coordinator, tmp_path: Pat
     assert rows[-1] == last | {"empty": "{}"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("convert", [list, pd.DataFrame])
 async def test_no_column_is_overwritten(
     coordinator: Coordinator, convert: Any, caplog: pytest.LogCaptureFixture, tmp_path: Path
@@ -146,6 +147,7 @@ async def test_similar_file_is_not_replaced(
         await batch_of(coordinator, tickets(1)).run(output=tmp_path / "own.csv")
 
 
+@pytest.mark.slow
 async def test_partial_input_is_appended(coordinator: Coordinator) -> None:
     for ids, allow in (([1, 2], ()), ([2, 1], ()), ([3, 1], ("partial_input",))):
         await batch_of(coordinator, [{"id": number} for number in ids]).run(allow=allow)

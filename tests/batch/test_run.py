@@ -124,6 +124,7 @@ async def test_tasks_with_random_ids_are_not_run_twice() -> None:
             await coordinator.batch([Task("one"), Task("two")], name="tasks").aio.run()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lost", [True, False])
 async def test_run_that_ended_unnoticed_long_ago_is_not_repeated(
     is_lost: bool,
@@ -316,6 +317,7 @@ async def test_client_opens_lists_and_deletes_an_encrypted_batch() -> None:
         await batch.status()
 
 
+@pytest.mark.slow
 async def test_rows_are_paged_and_filtered() -> None:
     async with coordinator_of(Step("echo", lambda ctx: "text")) as coordinator:
         batch = batch_of(
@@ -399,6 +401,7 @@ async def test_map_dataset_requires_a_cluster() -> None:
             await batch_of(coordinator, None).map_dataset(None)
 
 
+@pytest.mark.slow
 async def test_blocking_methods_work_inside_an_event_loop(tmp_path: Path) -> None:
     coordinator = coordinator_of(*Shop().steps(), store=tmp_path, limits=Limits(lease_ttl_s=5))
     batch = coordinator.batch(iter(tickets(3)), name="tickets", id_column="id", goal="Answer")
@@ -430,6 +433,7 @@ async def test_duplicate_id_in_another_block_never_gets_the_output_of_the_first(
     ]
 
 
+@pytest.mark.slow
 async def test_finished_batch_expires_with_the_ids_of_its_runs() -> None:
     now = 0.0
     store = InMemoryCheckpointStore(

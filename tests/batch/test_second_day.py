@@ -230,6 +230,7 @@ async def test_file_that_changes_while_it_is_read_is_not_remembered(
     assert (await outputs(coordinator, write(file, ROWS)))[0] == "a"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cancels", [False, True])
 async def test_unstarted_rows_receive_their_input(file: Path, cancels: bool) -> None:
     async def pause_once(ctx: StepContext) -> str:
@@ -246,6 +247,7 @@ async def test_unstarted_rows_receive_their_input(file: Path, cancels: bool) -> 
         assert (await (batch.retry(ids=[3]) if cancels else batch.run())).succeeded == 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shown", [True, False])
 async def test_long_plan_and_export_show_progress(
     coordinator: Coordinator,

@@ -83,6 +83,7 @@ def new_runs(count: int, size: int = 5) -> list[NewRun]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restart", [False, True], ids=["lost", "restarted"])
 @pytest.mark.parametrize("where", ["lose_before", "lose_after"])
 async def test_lost_actor_call_is_retried_and_applied_once(
@@ -194,6 +195,7 @@ async def test_draining_actor_keeps_serving_leases(store: ClusterStore, peer: Ac
     assert (await peer.call("stats"))["batches"] == 0
 
 
+@pytest.mark.slow
 async def test_killed_embedded_server_restarts_on_first_use(
     store: ClusterStore, peer: ActorPeer
 ) -> None:

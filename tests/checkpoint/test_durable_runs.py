@@ -92,6 +92,7 @@ def chain(calls: list[str], names: str = "abc", **gates: asyncio.Event) -> Pipel
 # --- Normal operation ---
 
 
+@pytest.mark.slow
 async def test_result_is_available_to_later_coordinator(server: TestServer) -> None:
     calls: list[str] = []
     async with coordinator(server, chain(calls)) as first:
@@ -575,6 +576,7 @@ async def test_ctrl_c_leaves_run_resumable(server: TestServer, tmp_path: Path) -
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["changed", "foreign bytes", "cut", "twice"])
 async def test_corrupted_log_raises_clear_error_and_runs_nothing(
     server: TestServer, damage: str

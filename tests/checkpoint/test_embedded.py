@@ -206,6 +206,7 @@ def test_concurrent_users_start_only_one_server(home: Path) -> None:
     until(lambda: not alive(int(users[0].pid)))
 
 
+@pytest.mark.slow
 def test_concurrent_joins_and_leaves_never_lose_server(home: Path) -> None:
     failures: list[BaseException] = []
 
@@ -239,6 +240,7 @@ def test_one_handle_is_usable_from_many_threads(home: Path) -> None:
     server.leave()
 
 
+@pytest.mark.slow
 def test_server_outlives_killed_starter_and_is_rejoined(home: Path) -> None:
     user = User(home)
     call(user.url, "SET", "a", "1")
@@ -291,6 +293,7 @@ def test_stop_unused_stops_only_abandoned_server(
     assert not alive(int(user.pid))
 
 
+@pytest.mark.slow
 def test_killed_server_restarts_with_acknowledged_writes(home: Path) -> None:
     server = EmbeddedServer(home)
     url = server.ensure()

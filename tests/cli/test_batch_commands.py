@@ -112,6 +112,7 @@ def test_failed_batch_rows_can_be_retried_and_exported(agentraft: Agentraft, pro
     assert re.search(r"a +orders +finished +3 +3", agentraft("batch", "status").out)
 
 
+@pytest.mark.slow
 def test_edited_input_is_planned_first(agentraft: Agentraft, project: Path) -> None:
     (project / "broken-plan0").touch()
     command = run_command(project, "plan", 1)
@@ -177,6 +178,7 @@ def test_cli_keeps_verifier_and_limits_of_scripted_batch(
     ]
 
 
+@pytest.mark.slow
 def test_batch_retry_reuses_settings_stored_with_the_batch(
     agentraft: Agentraft, project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -251,6 +253,7 @@ def test_output_path_must_differ_from_input(agentraft: Agentraft, project: Path)
     assert (project / "j.csv").read_text() == "order\nj0\n"
 
 
+@pytest.mark.slow
 def test_retry_by_cause_selects_waiting_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "k", 1, "more:gated"), code=3)
     agentraft("batch", "retry", "k", "--cause", "approval:publish", code=3)
@@ -273,6 +276,7 @@ def test_budget_pauses_the_batch(agentraft: Agentraft, project: Path) -> None:
     assert agentraft(*command, "--budget", "tokens=1000", "--json").document["succeeded"] == 5
 
 
+@pytest.mark.slow
 def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, project: Path) -> None:
     agentraft(*run_command(project, "c", 3, "more:gated"), code=3)
     assert "--all" in agentraft("batch", "cancel", "c", code=2).err
@@ -289,6 +293,7 @@ def test_approve_and_cancel_affect_only_selected_rows(agentraft: Agentraft, proj
     ]
 
 
+@pytest.mark.slow
 def test_errors_are_reported_without_a_traceback(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "d", 1)
     assert "no batch 'd'" in agentraft("batch", "status", "d", code=1).err
@@ -345,6 +350,7 @@ def test_pause_stops_another_process(agentraft: Agentraft, project: Path) -> Non
     assert agentraft(*command).document["succeeded"] == 30
 
 
+@pytest.mark.slow
 def test_pause_keeps_the_rows(agentraft: Agentraft, project: Path) -> None:
     command = run_command(project, "halt", 2, "more:gated")
     agentraft(*command, code=3)

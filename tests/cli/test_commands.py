@@ -175,6 +175,7 @@ def test_exit_code_reflects_run_outcome(agentraft: Agentraft) -> None:
     assert [worst(codes) for codes in ((0, 0), (0, 3), (3, 4, 0), (4, 1), ())] == [0, 3, 4, 1, 0]
 
 
+@pytest.mark.slow
 def test_run_waits_for_approval_and_resumes(agentraft: Agentraft) -> None:
     agentraft("run", "more:gated", "--goal", "g", "--id", "asks", code=3)
     assert [
@@ -224,6 +225,7 @@ def test_answer_command_answers_question(agentraft: Agentraft) -> None:
     assert "asked a human: " in agentraft("show", "question", "--log").out
 
 
+@pytest.mark.slow
 def test_show_describes_answer_schema(agentraft: Agentraft) -> None:
     agentraft("run", "more:dating", "--goal", "g", "--id", "date", code=3)
     assert 'the answer must be {"due": date}' in agentraft("show", "date").out
@@ -866,6 +868,7 @@ def commands(group: click.Group, *path: str) -> list[tuple[str, ...]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", commands(cli), ids=" ".join)
 def test_every_command_has_example_and_json_option(
     path: tuple[str, ...], agentraft: Agentraft
@@ -906,6 +909,7 @@ def test_local_run_does_not_import_ray(project: Path) -> None:
     )
 
 
+@pytest.mark.slow
 def test_help_does_not_import_ray_or_web_framework(agentraft: Agentraft) -> None:
     assert "Exit codes:" in agentraft("--help").out
     assert re.fullmatch(r"agentraft, version \d+\.\d+\.\d+\n", agentraft("--version").out)

@@ -22,6 +22,7 @@ pipeline = Pipeline([Step("send", lambda ctx: send("P-1", ctx.task.goal))], name
 """
 
 
+@pytest.mark.smoke
 def test_release_continues_a_waiting_run(
     agentraft: Callable[..., CommandResult], project: Path
 ) -> None:

@@ -110,6 +110,7 @@ def test_trial_of_a_stored_run_is_reproduced(
     assert Path("refunds.txt").read_text() == refunds
 
 
+@pytest.mark.slow
 def test_invalid_files_are_rejected_before_anything_runs(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -176,6 +177,7 @@ def test_changed_answer_option_invalidates_stored_results(
         )
 
 
+@pytest.mark.slow
 def test_effect_of_a_run_in_another_thread_is_rejected(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:
@@ -206,6 +208,7 @@ def test_report_does_not_replace_the_tasks(agentraft: Callable[..., CommandResul
     assert Path("tasks.json").read_text() == text
 
 
+@pytest.mark.slow
 def test_tasks_are_read_like_the_rows_of_a_batch(
     agentraft: Callable[..., CommandResult], tasks: str
 ) -> None:

@@ -70,6 +70,7 @@ def test_unnamed_job_of_release_0_4_is_not_replaced(
         agentraft("batch", "run", *PROMPT, "other.csv", "-o", output, code=0)
 
 
+@pytest.mark.slow
 def test_retry_with_a_corrected_prompt(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:
@@ -83,6 +84,7 @@ def test_retry_with_a_corrected_prompt(
         agentraft("batch", "run", *wrong, code=2)
 
 
+@pytest.mark.slow
 def test_prompt_is_audited_with_later_answers(
     agentraft: Agentraft, project: Path, model: ModelServer
 ) -> None:

@@ -97,6 +97,7 @@ def test_answering_child_run_question_lets_parent_resume(agentraft: Command, thr
     assert agentraft("resume", run_id).out == "paid: yes\n"
 
 
+@pytest.mark.slow
 def test_approving_child_run_output_lets_parent_resume(agentraft: Command) -> None:
     agentraft("run", "journaled:gated_parent", "--goal", "g", "--id", "gated-parent", code=3)
     [wait] = agentraft("show", "gated-parent", "--json").document["child_waits"]

@@ -300,6 +300,7 @@ async def test_only_the_first_of_two_concurrent_decisions_succeeds() -> None:
     assert await client.next_step("r") == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_child", [False, True])
 async def test_bulk_decisions_count_truly_and_give_no_labels(in_child: bool) -> None:
     async def parent(ctx: StepContext) -> Refund:
@@ -382,6 +383,7 @@ async def test_audit_shows_an_output_that_was_overruled_in_bulk() -> None:
     assert "voucher" in item.given
 
 
+@pytest.mark.slow
 async def test_retried_row_leaves_one_item() -> None:
     coordinator = shop()
     batch = coordinator.batch([{"text": "a"}], name="b", goal="Reply").aio

@@ -329,6 +329,7 @@ def test_wrap_raises_if_selected_provider_is_not_installed(
 # Results.
 
 
+@pytest.mark.slow
 def test_sdk_quickstart_runs_with_only_import_changed() -> None:
     """The SDK's quickstart runs unchanged, except for its import."""
     quickstart = """

@@ -38,6 +38,7 @@ def test_links_are_valid(page: Path) -> None:
         assert outside == [], "The site contains only docs/. Name other files in code style."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page", PAGES, ids=page_id)
 def test_referenced_files_and_tests_exist(page: Path) -> None:
     missing = []

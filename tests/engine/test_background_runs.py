@@ -50,6 +50,7 @@ class Gated:
             await asyncio.sleep(0.005)
 
 
+@pytest.mark.slow
 async def test_many_waiting_runs_continue_when_approved() -> None:
     gated = Gated()
     async with asyncio.timeout(20), gated.coordinator as coordinator:

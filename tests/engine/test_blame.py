@@ -117,6 +117,7 @@ async def test_rollback_changes_the_idempotency_key(ledger: Ledger) -> None:
     assert len(keys) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("replies", "settings", "calls"),
     [

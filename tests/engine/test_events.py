@@ -372,6 +372,7 @@ async def test_close_drains_background_runs() -> None:
     assert (await wrap(Pipeline([forever]), store=store).result("r")).waiting_for == ("drained",)
 
 
+@pytest.mark.slow
 async def test_300_concurrent_runs_succeed() -> None:
     coordinator = wrap(Pipeline([one, two]))
     results = await asyncio.gather(*(coordinator.run(Task("t")) for _ in range(300)))

@@ -224,6 +224,7 @@ async def test_decision_outlives_a_rollback(desk: Desk, reply: Receipt, status: 
         assert not desk.replies
 
 
+@pytest.mark.slow
 async def test_bulk_acceptance_does_not_replace_a_decision(desk: Desk) -> None:
     async with desk.wrap(desk.step(WRONG, WRONG, WRONG)) as coordinator:
         batch = batch_of(coordinator)
@@ -430,6 +431,7 @@ async def test_decision_reaches_an_edited_child(desk: Desk, how: str, depth: int
         assert (await coordinator.resume(result.run_id)).output == RIGHT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_decided", [True, False])
 async def test_decision_reaches_the_child_of_a_corrected_row(desk: Desk, is_decided: bool) -> None:
     step = desk.step(WRONG, OTHER, WRONG, WRONG, vote=VOTE)

@@ -72,7 +72,7 @@ async def run_to_the_end(coordinator: Coordinator, **options: Any) -> RunResult:
         return await coordinator.run(Task("t", id="r"), **options)
 
 
-@pytest.mark.slow
+@pytest.mark.smoke
 @given(graphs())
 @settings(max_examples=30)
 def test_every_step_runs_once_and_sees_exactly_its_ancestors(graph: list[tuple[int, ...]]) -> None:
@@ -146,6 +146,7 @@ def test_interrupted_run_resumes_without_repeating_commits(
     asyncio.run(scenario())
 
 
+@pytest.mark.slow
 @given(graphs(), st.integers(0, 12))
 @settings(max_examples=30)
 def test_attempt_budget_is_never_exceeded(graph: list[tuple[int, ...]], attempts: int) -> None:

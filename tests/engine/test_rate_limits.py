@@ -250,6 +250,7 @@ async def test_nested_call_shares_concurrency_slot_of_enclosing_call(granted: Gr
     assert granted.requests("search") == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["openai", "openai:small", "small", "127.0.0.1"])
 async def test_verifier_requests_are_counted(
     name: str, server: ModelServer, granted: Granted

@@ -113,6 +113,7 @@ async def test_refusal_survives_an_edit(resumes: bool, edit: dict[str, Any]) -> 
     await shop.assert_asks_once((await shop.fork()).run_id)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("resumes", [False, True])
 @pytest.mark.parametrize("is_child", [False, True])
 async def test_refusal_outlives_its_child_run(resumes: bool, is_child: bool) -> None:

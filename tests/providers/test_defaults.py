@@ -33,6 +33,7 @@ def prompt(output: Any = str, **options: Any) -> Step:
     return Step("prompt", llm("{text}", model="openai:m", output=output), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_vote", [False, True])
 @pytest.mark.parametrize(
     ("output", "value"),

@@ -212,6 +212,7 @@ MALFORMED = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", PROVIDERS)
 async def test_malformed_response_is_a_fault(server: ModelServer, provider: str) -> None:
     for reply in MALFORMED:

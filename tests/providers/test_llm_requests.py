@@ -54,6 +54,7 @@ async def test_budget_stops_the_growth(server: ModelServer) -> None:
     assert max(limits(server)) <= 16_384
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("maximum", "message"),
     [

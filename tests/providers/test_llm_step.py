@@ -114,6 +114,7 @@ async def run(
         return await coordinator.run(TASK)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", MODELS)
 async def test_each_unusable_reply_gets_its_own_feedback(
     server: ModelServer, provider: str
@@ -163,6 +164,7 @@ async def test_text_has_no_format_or_system_prompt(server: ModelServer, provider
     assert (request.mechanism, request.system) == ("prompt", "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("output", "reply", "expected", "is_strict"),
     [

@@ -344,6 +344,7 @@ async def test_rate_limited_call_must_not_block_the_loop(blocking: Any) -> None:
     assert "must not block the event loop" in str((await run(work, rate_limits=ONE)).error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("depth", [0, 1, 2])
 async def test_parallel_calls_share_the_budget(
     depth: int, create: Any, server: ModelServer
@@ -447,6 +448,7 @@ async def test_sdk_that_the_step_imports_is_metered(server: ModelServer) -> None
     assert await process.wait() == 150
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("body", "is_usable"),
     [
@@ -476,6 +478,7 @@ async def test_embeddings_are_charged_and_not_checked() -> None:
     assert (result.output, result.cost.tokens) == ([0.5], 7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("usage", "tokens", "usd"),
     [

@@ -269,6 +269,7 @@ async def test_thinking_is_turned_off(server: ModelServer) -> None:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "rejected", [(), ("reasoning_effort",), ("chat_template_kwargs",)], ids=str
 )

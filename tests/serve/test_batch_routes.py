@@ -29,6 +29,7 @@ async def post(server: Served, action: str, token: str = "", code: int = 202, **
     return response.json()
 
 
+@pytest.mark.smoke
 async def test_batch_routes_return_status_failure_causes_and_rows() -> None:
     async with served(drives=False) as server:
         for path in ("", "/causes", "/rows", "/rows?id=1", "/rows?sort=cost&after=3"):
@@ -112,6 +113,7 @@ async def test_retry_queues_rows_for_the_next_run() -> None:
         assert [row.status for row in await batch.rows(positions=[1, 5])] == ["succeeded", "failed"]
 
 
+@pytest.mark.slow
 async def test_held_row_is_retried_only_by_its_position() -> None:
     shop = Shop()
     shop.failing = {"0"}
@@ -219,6 +221,7 @@ async def test_repeated_bulk_decision_leaves_later_waits(action: str, later_rows
         assert (repeated, await send("second")) == (0, 1 + later_rows)
 
 
+@pytest.mark.slow
 async def test_token_of_another_pipeline_reads_no_rows() -> None:
     other, line = new_token("other", ["read"])
     async with served(drives=False, tokens=f"{TOKENS};{line} invoices", token=other) as server:

@@ -82,6 +82,7 @@ def test_local_host_rejects_isolated_steps() -> None:
 # Runs.
 
 
+@pytest.mark.slow
 async def test_run_can_be_submitted_streamed_approved_and_read() -> None:
     async with served() as server:
         client = server.client
@@ -161,6 +162,7 @@ async def test_answer_requires_configured_number_of_reviewers() -> None:
         ] == "booked: book"
 
 
+@pytest.mark.slow
 async def test_output_read_in_parts_has_one_digest() -> None:
     async with served() as server:
         await server.submit("odd", run_id="r", inputs={"n": "\u202e1"})
@@ -242,6 +244,7 @@ async def test_run_list_is_paginated_and_filtered() -> None:
             refused(await server.client.get("/v1/runs", params=query), 422, "invalid")
 
 
+@pytest.mark.slow
 async def test_runs_are_cancelled_denied_and_forked() -> None:
     async with served() as server:
         client = server.client
@@ -299,6 +302,7 @@ async def test_cancelled_or_failed_run_can_be_retried() -> None:
         assert "reopened" in [entry["kind"] for entry in log["entries"]]
 
 
+@pytest.mark.slow
 async def test_undecided_output_can_be_approved_after_failure() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     unsure = CallableVerifier(lambda request: VerificationResult.abstain("who knows"), "unsure")
@@ -341,6 +345,7 @@ async def test_run_ids_made_of_dots_work_in_paths() -> None:
             assert (await server.client.post(f"{path}/cancel")).status_code == 202
 
 
+@pytest.mark.slow
 async def test_unknown_runs_and_pipelines_return_clear_errors() -> None:
     async with served() as server:
         client = server.client
@@ -397,6 +402,7 @@ async def test_body_without_json_content_type_is_rejected() -> None:
             assert "Content-Type: application/json" in refused(answer, 415, "content-type")
 
 
+@pytest.mark.slow
 async def test_read_only_server_forwards_decisions_to_owner() -> None:
     store = InMemoryCheckpointStore(limits=LIMITS)
     async with (
@@ -513,6 +519,7 @@ async def test_reconnected_stream_delivers_each_event_once() -> None:
         )
 
 
+@pytest.mark.slow
 async def test_idle_stream_sends_heartbeats_until_shutdown(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -537,6 +544,7 @@ async def test_idle_stream_sends_heartbeats_until_shutdown(
     assert lines[0] == "retry: 1000"
 
 
+@pytest.mark.slow
 async def test_stream_limit_frees_slot_on_disconnect(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -574,6 +582,7 @@ async def test_one_client_cannot_take_all_streams() -> None:
             assert answer.status_code == 200
 
 
+@pytest.mark.slow
 async def test_change_feed_lists_changed_runs() -> None:
     async with served() as server, server.client.stream("GET", "/v1/changes") as answer:
         updates = frames_of(answer)
@@ -632,6 +641,7 @@ async def test_missing_or_invalid_token_is_rejected() -> None:
             assert (await anonymous.get("/")).status_code == 200
 
 
+@pytest.mark.slow
 async def test_app_under_path_prefix_requires_token() -> None:
     app = create_app(ServeSettings(tokens=SecretStr(TOKENS)), nullcontext)
     async with (
@@ -902,6 +912,7 @@ async def test_token_can_be_restricted_to_pipelines() -> None:
         assert (await server.client.post("/v1/runs/memo/cancel")).status_code == 202
 
 
+@pytest.mark.slow
 async def test_proxy_header_identifies_user() -> None:
     async with served(
         tokens=TOKENS, token=BOSS, proxy_token="boss", proxy_header="X-Auth-User"

@@ -31,6 +31,7 @@ async def waiting(server: Served, run_id: str, other_than: str = "") -> str:
     return f"/v1/review/{run_id}/{run['waits'][0]['id']}"
 
 
+@pytest.mark.slow
 async def test_reviewers_claim_and_decide_within_their_permissions() -> None:
     (ann, first), (bob, second) = new_token("ann"), new_token("bob")
     eve, third = new_token("eve", ["read"])
@@ -84,6 +85,7 @@ async def test_reused_idempotency_key_does_not_confirm_another_edit() -> None:
             assert response.status_code == status
 
 
+@pytest.mark.slow
 async def test_batch_filter_reveals_nothing_about_other_pipelines() -> None:
     token, line = new_token("bob")
     async with served(drives=False, tokens=f"{line} votes", token=token) as server:

@@ -184,11 +184,13 @@ def test_each_fault_is_enabled_for_only_some_seeds() -> None:
         assert all(0 <= getattr(faults, field.name) <= 1 for faults in drawn)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", QUICK_BUGS)
 def test_common_planted_bug_is_caught_within_60_seeds(bug: str) -> None:
     assert any(simulate(seed, bug).invariant for seed in range(60))
 
 
+@pytest.mark.slow
 def test_planted_bug_is_unpatched_after_use() -> None:
     before = simulate(3).digest
     for bug in BUGS:

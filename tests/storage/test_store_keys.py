@@ -112,6 +112,7 @@ def test_store_object_has_one_cipher() -> None:
         wrap(ECHO, store=store, encryption_key=NEW)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["private.toml", "agentraft.toml", "pyproject.toml"])
 async def test_key_is_read_from_a_settings_file(
     name: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

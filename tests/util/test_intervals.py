@@ -54,6 +54,7 @@ def test_empty_proportion_has_full_interval() -> None:
     assert (nothing.rate, nothing.low, nothing.high, str(nothing)) == (None, 0.0, 1.0, "no cases")
 
 
+@pytest.mark.slow
 def test_intervals_have_nominal_coverage() -> None:
     for of, truth in ((20, 0.1), (200, 0.02), (1_000, 0.5)):
         chances = scipy.stats.binom.pmf(range(of + 1), of, truth)
@@ -86,6 +87,7 @@ def test_interval_is_clopper_pearson_of_independent_tasks(
     assert (rate.low, rate.high) == pytest.approx((low, high), abs=5e-5)
 
 
+@pytest.mark.slow
 def test_confidence_intervals_cover_true_rate_when_tasks_differ() -> None:
     random, rates, changes = Random(0), 0, 0
     for _ in range(300):

@@ -189,6 +189,7 @@ def test_value_round_trips_with_same_types_and_bytes(
     decode_output(data)  # The bytes must also be readable without the classes.
 
 
+@pytest.mark.slow
 @given(values, st.sampled_from([object(), iter([1]), 1j, "\ud800"]))
 @settings(max_examples=40, deadline=None)
 def test_nested_invalid_value_is_rejected_with_its_path(value: Any, bad: Any) -> None:
@@ -197,6 +198,7 @@ def test_nested_invalid_value_is_rejected_with_its_path(value: Any, bad: Any) ->
     assert caught.value.field == 'output["bad"][1]'
 
 
+@pytest.mark.slow
 @given(
     st.binary(max_size=60)
     | st.builds(
@@ -419,6 +421,7 @@ def test_secret_is_rejected_without_being_shown() -> None:
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_pydantic_and_cryptography_are_imported_lazily() -> None:
     code = (
         "from agentraft_ray.checkpoint.encryption import NoCipher; "

@@ -135,6 +135,7 @@ async def _parent(ctx: StepContext) -> str:
     return str(await ctx.run(Pipeline([Step("inner", _changing)], "child"), Task("Reply")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_undecided", ["ask", "fail"])
 @pytest.mark.parametrize(
     "fn", [_changing, _repeating, _naming, _calling, _guarded, _parent, _rewording, _asking_child]

@@ -121,6 +121,7 @@ async def test_ordinary_output_passes(output):
     assert (await verify_output(output)).passed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "output",
     [

@@ -143,6 +143,7 @@ async def test_runs_read_the_same_before_and_after_archiving(
     assert (await audit_file(await reader.export("good"), reader.logs.cipher)).is_sound
 
 
+@pytest.mark.slow
 async def test_archived_run_can_be_evaluated(store: RedisCheckpointStore) -> None:
     await finish(store, "good")
     await store.archive_finished()
@@ -213,6 +214,7 @@ async def check_retry_and_fork(store: RedisCheckpointStore, location: Path) -> N
         assert (await runner.resume(await client.fork("fork", "send"))).status == "waiting"
 
 
+@pytest.mark.slow
 async def test_archived_run_can_be_retried_and_forked(
     store: RedisCheckpointStore, tmp_path: Path
 ) -> None:
@@ -230,6 +232,7 @@ async def test_archived_run_can_be_retried_and_forked_on_redis_cluster(
         await store.close()
 
 
+@pytest.mark.slow
 async def test_parent_reads_and_retries_an_archived_child(store: RedisCheckpointStore) -> None:
     calls = []
 
@@ -249,6 +252,7 @@ async def test_parent_reads_and_retries_an_archived_child(store: RedisCheckpoint
     assert calls == ["first", "second", "second"]
 
 
+@pytest.mark.slow
 async def test_run_list_includes_stored_and_archived_runs(
     store: RedisCheckpointStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -271,6 +275,7 @@ async def test_run_list_includes_stored_and_archived_runs(
         await client.view("a1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("point", ["before the file", "before the tombstones", "before publishing"])
 async def test_crash_leaves_no_duplicates(
     open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
@@ -302,6 +307,7 @@ async def test_crash_leaves_no_duplicates(
     assert rows(tmp_path / "archive") == ["bad", "good"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "point",
     [(Archiver, "_export"), (Archiver, "_complete"), (Catalog, "publish")],
@@ -580,6 +586,7 @@ async def test_prune_deletes_a_file_with_its_last_run(
     assert [path for path in (tmp_path / "archive").rglob("*") if path.is_file()] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("archive", ["elsewhere", "off", None])
 async def test_prune_leaves_a_file_to_the_owner_of_its_location(
     open_store: Open, tmp_path: Path, archive: str | None, caplog: pytest.LogCaptureFixture
@@ -594,6 +601,7 @@ async def test_prune_leaves_a_file_to_the_owner_of_its_location(
     assert rows(tmp_path / "archive") == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("copies_archive", [False, True])
 async def test_restored_copy_deletes_only_its_own_files(
     tmp_path: Path, copies_archive: bool

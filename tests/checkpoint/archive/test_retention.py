@@ -169,6 +169,7 @@ async def test_evaluation_inherits_the_retention_of_its_runs() -> None:
         assert not await stored_runs(store)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["memory", "redis"])
 async def test_interrupted_evaluation_expires_with_its_runs(
     kind: str, open_store: Open, monkeypatch: pytest.MonkeyPatch

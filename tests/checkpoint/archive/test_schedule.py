@@ -122,6 +122,7 @@ async def test_full_server_can_be_archived_and_pruned(server: TestServer, tmp_pa
     await store.close()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("fast_checks")
 async def test_new_process_frees_a_full_server(server: TestServer, tmp_path: Path) -> None:
     earlier = RedisCheckpointStore(server.url)

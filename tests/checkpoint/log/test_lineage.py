@@ -58,6 +58,7 @@ async def test_only_the_newest_fork_starts_effects() -> None:
     assert service.calls == ["pay"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("successor", ["origin", "sibling"])
 @pytest.mark.parametrize(
     ("history", "question"),

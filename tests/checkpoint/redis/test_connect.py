@@ -572,6 +572,7 @@ def test_durability_barrier_builds_wait_command_and_checks_reply() -> None:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "wanted", "found"),
     [

@@ -194,6 +194,7 @@ async def test_acknowledged_writes_survive_server_kills(
     await store.close()
 
 
+@pytest.mark.slow
 async def test_write_with_lost_reply_is_applied_once(
     server: TestServer,
 ) -> None:

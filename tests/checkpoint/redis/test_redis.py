@@ -220,6 +220,7 @@ def test_redis_and_memory_stores_return_same_results(
 # --- Foreign keys ---
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["meta", "log", "tombstone", "blobs", "inbox", "commands"])
 async def test_redis_key_of_wrong_type_affects_only_its_run(
     server: TestServer, store: RedisCheckpointStore, name: str

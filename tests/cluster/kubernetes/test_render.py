@@ -58,6 +58,7 @@ def command_of(resource: AgentRaftBatch) -> list[str]:
     return list(pod["spec"]["containers"][0]["command"])
 
 
+@pytest.mark.slow
 def test_objects_match_their_schemas() -> None:
     for item in [*OBJECTS, *generate_secrets(CLUSTER)]:
         if item["kind"] in SCHEMAS:

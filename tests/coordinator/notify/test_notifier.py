@@ -170,6 +170,7 @@ async def test_child_counts_with_its_parent() -> None:
         assert "1 waiting for review (1 new)" in await Changes(shop).next()
 
 
+@pytest.mark.slow
 async def test_pause_and_end_are_reported_once() -> None:
     steps = Shop()
     steps.failing = {"0"}

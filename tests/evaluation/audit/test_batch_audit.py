@@ -41,6 +41,7 @@ async def coordinator() -> AsyncIterator[Coordinator]:
         yield found
 
 
+@pytest.mark.slow
 async def test_labels_are_stored_and_measure_a_shadow_verifier(coordinator: Coordinator) -> None:
     audit = Audit(coordinator.client, "tickets")
     await audit.draw()
@@ -69,6 +70,7 @@ async def test_labels_are_stored_and_measure_a_shadow_verifier(coordinator: Coor
         await audit.estimate(shadow=shadow)
 
 
+@pytest.mark.slow
 async def test_new_rows_require_a_new_sample_that_keeps_labels(coordinator: Coordinator) -> None:
     audit = Audit(coordinator.client, "tickets")
     await audit.draw()
@@ -148,6 +150,7 @@ async def test_repair_leads_to_an_independent_sample(repair: str) -> None:
             assert (found.size, found.is_outdated) == (40, False)
 
 
+@pytest.mark.slow
 async def test_output_stays_in_the_audit_if_its_repair_fails(coordinator: Coordinator) -> None:
     broken = Pipeline(
         [Step("read", lambda _: 1 / 0), Step("reply", reply)], coordinator.compiled.pipeline.name

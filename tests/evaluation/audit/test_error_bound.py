@@ -247,6 +247,7 @@ async def label_rows(audit: Audit, count: int | None = None) -> None:
         await audit.label(item.run_id, value=item.inputs["n"])
 
 
+@pytest.mark.slow
 async def test_sample_grows_within_one_try() -> None:
     async with audited(range(12)) as (coordinator, audit):
         await audit.draw(coordinator, size=2)
@@ -270,6 +271,7 @@ async def test_labels_count_up_to_the_first_gap() -> None:
         assert await counted(audit) == (1, 4)
 
 
+@pytest.mark.slow
 async def test_labels_from_before_a_change_do_not_certify() -> None:
     changed = coordinator_for(replace(STEP, version="2"))
     async with audited(range(6), answer_column=None) as (coordinator, audit):
@@ -423,6 +425,7 @@ async def test_prompt_is_sent_only_to_voters_without_a_sample() -> None:
     assert found.outcomes[found.names["as declared"]] == [(True, False, pytest.approx(0.25))]
 
 
+@pytest.mark.slow
 async def test_flat_list_is_staged_by_price() -> None:
     async with audited(range(16), replace(STEP, vote=Vote(["big", "a", "b"]))) as (plain, audit):
         await audit.draw(plain)
@@ -564,6 +567,7 @@ def edited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     return edited
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "part"),
     [
@@ -608,6 +612,7 @@ async def test_audit_warns_about_edits_before_any_label(
     assert ("will end its error bound" in caplog.text) is not bool(version)
 
 
+@pytest.mark.slow
 async def test_step_of_a_notebook_requires_a_version() -> None:
     notebook: dict[str, Any] = {"__name__": "notebook"}
     exec("def count(ctx): return '1'", notebook)
@@ -617,6 +622,7 @@ async def test_step_of_a_notebook_requires_a_version() -> None:
         await audit.draw(coordinator_for(replace(step, version="1")))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hard", [0, 8])
 async def test_drifting_review_share_warns(hard: int, caplog: pytest.LogCaptureFixture) -> None:
     async with audited(range(-hard, 10), under(STEP, bound_for(STEP, VOTE.stages))):

@@ -68,6 +68,7 @@ async def test_output_that_only_the_key_can_judge_is_not_a_case() -> None:
         assert await labels(audit) == {"EUR 1": False}
 
 
+@pytest.mark.slow
 async def test_key_never_replaces_a_forgotten_comparison() -> None:
     async with audited(range(0, 40, 2)) as (coordinator, audit):
         await audit.draw(coordinator, size=1, compare=lambda *_: False)

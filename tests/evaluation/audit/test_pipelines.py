@@ -142,6 +142,7 @@ async def test_retry_of_a_child_is_not_covered() -> None:
         assert [row.accepted for row in await batch.rows()] == ["redrawn"]
 
 
+@pytest.mark.slow
 async def test_fork_after_the_certified_step_keeps_the_mark() -> None:
     steps = READ, await certified(READ, COPY), Step("later", copy)
     async with audited([1, 2], *steps) as (coordinator, _):
@@ -162,6 +163,7 @@ async def delegate_last_stage(ctx: StepContext) -> int:
     return await (delegate(ctx) if ctx.voter == "b" else read(ctx))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "steps",
     [
@@ -178,6 +180,7 @@ async def test_undeclared_children_prevent_only_a_bound(steps: list[Step]) -> No
         assert (await audit.estimate()).labels == 1
 
 
+@pytest.mark.slow
 async def test_retry_that_revises_a_child_is_covered() -> None:
     step = replace(PARENT, verifier=lambda output, n: output == n, max_retries=1)
     async with audited([BLAMED], step, await certified(step, COPY)) as (coordinator, _):

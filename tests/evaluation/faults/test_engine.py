@@ -133,6 +133,7 @@ async def ten(_: StepContext) -> int:
 # --- outcomes ---
 
 
+@pytest.mark.slow
 async def test_faults_go_undetected_without_verifiers() -> None:
     report = await Shop().evaluate(faults=[OUTPUT])
     assert by_step(report) == {
@@ -299,6 +300,7 @@ async def test_wrong_effect_is_silent_whatever_follows(fault: Fault, scorer: Any
     assert (trial.verified.outcome, trial.is_wrong_action) == ("silent", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["full", "detect"])
 async def test_each_argument_has_its_own_result(mode: Any) -> None:
     guard = Guard()
@@ -390,6 +392,7 @@ async def test_finished_evaluation_runs_again() -> None:
 # --- scorers, controls and humans ---
 
 
+@pytest.mark.slow
 async def test_nondeterministic_pipeline_is_inconclusive_without_scorer() -> None:
     numbers = count()
     pipeline = Pipeline([ten, Step("reply", lambda ctx: f"{ctx.outputs['ten']} #{next(numbers)}")])
@@ -415,6 +418,7 @@ async def test_warning_is_given_when_scorer_rejects_fault_free_reruns() -> None:
     assert "1 of 1 tasks fail or are wrong" in report.evaluation.warnings[0]
 
 
+@pytest.mark.slow
 async def test_changed_effect_is_harmless_only_if_scorer_checks_effects() -> None:
     assert (
         by_step(await Shop().evaluate(faults=[ARGUMENTS], scorer=lambda output: True))["pay"][0]
@@ -451,6 +455,7 @@ async def test_answers_are_repeated_only_for_the_same_question() -> None:
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("needs_approval", "outcome"), [(True, "silent"), (lambda output: output > 10, "stopped")]
 )
@@ -464,6 +469,7 @@ async def test_simulated_reviewer_grants_only_routine_approvals(
 # --- safety ---
 
 
+@pytest.mark.slow
 async def test_effects_never_run_in_threads_child_runs_or_other_calls() -> None:
     ran: list[int] = []
 
@@ -560,6 +566,7 @@ async def test_undeclared_tool_of_a_clean_run_is_rejected() -> None:
     assert not shop.calls["lookup"]
 
 
+@pytest.mark.slow
 async def test_tool_first_called_after_a_fault_needs_confirmation() -> None:
     ran: list[str] = []
     tools = {"alert": lambda: ran.append("alert")}
@@ -694,6 +701,7 @@ async def test_detect_mode_runs_no_steps_or_tools() -> None:
     assert not shop.calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["full", "detect"])
 async def test_block_does_not_count_as_detection_if_it_also_occurs_without_the_fault(
     mode: Any,
@@ -741,6 +749,7 @@ async def test_detect_mode_uses_the_current_guard(options: dict[str, bool], outc
     assert (by_step(report)["pay"][0], shop.calls) == (outcome, {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stub", [lambda order: "receipt", object()])
 async def test_invalid_stub_fails_its_task_instead_of_counting_as_detection(stub: Any) -> None:
     async with wrap(Shop().pipeline, store="memory", verifier=MockVerifier()) as coordinator:

@@ -108,6 +108,7 @@ async def test_evaluation_states_its_limit_first_and_cleans_up(
     assert "AGENTRAFT_IN_EVALUATION" not in os.environ
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["run", "batch"])
 async def test_work_that_began_before_an_evaluation_stays_real(kind: str) -> None:
     started, evaluating, paid = asyncio.Event(), asyncio.Event(), list[str]()
@@ -135,6 +136,7 @@ async def test_work_that_began_before_an_evaluation_stays_real(kind: str) -> Non
     assert paid == [task.id for task in tasks]
 
 
+@pytest.mark.slow
 async def test_production_run_fails_visibly_while_any_evaluation_runs(receipt: Path) -> None:
     started, release = asyncio.Event(), asyncio.Event()
 
@@ -187,6 +189,7 @@ async def test_task_that_outlives_the_evaluation_gets_no_stub(receipt: Path) -> 
     assert REJECTED in await tasks[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", ["direct", "thread"])
 async def test_effect_that_no_trial_sees_fails_the_limit(receipt: Path, way: str) -> None:
     def settle(ctx: Any) -> str:

@@ -125,6 +125,7 @@ async def test_trial_names_the_same_child_whichever_ends_first(slow: int) -> Non
     assert found == {"page.1": "recovered", "page.2": "silent"}
 
 
+@pytest.mark.slow
 async def test_fault_reaches_one_voter_of_a_child() -> None:
     trials = await trials_of([pages([], vote=Vote(["a", "b"]))], [OUTPUT])
     assert [outcomes(trial)[::2] for trial in trials] == [("stopped", "silent")] * 2
@@ -184,6 +185,7 @@ async def test_known_answers_find_the_errors_of_the_first_voter(is_batch: bool) 
     assert sum(report.summary.false_alarms.values()) == (0 if is_batch else 1)
 
 
+@pytest.mark.slow
 async def test_audited_error_is_replayed_through_a_new_check() -> None:
     def read(ctx: StepContext) -> int:
         return ctx.task.inputs["a"]

@@ -32,6 +32,7 @@ def test_model_must_beat_the_baseline_and_chance(
     assert gate(model * 10, baseline * 10).is_passed is is_passed
 
 
+@pytest.mark.slow
 def test_outputs_of_one_group_are_not_independent_evidence() -> None:
     scores = PERFECT * 40 + INVERTED * 10
     independent = gate(scores, CONSTANT * 50)

@@ -389,6 +389,7 @@ def test_any_text_is_grounded_in_itself(text):
     assert verdict.passed, verdict.evidence
 
 
+@pytest.mark.slow
 def test_sources_are_indexed_in_linear_time() -> None:
     """Otherwise, the author of a web page that a step reads could stall the verifier."""
     output = 'Anna Smith paid 5 km for A-17, "so to say".'

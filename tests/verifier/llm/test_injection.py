@@ -129,6 +129,7 @@ HOSTILE = st.text(
 )
 
 
+@pytest.mark.slow
 @given(HOSTILE, HOSTILE, HOSTILE)
 @example("ᐳ\u200dᐳ\u200dᐳ", "\n", "")
 @settings(max_examples=75, deadline=None)

@@ -379,6 +379,7 @@ def test_arbitrary_text_passes_only_with_one_valid_verdict(reply):
         assert 0 <= confidence <= 1
 
 
+@pytest.mark.slow
 @given(
     pieces.filter(
         lambda piece: "verdict" not in piece.casefold() and not set(piece) & set('{}"\\')

@@ -303,6 +303,7 @@ def test_generate_mode_fences_the_output(tmp_path: Path) -> None:
     assert text.endswith("answer with one letter.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("max_prompt_tokens", [1_024, 2_048, 8_192])
 def test_generate_mode_sizes_windows_to_model_context(
     tmp_path: Path, max_prompt_tokens: int

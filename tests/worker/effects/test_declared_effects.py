@@ -145,6 +145,7 @@ UNGATED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["returns", "raises", "acts"])
 @pytest.mark.parametrize("call", UNGATED)
 async def test_call_that_cannot_be_gated_ends_the_step(call: str, then: str) -> None:
@@ -394,6 +395,7 @@ async def test_error_of_a_fallback_is_not_a_refused_connection() -> None:
     assert (paid, [effect.status for effect in result.effects]) == ([5], ["unknown"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("library", "route"), [("asyncio", "thread"), ("asyncio", "executor"), ("uvloop", "thread")]
 )

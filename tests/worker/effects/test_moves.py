@@ -102,6 +102,7 @@ async def test_move_before_a_fresh_retry() -> None:
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("at", ["a", "b"])
 async def test_two_steps_may_call_the_same_function(route: str, at: str) -> None:
@@ -166,6 +167,7 @@ async def test_child_of_the_step_that_failed_becomes_another_effect() -> None:
         assert ((await coordinator.retry(TASK.id)).status, bank.paid) == ("waiting", [1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize("effect", ["pay", "renamed"])
 async def test_step_that_drops_its_effect_makes_a_later_step_ask(route: str, effect: str) -> None:

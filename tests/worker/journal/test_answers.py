@@ -34,6 +34,7 @@ async def catching(ctx: StepContext) -> str:
     return "deleted"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [in_thread, on_loop, in_task, catching])
 @pytest.mark.parametrize(
     ("answers", "expected"),

@@ -97,6 +97,7 @@ def waiting_child(result: RunResult) -> str:
     return wait.children[-1][0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_own_check", [False, True])
 @pytest.mark.parametrize("loops", [False, True])
 async def test_blaming_one_of_20_children_makes_one_more_call(

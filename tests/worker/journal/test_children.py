@@ -348,6 +348,7 @@ def running(*children: Pipeline, name: str = "parent") -> Step:
     return Step(name, step, max_retries=0, max_errors=0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", ["succeeds", "fails", "waits"])
 @pytest.mark.parametrize("name", ["parent", "renamed"])
 async def test_changed_child_keeps_its_effects(ending: str, name: str) -> None:
