@@ -280,12 +280,14 @@ async def test_hanging_sync_step_does_not_block_its_retry() -> None:
     release.set()
 
 
+@pytest.mark.slow
 async def test_step_timeout_starts_when_step_gets_a_thread() -> None:
     def work(ctx: StepContext) -> str:
         time.sleep(0.06)
         return "done"
 
-    steps = [Step(f"s{n}", work, after=(), timeout_s=0.15, max_retries=0) for n in range(5)]
+    # The last step waits longer than its timeout, which leaves each step room on a busy machine.
+    steps = [Step(f"s{n}", work, after=(), timeout_s=2, max_retries=0) for n in range(40)]
     result = await wrap(Pipeline(steps), limits=Limits(max_step_threads=1)).run(Task("t"))
     assert result.success, result.error
 
