@@ -61,7 +61,7 @@ class CommandResult(NamedTuple):
         return json.loads(self.out)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def project(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     """Yield a project directory with an extra module and a running embedded store."""
     root = tmp_path_factory.mktemp("cli")
