@@ -75,7 +75,7 @@ QUICK = Timings(
     capacity_wait_s=0.1,
     load_wait_s=0.5,
     stall_s=0.3,
-    ping_s=0.1,
+    ping_s=1.0,  # A busy machine must not make a healthy worker look lost, which repeats its steps.
     return_pauses_s=(0.005, 0.01, 0.02),
     rest_s=0.02,
     breakers=BreakerTimings(report_s=0.01, max_age_s=0.05, retry_s=0.02),
