@@ -40,6 +40,7 @@ class Scope:
 
     __slots__ = (
         "_counts",
+        "_is_call",
         "_key",
         "_open_calls",
         "_ordinal",
@@ -64,6 +65,7 @@ class Scope:
         self.is_in_guard: bool = parent is not None and parent.is_in_guard
         self.is_pinned = False
         self.is_sequential = True
+        self._is_call = False
         self._open_calls = 0
         self.is_generated = False
         self.cost: Cost | None = None
@@ -93,8 +95,16 @@ class Scope:
         self._counts.clear()
 
     @contextmanager
-    def called_by(self, caller: Scope | None) -> Iterator[None]:
-        """Count this call as in progress inside `caller`, to detect overlapping calls."""
+    def called_by(self, current: Scope | None) -> Iterator[None]:
+        """Count this call as in progress inside the call around `current`, to detect overlaps."""
+        self._is_call = True
+        # An agent's parallel tools and nodes have scopes of their own, which are not calls.
+        callers = (
+            scope
+            for scope in (current.lineage() if current else ())
+            if scope._is_call and scope.is_in_guard == self.is_in_guard
+        )
+        caller = next(callers, None)
         # A child run inherits its parent's context variables, so `caller` may belong to another
         # run.
         if caller is None or caller not in self.ancestors:
