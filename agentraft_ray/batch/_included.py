@@ -60,8 +60,7 @@ class Included:
         started = [entry for entry in entries if entry.has_run and needs_logs]
         tasks = await tasks_of_rows(self._client.logs, table, started)
         self._has_read |= bool(tasks)
-        if self._inputs is None or self._inputs:
-            self._unstarted += sum(map(_is_unstarted, entries))
+        self._unstarted += sum(map(self._lacks_inputs, filter(_is_unstarted, entries)))
         for entry in started:
             # Without either number, the run is being created.
             if entry.position not in tasks and (entry.log_index or entry.generation):
@@ -82,6 +81,11 @@ class Included:
             )
             for entry in entries
         ]
+
+    def _lacks_inputs(self, entry: Entry) -> bool:
+        cells = self.cells(entry, None)
+        names = self._layout.kinds if self._inputs is None else self._inputs
+        return any(cells.get(name) is None for name in names)
 
     def _note_expired(self, table: BatchTable, entry: Entry) -> None:
         self._expired += 1

@@ -6,6 +6,7 @@ Everything here blocks.
 from __future__ import annotations
 
 import contextlib
+import logging
 import sqlite3
 import weakref
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,6 +32,8 @@ from agentraft_ray.checkpoint._batches.table import CHUNK_ROWS
 from agentraft_ray.checkpoint.encryption import Cipher
 
 __all__ = ["ResultTable", "TableRow"]
+
+_log = logging.getLogger("agentraft_ray")
 
 _MISFITS = (ValueError, TypeError, OverflowError, NotImplementedError)  # Arrow subclasses these.
 
@@ -173,11 +176,17 @@ class ResultTable:
 
     def tables(self) -> Iterator[Any]:
         """Yield the rows in chunks, each a `pyarrow.Table`."""
+        converted = set[str]()
         for chunk in self.records():
             columns = {name: [row[name] for row in chunk] for name in self._inputs}
             for name in self._inputs.keys() - self._input_types.keys():
+                if not all(isinstance(cell, str | None) for cell in columns[name]):
+                    converted.add(name)
                 columns[name] = list(map(cell_text, columns[name]))
             yield arrow().table([*columns.values(), *self.form.arrays(chunk)], schema=self.schema)
+        if converted:
+            message = "Input columns whose values have no common type are written as text: %s."
+            _log.warning(message, ", ".join(map(repr, sorted(converted))))
 
     def to_arrow(self) -> Any:
         """Return a `pyarrow.Table`."""

@@ -27,7 +27,7 @@ from agentraft_ray import (
 from agentraft_ray.batch._input import RowReader
 from agentraft_ray.batch._input_files import InputFile
 from agentraft_ray.errors import ArchiveFileMissing, InvalidConfig, LogCorrupted
-from tests.batch.shop import batch_of, coordinator_of
+from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
 
 pytestmark = pytest.mark.usefixtures("fast_polling")
 
@@ -161,9 +161,42 @@ async def test_export_warns_about_the_inputs_of_unstarted_rows(
         batch = batch_of(coordinator, file, max_concurrency=1)
         await batch.run()
         await batch.to_arrow(inputs=[])
+        assert (await batch.to_arrow(inputs=["id"]))["id"].to_pylist() == [0, 1, 2, 3]
         assert "have not started" not in caplog.text
         assert (await batch.to_arrow())["text"].to_pylist() == ["a", None, None, None]
     assert "3 rows are left empty, because those rows have not started" in caplog.text
+
+
+async def test_input_column_that_becomes_text_is_named(
+    file: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    rows = tickets(2, amount=5, note=None)
+    async with coordinator_of(*Shop().steps()) as coordinator:
+        batch = batch_of(coordinator, write(file, [rows[0], rows[1] | {"amount": "five"}]))
+        await batch.run()
+        write(file, rows)
+        assert (await batch.run()).input_changed == 1
+        assert (await batch.to_arrow())["amount"].to_pylist() == ["5", "five"]
+        assert "written as text: 'amount'." in caplog.text
+        caplog.clear()
+        await batch.retry(changed=True)
+        assert (await batch.to_arrow())["amount"].to_pylist() == [5, 5]
+        assert "as text" not in caplog.text
+
+
+async def test_failed_row_keeps_its_effect_while_it_is_out_of_the_input(file: Path) -> None:
+    shop = Shop()
+    shop.failing = {"2"}
+    async with coordinator_of(*shop.steps()) as coordinator:
+        await (batch := batch_of(coordinator, write(file, tickets(3)))).run()
+        write(file, tickets(2))
+        assert (await batch.run()).gone_failed == 1
+        [row] = await batch.rows(status="failed")
+        assert [effect.name for effect in row.effects] == ["refund"]
+        write(file, tickets(3))
+        shop.failing.clear()
+        status = await batch.retry()
+    assert (status.succeeded, status.gone_failed, shop.refunds["2"]) == (3, 0, 1)
 
 
 @pytest.mark.parametrize(
