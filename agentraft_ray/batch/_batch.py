@@ -63,6 +63,7 @@ from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._limits import pause, publish_budget, unpause
 from agentraft_ray.batch._outcomes import FINISHED, decided_rows, refresh
+from agentraft_ray.batch._output_columns import add_output_type, columns_in_use
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
 from agentraft_ray.batch._planner import (
     Planner,
@@ -386,8 +387,8 @@ class AsyncBatch:
             source = None
         head = await _head_of(table, may_be_new=source is not None and filters is None)
         reject(self.name, {} if head.salt or is_dry else await _reuse(table, command.allow))
-        if runner is not None:  # Reject invalid settings before any row is changed.
-            self._configure(replace(head), runner)
+        if runner is not None:
+            self._check_settings(head, runner, has_input=source is not None)
             await runner.connection.check_code()
         if may_stream and "partial_input" in command.allow:
             may_stream = False  # A later run recognizes a partial input by all of its ids.
@@ -549,7 +550,8 @@ class AsyncBatch:
             bookkeeping: See `export`.
 
         Returns:
-            The rows with their results, in the form of `to_arrow`.
+            The rows with their results, in the form of `to_arrow`. The table has the columns of
+            every version that has run the batch, so that all blocks share one schema.
         """
         require_extra("Batch.process", "batch")
 
@@ -695,7 +697,6 @@ class AsyncBatch:
                 head.code = version.code
                 self._configure(head, runner)
                 head.definition = msgpack.encode(importable_part(runner.compiled))
-                _use_version(head, version.id)
                 if "mixed_versions" in allow:
                     head.mixed_version = version.id
                 head.drivers = (*head.drivers, owner.id)[-_MAX_DRIVERS:]
@@ -745,16 +746,23 @@ class AsyncBatch:
             )
         return settings
 
+    def _check_settings(self, stored: Head, runner: CoordinatorPort, *, has_input: bool) -> None:
+        """Reject invalid settings before any row is changed."""
+        self._configure(head := replace(stored), runner)
+        if not has_input and head.settings.goal != stored.settings.goal:
+            raise InvalidConfig(
+                f"goal must stay the same for the stored rows of batch {self.name!r}. To run "
+                "them with a new goal, pass the input too."
+            )
+
     def _configure(self, head: Head, runner: CoordinatorPort) -> None:
         settings = self._settings_over(head)
         if settings.canary != head.settings.canary:
             head.canary_started, head.canary_marks = 0, b""
         head.settings, head.pipeline = settings, runner.compiled.plan.spec.name
         head.fingerprint = runner.compiled.plan.fingerprint
-        head.columns = merged(
-            head.columns if head.ended or head.counts["running"] else {},
-            runner.compiled.output_types[-1],
-        )
+        _use_version(head, runner.compiled.version)
+        add_output_type(head, runner.compiled.output_types[-1])
 
     async def pause(self, reason: str = "") -> None:
         """Stop starting new rows in all processes. `run` returns once the running rows end."""
@@ -927,7 +935,7 @@ class AsyncBatch:
         head, layout = await table.head(), await Layout.read(table)
         included = Included(self._client, head.settings, layout, view.inputs, view.steps)
         columns = ResultColumns(
-            head.columns, view.steps, version=head.version, bookkeeping=view.bookkeeping
+            columns_in_use(head), view.steps, version=head.version, bookkeeping=view.bookkeeping
         )
         results = ResultTable(
             self._client.logs.cipher,
@@ -964,7 +972,7 @@ class AsyncBatch:
         source: Any = with_columns(self._source, layout.kinds) if layout.kinds else self._source
         included = Included(self._client, head.settings, layout, (), view.steps)
         columns = ResultColumns(
-            head.columns, view.steps, version=head.version, bookkeeping=view.bookkeeping
+            columns_in_use(head), view.steps, version=head.version, bookkeeping=view.bookkeeping
         )
         version = await self._version_for(table, view.filters)
         selection = await self._selection(
@@ -1002,7 +1010,8 @@ class AsyncBatch:
             if self._coordinator is not None:
                 self._configure(head, self._coordinator)
             inputs = (await Layout.read(table)).kinds
-            return ResultColumns(head.columns, bookkeeping=bookkeeping).arranged(inputs).schema()
+            columns = ResultColumns(columns_in_use(head), bookkeeping=bookkeeping)
+            return columns.arranged(inputs).schema()
 
         return await self._call(read)
 

@@ -61,6 +61,8 @@ class BatchPlan:
         uncovered: The number of rows that will run again on the same input under an error bound.
         up_to_date: The number of selected rows that do not run, because they have succeeded with
             this input and version.
+        ignored: The number of changes of the input that the command does not apply: the new rows
+            in a retry or fork, and the new, edited and removed rows of a file that was not passed.
         skipped: The files of the input that were not read.
         stops: The reasons why the plan is rejected, by the value of `allow` that accepts each.
     """
@@ -86,6 +88,7 @@ class BatchPlan:
     discarded_samples: int = 0
     uncovered: int = 0
     up_to_date: int = 0
+    ignored: int = 0
     skipped: tuple[str, ...] = ()
     stops: dict[Risk, str] = field(default_factory=dict)
 
@@ -111,6 +114,11 @@ class BatchPlan:
         """Yield a description of the rows that need attention, without any of their data."""
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
+        if self.ignored:
+            yield (
+                f"The input has {self.ignored:,} new, edited or removed rows that this command "
+                "ignores. To apply them, run the batch with its input."
+            )
         if self.gone_decided:
             yield (
                 f"{self.gone_decided:,} rows with decisions of reviewers are gone, and other rows "

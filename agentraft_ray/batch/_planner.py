@@ -173,6 +173,7 @@ class Planner:
                 position = positions.get(row.key)
                 if position is not None and position >= self._head.size:
                     position = None  # Another driver has just added the row.
+                self._counts["ignored"] += position is None and not adds
                 if position is None and not is_reference:
                     self._counts["new"] += 1
                     self._risks["unknown"] += 1
@@ -229,8 +230,9 @@ class Planner:
         for missing in () if self._allows("partial_input") else spool.missing_once():
             for entry in await self._table.entries([*missing]):
                 if rename := spool.rename(entry, missing[entry.position]):
-                    self._counts.update(new=-1, renamed=1)
-                    self._risks.update(unknown=-1, added=-(self._request.selection is None))
+                    adds = self._request.selection is None
+                    self._counts.update(new=-1, renamed=1, ignored=-(not adds))
+                    self._risks.update(unknown=-1, added=-adds)
                     if len(self._renamed_ids) < _MAX_LISTED_IDS:
                         self._renamed_ids[rename.old_id] = rename.new_id
 
@@ -287,6 +289,13 @@ class Planner:
         self._count_risks(old, new, row)
         if self._has_input:
             await self._count_losses(old, row)
+        elif self._has_reference and not self._unreadable:
+            self._counts["ignored"] += self._differs_from_reference(old, row)
+
+    def _differs_from_reference(self, old: Entry, row: InputRow | None) -> bool:
+        if row is None:
+            return not (old.is_gone or self._head.is_source_partial)
+        return old.is_gone or row.content != (old.correction or old).content
 
     async def _count_losses(self, old: Entry, row: InputRow | None) -> None:
         """Count a row whose content may return under another id, without its history."""
@@ -357,9 +366,7 @@ class Planner:
             risks["lost_unfinished"] += will_run
             risks["lost_effects"] += old.has_effects or will_run
         elif self._has_reference and will_run:
-            is_edited = row is not None and row.content != (old.correction or old).content
-            is_lost = row is None and not self._head.is_source_partial
-            risks["edited"] += is_edited or is_lost or bool(self._unreadable)
+            risks["edited"] += self._differs_from_reference(old, row) or bool(self._unreadable)
 
     def _mixes(self) -> bool:
         """Return True if the plan starts rows, or runs rows again under a version that is new."""

@@ -41,6 +41,7 @@ __all__ = [
     "data_frame",
     "merged",
     "scalar_kind",
+    "union",
     "with_locations",
 ]
 
@@ -71,6 +72,14 @@ _OUTDATED = "The output is outdated, because the row's input has changed or it w
 _STALE = "The output is from another version of the pipeline. Retry the stale rows."
 
 
+def union(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+    """Return output columns that fit the values of two sets of columns."""
+    parse = ColumnType.parse
+    return dict(old) | {
+        name: str(parse(old.get(name, "null")).merged(parse(kind))) for name, kind in new.items()
+    }
+
+
 def merged(old: Mapping[str, str], declared: OutputType) -> dict[str, str]:
     """Return output columns that fit both the earlier outputs and a new output type.
 
@@ -83,10 +92,7 @@ def merged(old: Mapping[str, str], declared: OutputType) -> dict[str, str]:
     new = (
         {_OUTPUT: ColumnType("json"), **whole.parts} if whole.name == "record" else {_OUTPUT: whole}
     )
-    columns = dict(old) | {
-        name: str(ColumnType.parse(old.get(name, "null")).merged(kind))
-        for name, kind in new.items()
-    }
+    columns = union(old, {name: str(kind) for name, kind in new.items()})
     if (
         isinstance(output, type)
         and issubclass(output, tuple)

@@ -140,6 +140,45 @@ async def test_edited_child_is_noticed_although_the_file_is_unchanged(
         assert [row.output for row in await batch.rows()] == [f"{it['text']} 2" for it in ROWS]
 
 
+@pytest.mark.parametrize("command", ["run", "retry", "plan"])
+async def test_new_goal_needs_the_input(coordinator: Coordinator, file: Path, command: str) -> None:
+    await batch_of(coordinator, file).run()
+    with pytest.raises(InvalidConfig, match="goal must stay"):
+        await getattr(batch_of(coordinator, None, goal="Translate"), command)()
+    assert (await coordinator.batch(file, name="tickets").aio.plan()).changed == 0
+    assert (await batch_of(coordinator, file, goal="Translate").plan()).changed == len(ROWS)
+
+
+@pytest.mark.parametrize(
+    ("rows", "without_input", "in_retry"),
+    [
+        (ROWS[::-1], 0, 0),
+        (ROWS[1:], 1, 0),
+        ([{"id": 0, "text": "z"}, *ROWS[1:]], 1, 0),
+        ([*ROWS, {"id": 9, "text": "z"}], 1, 1),
+    ],
+    ids=["reordered", "removed", "edited", "added"],
+)
+async def test_ignored_changes_of_the_input_are_reported(
+    coordinator: Coordinator,
+    file: Path,
+    rows: list[Any],
+    without_input: int,
+    in_retry: int,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    batch, stored = batch_of(coordinator, file), batch_of(coordinator, None)
+    await batch.run()
+    write(file, rows)
+    await stored.run()
+    assert ("this command ignores" in caplog.text) == bool(without_input)
+    plans = await stored.plan(), await batch.plan("retry"), await batch.plan()
+    assert [plan.ignored for plan in plans] == [without_input, in_retry, 0]
+    await batch.run()
+    write(file, rows[::-1])
+    assert (await stored.plan()).ignored == 0
+
+
 async def test_row_that_left_the_input_is_not_stale(coordinator: Coordinator) -> None:
     await batch_of(coordinator, ROWS[:3]).run()
     await batch_of(coordinator, ROWS[:2]).run()

@@ -462,7 +462,7 @@ class Head(Counters):
     Attributes:
         salt: Makes the keys and run ids of this batch unique, and hides the row ids.
         rules: A random value that changes whenever all writers must read the head again.
-        columns: The typed output columns; see `_schema`.
+        columns: The typed output columns of all versions; see `_schema`.
         expected: The length of the input that is being read, if it is known.
         unread: The ids of the inputs that were started and not read to their end.
         drivers: The leases of the processes that last ran the batch.
@@ -488,6 +488,7 @@ class Head(Counters):
         pause_failure: The last failure before the pause. Release 0.4 stored it in `pause`.
         known_input: The `RowReader.digest` of the files that were last read to their end, and the
             `RowChecksum` of their rows.
+        version_columns: The output columns of the latest version, and of the versions with rows.
     """
 
     salt: bytes
@@ -522,6 +523,7 @@ class Head(Counters):
     renames: int = 0
     pause_failure: str | None = None
     known_input: tuple[bytes, bytes] | None = None
+    version_columns: dict[str, dict[str, str]] = msgspec.field(default_factory=dict)
 
     def pause_reason(self, *, is_redacted: bool = False) -> str:
         """Return the reason for the pause, or "". Unless it is redacted, it may quote a row."""

@@ -1,0 +1,105 @@
+"""A table has the output columns of the pipeline versions that its rows have."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import pytest
+
+from agentraft_ray import Pipeline, Step, StepContext
+from agentraft_ray.batch import AsyncBatch
+from tests.batch.shop import batch_of, coordinator_of, tickets
+
+pytestmark = pytest.mark.usefixtures("fast_polling")
+
+
+@dataclass
+class Price:
+    net: int = 1
+    tax: int = 2
+
+
+@dataclass
+class Reordered:
+    tax: int = 2
+    net: int = 1
+
+
+@dataclass
+class Total:
+    gross: int = 3
+
+
+class PriceTuple(NamedTuple):
+    net: int = 1
+    tax: int = 2
+
+
+def returning(value: Any, **options: Any) -> Pipeline:
+    async def read(ctx: StepContext) -> Any:
+        return value
+
+    read.__annotations__["return"] = type(value)
+    return Pipeline([Step("read", read, **options)], "shop")
+
+
+@pytest.fixture
+async def batch() -> AsyncIterator[AsyncBatch]:
+    async with coordinator_of(*returning(Price()).block) as coordinator:
+        await (opened := batch_of(coordinator, tickets(2))).run()
+        yield opened
+
+
+async def outputs(batch: AsyncBatch) -> dict[str, list[Any]]:
+    return dict((await batch.to_arrow(inputs=[])).drop_columns(["status", "reason"]).to_pydict())
+
+
+@pytest.mark.parametrize(
+    ("value", "columns"), [("a", {"output": ["a", "a"]}), (Total(), {"gross": [3, 3]})]
+)
+async def test_columns_of_a_replaced_version_disappear(
+    batch: AsyncBatch, value: Any, columns: dict[str, list[Any]]
+) -> None:
+    await batch.retry(stale=True, pipeline=returning(value))
+    assert await outputs(batch) == columns
+    await batch.retry(ids=[0], pipeline=returning(value, version="2"))
+    assert await outputs(batch) == columns
+
+
+async def test_version_without_rows_leaves_no_columns() -> None:
+    async with coordinator_of(*returning("a").block) as coordinator:
+        await (batch := batch_of(coordinator, tickets(2))).run()
+        await batch.retry(pipeline=returning(Price()))
+        await batch.run()
+        assert await outputs(batch) == {"output": ["a", "a"]}
+        assert (await batch.schema()).names == ["output", "status", "reason"]
+
+
+async def test_row_has_its_columns_only_while_it_is_in_the_input() -> None:
+    async with coordinator_of(*returning(Price()).block) as coordinator:
+        whole, part = batch_of(coordinator, tickets(2)), batch_of(coordinator, tickets(1))
+        await whole.run()
+        await part.retry(stale=True, pipeline=returning(Total()))
+        assert await outputs(part) == {"gross": [3]}
+        await whole.retry(pipeline=returning(Total()))
+        assert await outputs(whole) == {"net": [None, 1], "tax": [None, 2], "gross": [3, None]}
+
+
+async def test_result_keeps_its_columns_while_its_replacement_waits(batch: AsyncBatch) -> None:
+    for _ in range(2):
+        await batch.retry(stale=True, pipeline=returning(Total(), needs_approval=True))
+        assert await outputs(batch) == {"net": [1, 1], "tax": [2, 2], "gross": [None, None]}
+
+
+async def test_type_that_changes_within_a_version_fits_all_rows(batch: AsyncBatch) -> None:
+    await batch.retry(stale=True, pipeline=returning(1.5))
+    await batch.fork("read", ids=[0], pipeline=returning(2))
+    assert await outputs(batch) == {"output": [2.0, 1.5]}
+
+
+async def test_named_tuple_keeps_its_order_when_a_version_disappears(batch: AsyncBatch) -> None:
+    await batch.retry(ids=[0], pipeline=returning(Reordered()))
+    await batch.retry(ids=[1], pipeline=returning(PriceTuple()))
+    assert await outputs(batch) == {"net": [1, 1], "tax": [2, 2]}
