@@ -972,7 +972,10 @@ class AsyncBatch:
         source: Any = with_columns(self._source, layout.kinds) if layout.kinds else self._source
         included = Included(self._client, head.settings, layout, (), view.steps)
         columns = ResultColumns(
-            columns_in_use(head), view.steps, version=head.version, bookkeeping=view.bookkeeping
+            columns_in_use(head, with_gone=True),
+            view.steps,
+            version=head.version,
+            bookkeeping=view.bookkeeping,
         )
         version = await self._version_for(table, view.filters)
         selection = await self._selection(

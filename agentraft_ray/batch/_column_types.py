@@ -51,7 +51,7 @@ _WRITTEN_AS_TEXT = ("text", "decimal", "date")  # Release 0.4 has stored them al
 _NUMBERS = (int, float, Decimal, type(None))
 _MAX_DEPTH = 6
 _MIN_SCALE = 9  # BigQuery's NUMERIC has as many places. Most tables then share one schema.
-_MISFIT = "The output does not fit its columns. rows() returns all of it."
+MISFIT = "The output does not fit its columns. rows() returns all of it."
 _UNCOMPUTED = "Computed fields are empty. Export from the program that defines their classes."
 
 
@@ -136,7 +136,7 @@ class ColumnType:
             return [self.parts[ITEM].fitted(*pair, problems) for pair in pairs]
         with contextlib.suppress(ValueError, OverflowError):
             return self._fitted_scalar(value)
-        problems.add(_MISFIT)
+        problems.add(MISFIT)
         return None
 
     def _fitted_record(self, fields: Mapping[Any, Any], source: Any, problems: set[str]) -> Any:
@@ -149,7 +149,7 @@ class ColumnType:
             cells[key] = part.fitted(value, own, problems)
         others = {key: value for key, value in fields.items() if key not in self.parts}
         if any(value is not None for value in others.values()):
-            problems.add(_MISFIT)
+            problems.add(MISFIT)
         return cells | others  # Only JSON can show the others.
 
     def _fitted_scalar(self, value: Any) -> Any:

@@ -23,11 +23,15 @@ def add_output_type(head: Head, declared: OutputType) -> None:
     head.version_columns = known
 
 
-def columns_in_use(head: Head) -> dict[str, str]:
-    """Return the columns of the latest version, and of the rows in the latest input."""
+def columns_in_use(head: Head, *, with_gone: bool = False) -> dict[str, str]:
+    """Return the columns of the latest version, and of the rows in the latest input.
+
+    Set `with_gone` if the table may also show rows that the latest input lacks.
+    """
     if head.outdated and (head.counts["running"] or head.counts["waiting"]):
         return head.columns  # The version of an unfinished row's earlier result is not counted.
-    known = _columns_of(head, Counter(head.versions) - Counter(head.gone_versions))
+    omitted = Counter({} if with_gone else head.gone_versions)
+    known = _columns_of(head, Counter(head.versions) - omitted)
     used = reduce(union, [*known.values(), *_columns_of(head, [head.version]).values()])
     # A named tuple is stored without its names, so the order must not change.
     return {name: used[name] for name in head.columns if name in used}

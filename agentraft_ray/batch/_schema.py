@@ -17,6 +17,7 @@ from agentraft_ray._values.file import File
 from agentraft_ray._values.instances import json_like
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray.batch._column_types import (
+    MISFIT,
     SCALARS,
     ColumnType,
     Path,
@@ -50,6 +51,7 @@ _log = logging.getLogger("agentraft_ray")
 Record = dict[str, Any]
 
 _OUTPUT = ""  # The field name that stands for the whole output.
+_OTHER = "\0"  # The name for outputs without fields, if other outputs have fields.
 _EFFECT = dict.fromkeys(("name", "step", "status", "arguments", "result"), "text")
 _BOOKKEEPING = {
     "id": "text",
@@ -72,9 +74,15 @@ _OUTDATED = "The output is outdated, because the row's input has changed or it w
 _STALE = "The output is from another version of the pipeline. Retry the stale rows."
 
 
+def _fields(columns: Mapping[str, object]) -> list[str]:
+    return [name for name in columns if name not in (_OUTPUT, _OTHER)]
+
+
 def union(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
     """Return output columns that fit the values of two sets of columns."""
     parse = ColumnType.parse
+    if old and new and bool(_fields(old)) != bool(_fields(new)):
+        old, new = (it if _fields(it) else {**it, _OTHER: it[_OUTPUT]} for it in (old, new))
     return dict(old) | {
         name: str(parse(old.get(name, "null")).merged(parse(kind))) for name, kind in new.items()
     }
@@ -96,11 +104,11 @@ def merged(old: Mapping[str, str], declared: OutputType) -> dict[str, str]:
     if (
         isinstance(output, type)
         and issubclass(output, tuple)
-        and list(columns)[: len(new)] != list(new)
+        and _fields(columns)[: len(_fields(new))] != _fields(new)
     ):
         raise InvalidConfig(
-            f"A NamedTuple output must start with the batch's existing fields {list(old)[1:]} in "
-            f"the same order, got {list(new)[1:]}. Return a dataclass instead."
+            f"A NamedTuple output must start with the batch's existing fields {_fields(old)} in "
+            f"the same order, got {_fields(new)}. Return a dataclass instead."
         )
     return columns
 
@@ -140,7 +148,7 @@ class ResultColumns:
         bookkeeping: bool = False,
     ) -> None:
         parse = ColumnType.parse
-        fields = {name: parse(kind) for name, kind in outputs.items() if name != _OUTPUT}
+        fields = {name: parse(outputs[name]) for name in _fields(outputs)}
         whole = parse(outputs.get(_OUTPUT, "json"))
         self._output = ColumnType("record", fields) if fields else whole
         self._version, self._has_bookkeeping = version, bookkeeping
@@ -150,6 +158,10 @@ class ResultColumns:
             if fields
             else {("row_", "output"): whole}
         )
+        # With bookkeeping, the column "output" has every output.
+        self._other = parse(outputs[_OTHER]) if _OTHER in outputs and not bookkeeping else None
+        if self._other is not None:
+            self._main["row_", "output"] = self._other
         self._outputs = len(self._main)
         self._main |= {("row_", f"steps_{name}"): parse("any") for name in steps}
         self._main |= {("row_", name): parse("text") for name in ("status", "reason")}
@@ -191,6 +203,10 @@ class ResultColumns:
             self._output.name == "record",
         )
         cells = [cell and cell[name] for name in self._output.shown] if has_fields else [cell]
+        if self._other is not None:
+            other = output if MISFIT in problems else None
+            problems.discard(MISFIT)
+            cells.append(self._other.fitted(other, row.output, problems))
         notes = [row.reason, _OUTDATED if row.outdated else ""]
         if row.status == "succeeded" and row.pipeline_version not in (None, self._version):
             notes.append(_STALE)

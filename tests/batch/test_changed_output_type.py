@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 from typing import Any, NamedTuple
 
+import pandas as pd
 import pytest
 
 from agentraft_ray import Pipeline, Step, StepContext
@@ -103,3 +107,35 @@ async def test_named_tuple_keeps_its_order_when_a_version_disappears(batch: Asyn
     await batch.retry(ids=[0], pipeline=returning(Reordered()))
     await batch.retry(ids=[1], pipeline=returning(PriceTuple()))
     assert await outputs(batch) == {"net": [1, 1], "tax": [2, 2]}
+
+
+@pytest.mark.parametrize("other", ["a", 7, {"gross": 3}])
+@pytest.mark.parametrize("record", [Price(), PriceTuple()])
+async def test_other_outputs_appear_beside_the_fields_of_a_class(other: Any, record: Any) -> None:
+    cell = json.dumps(other) if isinstance(other, dict) else other
+    async with coordinator_of(*returning(other).block) as coordinator:
+        await (batch := batch_of(coordinator, tickets(2))).run()
+        await batch.retry(pipeline=returning(record))
+        assert (await outputs(batch))["output"] == [cell, cell]
+        await batch.retry(ids=[0], pipeline=returning(record))
+        assert await outputs(batch) == {"net": [1, None], "tax": [2, None], "output": [None, cell]}
+        assert "does not fit" not in str((await batch.to_arrow())["reason"].to_pylist())
+
+
+@pytest.mark.slow
+async def test_earlier_class_hides_no_text_in_any_format(batch: AsyncBatch, tmp_path: Path) -> None:
+    await batch.retry(stale=True, pipeline=returning("text"))
+    await batch.retry(ids=[0], pipeline=returning("new", needs_approval=True))
+    readers = {"csv": pd.read_csv, "parquet": pd.read_parquet, "xlsx": pd.read_excel}
+    for suffix, read in (readers | {"jsonl": partial(pd.read_json, lines=True)}).items():
+        for _ in range(2):
+            await batch.export(path := tmp_path / f"out.{suffix}")
+        assert read(path)["output"].tolist() == ["text", "text"]
+
+
+async def test_data_frame_shows_a_row_that_a_later_input_lacks() -> None:
+    async with coordinator_of(*returning(Price()).block) as coordinator:
+        await (batch := batch_of(coordinator, pd.DataFrame(tickets(2)))).run()
+        await batch_of(coordinator, tickets(1)).retry(stale=True, pipeline=returning(Total()))
+        frame = await batch.to_pandas()
+    assert (frame["gross"][0], frame["net"][1]) == (3, 1)
