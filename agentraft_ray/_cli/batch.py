@@ -740,7 +740,7 @@ async def _summary(opened: AsyncBatch) -> _Summary:
 
 
 def _has_failures(status: BatchStatus) -> bool:
-    return status.failed + status.cancelled > status.gone_failed
+    return status.failed + status.cancelled > status.gone_failed + status.erased
 
 
 def _exit_code(status: BatchStatus) -> int:

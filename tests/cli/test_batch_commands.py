@@ -376,3 +376,14 @@ def test_failed_row_that_left_the_input_does_not_fail_the_command(
         notes = agentraft("batch", "status", name).err
         assert ("no longer in the input" in notes) == (code == 0)
         assert ("To run them again" in notes) == (code == 1)
+
+
+@pytest.mark.slow
+def test_erased_row_does_not_fail_the_command(agentraft: Agentraft, project: Path) -> None:
+    command = run_command(project, "erasure", 0)
+    (project / "broken-broken").touch()
+    (project / "erasure.csv").write_text("order\ne0\ne1\nbroken\n")
+    agentraft(*command, code=1)
+    for row, code in [("e0", 1), ("broken", 0)]:
+        agentraft("erase", "--batch", "erasure", "--row", row, "--yes")
+        agentraft(*command, code=code)
