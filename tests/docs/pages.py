@@ -27,7 +27,7 @@ PAGES = sorted([*ROOT.glob("*.md"), *DOCS.rglob("*.md")])
 # It has no API keys and no REDIS_URL.
 ENVIRONMENT = {"PATH": f"{Path(sys.executable).parent}:/usr/bin:/bin", "PYTHONPATH": LEAN_PATH}
 
-_TIMEOUT_S = 900
+_TIMEOUT_S = 1_800  # One command of the vLLM tutorial takes a quarter of an hour on one core.
 # The installed script may belong to another checkout. Like that script, -P keeps the working
 # directory off the import path.
 _COMMAND = 'agentraft() { python -P -m agentraft_ray "$@"; }\n'
