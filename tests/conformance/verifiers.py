@@ -162,6 +162,7 @@ class VerifierConformance:
     @pytest.mark.slow
     def test_large_outputs_do_not_block_event_loop(self) -> None:
         """Check that the largest outputs block the event loop for less than a second."""
+        gc.collect()  # Earlier tests may have made a full collection due, which takes seconds.
         text = "a 1 " * (_LARGEST_CHARS // 4)
         for output, read in (
             (text, None),
