@@ -119,7 +119,7 @@ def run_prompt(directory: Path) -> None:
     command = "batch run rows.csv --prompt prompt.txt --schema schema.json --model openai:small"
 
     def script(request: Any) -> Reply:
-        stop = "stop" if "cut off" in request.user else "length"
+        stop = "stop" if request.body["max_tokens"] > 4_096 else "length"
         return Reply(verdict={"row": request.user.split()[0]}, stop=stop)
 
     async def run() -> Any:
