@@ -476,7 +476,9 @@ def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
     """
     result.effects = tuple(action for action in actions if not isinstance(action, BlockedAction))
     result.blocked = tuple(action for action in actions if isinstance(action, BlockedAction))
-    not_undone = [effect.name for effect in result.effects if effect.status != "failed"]
+    not_undone = [
+        effect.name for effect in result.effects if effect.status not in ("failed", "undone")
+    ]
     if not_undone and result.status in ("failed", "cancelled"):
         names = ", ".join(map(repr, not_undone[:_MAX_NAMED_EFFECTS]))
         more = (

@@ -11,7 +11,9 @@ from agentraft_ray.taxonomy import Cost, CostView
 __all__ = ["Action", "BlockedAction", "CallStatus", "TraceKind", "TracedCall"]
 
 TraceKind = Literal["model", "tool", "effect", "question", "child_run"]
-_RecordedStatus = Literal["succeeded", "failed", "blocked", "refused", "cancelled", "unknown"]
+_RecordedStatus = Literal[
+    "succeeded", "failed", "blocked", "refused", "cancelled", "unknown", "undone"
+]
 CallStatus = Literal[_RecordedStatus, "running", "waiting"]
 
 
@@ -124,18 +126,23 @@ _FIELD_TYPES: dict[str, type | tuple[type, ...]] = {
 class Action(TracedCall):
     """One execution of an effect, in the result of a run.
 
-    The status is "succeeded" if the effect was performed, "failed" if it was not performed, and
-    "unknown" if it may have been performed.
+    The status is "succeeded" if the effect was performed, "failed" if it was not performed,
+    "unknown" if it may have been performed, and "undone" if a human has reversed it.
 
     If the log of a child run has expired, one entry of the kind "child_run" replaces its effects.
 
     Attributes:
         run_id: The run that requested the effect, which may be a child run.
         step: The name of the step in that run.
+        id: The name of the effect in `undone=` and in answers, or "" if it was not performed.
+        is_kept: Whether a human has let the effect stand, although its step has gone on to do
+            something else.
     """
 
     run_id: str
     step: str
+    id: str = ""
+    is_kept: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -395,8 +395,8 @@ async def fork(
         raise FingerprintMismatch(plan.unknown_step(step), run_id=run_id, changed=step)
     discards = checked_discard(discard)
     decisions = await lineage_decisions(logs, origin, plan, index)
-    if new_keys:  # An approval does not cover a repetition of the effects that follow it.
-        decisions = tuple(replace(decision, is_approved=False) for decision in decisions)
+    if new_keys:
+        decisions = tuple(_for_new_keys(decisions, origin.lineage_root, new_id))
     # A refused action may move to the parent or to another child. With new keys, the fork's
     # children will not even know the children that they replace.
     inner, known = await decisions_of_children(logs, origin, plan), {it.id for it in decisions}
@@ -447,6 +447,18 @@ async def fork(
         await add_fork(logs, origin, new_id)
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
     return state
+
+
+def _for_new_keys(decisions: _Decisions, old_root: str, new_root: str) -> Iterator[HumanDecision]:
+    """Yield the decisions that hold in a fork which starts its own lineage."""
+    for decision in decisions:
+        if (answer := decision.effect) is None:
+            # An approval does not cover a repetition of the effects that follow it.
+            yield replace(decision, is_approved=False)
+        elif answer.kind != "same":  # The fork's copies of the effects belong to its lineage.
+            lineage = new_root if answer.effect.lineage == old_root else answer.effect.lineage
+            moved = replace(answer, effect=replace(answer.effect, lineage=lineage))
+            yield replace(decision, effect=moved)
 
 
 async def replace_expired(
@@ -697,7 +709,7 @@ def _later_effects(
     calls = [
         record for record in shared if isinstance(record, CallRecorded) and record.stage != "reused"
     ]
-    known = {record.id: record for record in calls if record.kind in ("effect", "run")}
+    known = {record.id: record for record in calls if record.is_in_ledger}
     last = [
         record
         for position in origin.effect_positions
@@ -721,9 +733,7 @@ def _without_effects(shared: list[Record], steps: set[int]) -> list[Record]:
     removed their step.
     """
     effects = [
-        record
-        for record in shared
-        if isinstance(record, CallRecorded) and record.kind in ("effect", "run")
+        record for record in shared if isinstance(record, CallRecorded) and record.is_in_ledger
     ]
     repeated = {effect.id for effect in effects} - {
         effect.id for effect in effects if effect.step not in steps

@@ -45,6 +45,7 @@ from agentraft_ray._protocol.messages import (
     StepCalled,
     StepRaised,
     StepReturned,
+    StopChildren,
     Tick,
     VerdictReturned,
     Verify,
@@ -76,7 +77,7 @@ from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import Spending, VerifyInput, fault
 
-__all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost"]
+__all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost", "StoreWork"]
 
 
 _log = logging.getLogger("agentraft_ray")
@@ -252,6 +253,8 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
         )
 
 
+StoreWork = CountFields | ComputeKeys | ReadCommit | StopChildren
+
 R = TypeVar("R", bound=ActiveRun)
 R_contra = TypeVar("R_contra", bound=ActiveRun, contravariant=True)
 
@@ -290,8 +293,8 @@ class SchedulerHost(Protocol[R_contra]):
     def on_batch_work(self, run: R_contra, command: RunStep | Verify) -> None:
         """Execute a command within the budget of the run's batch, or call `Scheduler.deny`."""
 
-    def on_count(self, run: R_contra, command: CountFields | ComputeKeys | ReadCommit) -> None:
-        """Read or compare stored outputs, and pass the result to `Scheduler.answered`."""
+    def on_store_work(self, run: R_contra, command: StoreWork) -> None:
+        """Execute a command that needs the store, and pass its reply to `Scheduler.answered`."""
 
     def on_spending(self, run: R_contra) -> None:
         """Charge the accounts of a run that has advanced or left."""
@@ -759,8 +762,8 @@ class Scheduler(Generic[R]):
                 run.call_acknowledged(command)  # type: ignore[arg-type]
             elif kind is CancelAttempt:
                 self._cancel(run, command, now)  # type: ignore[arg-type]
-            elif kind in (CountFields, ComputeKeys, ReadCommit):
-                self.host.on_count(run, command)  # type: ignore[arg-type]
+            elif kind in (CountFields, ComputeKeys, ReadCommit, StopChildren):
+                self.host.on_store_work(run, command)  # type: ignore[arg-type]
 
     def _run_step(self, run: R, command: RunStep, now: float) -> None:
         if run.hosted.compiled.only_commits:  # A decision has arrived after `may_continue`.

@@ -31,6 +31,8 @@ The modules, in reading order:
 - `dispatch`: the rules that send a ready step to a worker and handle the reply.
 - `verification`: the rules that commit an output, reject it or pass it to a human.
 - `blame_targets`, `blame`: the step that a verdict blames, and the rules that go back to it.
+- `stopping`: the rules that end the work which a rollback will remove.
+- `effect_questions`, `effect_answers`: the questions about earlier effects, and their answers.
 - `commands`: the rules for approve, deny, answer, wake and cancel.
 - `budget`, `calls`, `outage`: rules that the other rules share.
 - `run`, `attempt`: the in-memory objects that the rules modify.

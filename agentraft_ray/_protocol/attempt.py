@@ -38,6 +38,7 @@ class Phase(Enum):
     COMPARING = "the comparison of an output with earlier decisions"
     VERIFYING = "a verifier"
     FAULTED = "the delay before retrying the verifier"
+    STOPPING = "the end of the work that a rollback will remove"
     READING = "the blamed output, from the log"
     BLAME = "the decision whether to roll back an earlier step"
     GATE = "approval to run"
@@ -127,6 +128,8 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     children_due: float | None = None
     # Whether an answer or wake command arrived while the step was still running.
     is_woken: bool = False
+    awaited: tuple[bytes, ...] = ()  # the effects in flight when this attempt stopped their steps
+    redone: int = -1  # the receiver of an undone effect, while this attempt stops its dependents
 
     def book(self, sample: int, cost: Cost) -> Cost:
         """Return the cost for a sample's next record, and count it as logged.

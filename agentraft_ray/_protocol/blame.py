@@ -1,7 +1,8 @@
 """Rules for blame: going back to the earlier step that a rejection names as its cause.
 
 `verification.reject` records the blame, and the accuser's next attempt begins with `resolve`. See
-docs/concepts/index.md for the table of cases.
+docs/concepts/index.md for the table of cases. A step that has received an undone effect goes back
+on the same path.
 """
 
 from __future__ import annotations
@@ -10,11 +11,14 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol import calls, verification
+from agentraft_ray._protocol import calls, stopping, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
-from agentraft_ray._protocol.messages import CommitRead, Finding, ReadCommit
+from agentraft_ray._protocol.effect_questions import rollback_question
+from agentraft_ray._protocol.messages import ChildrenStopped, CommitRead, Finding, ReadCommit
 from agentraft_ray._protocol.records import (
+    BLAME,
     CallRecorded,
+    ListedEffect,
     OutputProposed,
     Payload,
     Question,
@@ -24,44 +28,98 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import Effect, RunState
 from agentraft_ray._util.identity import digest_of_parts
-from agentraft_ray.taxonomy import FREE
+from agentraft_ray.taxonomy import FREE, ErrorType
 
 __all__ = [
     "commit_read",
-    "is_held",
+    "hold",
     "may_run_again",
+    "notice_undone",
     "recall",
     "resolve",
     "roll_back",
     "started_effects",
+    "stopped",
 ]
 
 _MAX_LISTED_EFFECTS = 50
+_UNDONE = Finding(
+    f"{BLAME}an undone effect",
+    ErrorType.CONTRADICTION.value,
+    hint="",
+    reasoning="The step has used an effect that a human has undone since.",
+)
 
 
-def resolve(run: Run, attempt: Attempt, output: Payload | None = None) -> None:
-    """Roll back the step that `attempt` blames, or first ask a human because of its effects.
-
-    `output` is the blamed output, which is read only if a human must see it.
-    """
+def resolve(run: Run, attempt: Attempt) -> None:
+    """Stop the work that depends on the step that `attempt` blames, and then go back to it."""
     state, progress = run.state, run.state.of(attempt.step)
     assert progress.blame is not None
     step, finding = progress.blame
-    effects = started_effects(state, step, finding.child)
-    # An answer covers only the effects that its question has listed.
-    key = digest_of_parts(str(finding.position).encode(), *sorted(effects))
-    if effects and (progress.journal is None or key not in progress.journal.answers):
-        _ask(run, attempt, key, _question(state, step, finding, list(effects.values())))
-    elif output is None and not may_run_again(state, step, finding.child):
+    key = _question_id(state, step, finding)
+    if key in progress.questions:
+        _ask(run, attempt, key, progress.questions[key])
+        return
+    is_allowed = progress.journal is not None and key in progress.journal.answers
+    listed = () if is_allowed else started_effects(state, step, finding.child)
+    if stopping.stop(run, attempt, step, listed):
+        _go_back(run, attempt, ())
+
+
+def stopped(run: Run, attempt: Attempt, event: ChildrenStopped) -> None:
+    run.close_call(attempt, event.call.number)
+    if attempt.awaited:
+        stopping.await_effects(run, attempt)
+    elif run.state.of(attempt.step).blame:
+        _go_back(run, attempt, event.effects)
+    elif attempt.redone in run.state.steps_to_redo():
+        roll_back(run, attempt.redone, -1, _UNDONE, "redo")
+    else:  # Another rollback came first.
+        run.abandon(attempt)
+        run.release_held_steps()
+
+
+def _go_back(run: Run, attempt: Attempt, effects: tuple[ListedEffect, ...]) -> None:
+    """Roll back a step whose dependents have stopped, or first ask a human about their effects."""
+    state, blame = run.state, run.state.of(attempt.step).blame
+    assert blame is not None
+    step, finding = blame
+    if effects:
+        question = rollback_question(_reason(state, step, finding), effects)
+        _ask(run, attempt, _question_id(state, step, finding), question)
+    elif may_run_again(state, step, finding.child):
+        roll_back(run, step, attempt.step, finding, "retry")
+    else:  # A human must see the blamed output.
         attempt.phase = Phase.READING
         run.command(ReadCommit(run.open_call(attempt), step, state.position(step)))
-    else:
-        roll_back(run, step, attempt.step, finding, output or "retry")
 
 
 def commit_read(run: Run, attempt: Attempt, event: CommitRead) -> None:
     run.close_call(attempt, event.call.number)
-    resolve(run, attempt, event.output)
+    blame = run.state.of(attempt.step).blame
+    assert blame is not None
+    roll_back(run, blame[0], attempt.step, blame[1], event.output)
+
+
+def notice_undone(run: Run) -> None:
+    """End the attempts that rest on an undone effect. Their successors call `hold`."""
+    state = run.state
+    if steps := state.steps_to_redo():
+        stopping.end_attempts(run)
+    for step in () if state.blamed_steps else steps:
+        if state.is_committed(step) and state.ready.isdisjoint(state.cone(step)):
+            roll_back(run, step, -1, _UNDONE, "redo")  # No work is left to stop.
+
+
+def hold(run: Run, attempt: Attempt) -> None:
+    """Let a stopped step wait for a blame, or else go back to the receiver of an undone effect."""
+    state = run.state
+    if state.blamed_steps or any(it.phase is Phase.STOPPING for it in run.attempts.values()):
+        attempt.phase = Phase.BLAME
+        return
+    attempt.redone = next(it for it in state.steps_to_redo() if attempt.step in state.cone(it))
+    if stopping.stop(run, attempt, attempt.redone):
+        roll_back(run, attempt.redone, -1, _UNDONE, "redo")
 
 
 def may_run_again(state: RunState, step: int, child: str = "") -> bool:
@@ -75,29 +133,27 @@ def may_run_again(state: RunState, step: int, child: str = "") -> bool:
 
 
 def started_effects(state: RunState, step: int, child: str = "") -> dict[bytes, Effect]:
-    """Return the effects of a step and its dependents, and their child runs with effects.
+    """Return the effects, used keys and child runs with effects of a step and its dependents.
 
     If one `child` is blamed, it asks about its own effects, and its siblings keep their results.
     """
     steps = set(state.cone(step))
+    keys = {key: read for (key, _), read in state.key_reads.items()}
     return {
         key: effect
-        for key, effect in (state.started_children | state.effects).items()
+        for key, effect in (state.started_children | state.effects | keys).items()
         if effect.step in steps
         and effect.has_acted
         and not (child and effect.is_child and effect.step == step)
     }
 
 
-def is_held(state: RunState, step: int) -> bool:
-    """Return True if a ready step must not start, because one of its inputs may be rolled back."""
-    return any(
-        it.blame and state.plan.depends_on(step, it.blame[0]) for it in state.progress.values()
-    )
-
-
 def roll_back(
-    run: Run, step: int, accuser: int, finding: Finding, then: Literal["retry", "revise"] | Payload
+    run: Run,
+    step: int,
+    accuser: int,
+    finding: Finding,
+    then: Literal["retry", "revise", "redo"] | Payload,
 ) -> None:
     """Remove the commits of a step and its dependents. See `RolledBack` for the arguments.
 
@@ -119,6 +175,7 @@ def roll_back(
             at=run.now,
             then="review" if isinstance(then, Payload) else then,
             child=finding.child,
+            keeps_keys=True,
         )
     )
     if isinstance(then, Payload):
@@ -155,14 +212,15 @@ def _warning(effects: list[Effect]) -> str:
     return f"A rollback does not undo the effects that have started: {'; '.join(names)}."
 
 
-def _question(state: RunState, step: int, finding: Finding, effects: list[Effect]) -> Question:
+def _question_id(state: RunState, step: int, finding: Finding) -> bytes:
+    """Return the id of the question before a rollback. It covers only the present effects."""
+    effects = started_effects(state, step, finding.child)
+    return digest_of_parts(str(finding.position).encode(), *sorted(effects))
+
+
+def _reason(state: RunState, step: int, finding: Finding) -> str:
     blamed = "/".join(filter(None, [state.plan.name(step), finding.child]))
-    text = (
-        f"A check blames step {blamed!r}: {finding.text}\n"
-        f"{_warning(effects)}\n"
-        "Roll back this step and the steps that depend on it?"
-    )
-    return Question(text, ("yes", "no"))
+    return f"A check blames step {blamed!r}: {finding.text}"
 
 
 def _ask(run: Run, attempt: Attempt, key: bytes, question: Question) -> None:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase, RunningEffect
+from agentraft_ray._protocol.effect_answers import current_id, step_key_id
 from agentraft_ray._protocol.journal import WHOLE_STEP, Journal
 from agentraft_ray._protocol.messages import (
     AskQuestion,
@@ -19,6 +20,7 @@ from agentraft_ray._protocol.messages import (
     CallEvent,
     ChildStatus,
     ConfirmEffect,
+    EffectDecisions,
     EffectStatus,
     FindEffect,
     JournalReply,
@@ -66,6 +68,7 @@ _INTERRUPTIONS = frozenset({FailureCause.TIMED_OUT, FailureCause.WORKER_LOST})
 
 
 _MAX_NAME_CHARS = 200
+_NO_DECISIONS = EffectDecisions()
 
 
 def replay_for(run: Run, attempt: Attempt) -> Replay:
@@ -85,12 +88,29 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         attempt.spec.may_act(history.rejections),
         history.rejected_calls,
         tuple(_refusals(state, step)) if state.decisions.by_step else (),
+        decided=_effect_decisions(state, step),
+        key_id=_key_id(state, step) if state.decisions.undone else b"",
+        key_number=history.key_number,
+        follows_dropped=state.task.follows_dropped,
         blamed_child=state.of(step).blamed_child,
         only_child=history.only_child,
         context=state.inputs_digest(step)
         if run.plan.spec.repeats > 1
         else state.context_digest(step),
     )
+
+
+def _effect_decisions(state: RunState, step: int) -> EffectDecisions:
+    if not (state.decisions.by_step or state.effects):
+        return _NO_DECISIONS
+    keys = tuple(read.position for read in state.key_reads.values())
+    return EffectDecisions(state.decisions.on_effects, state.kept_effects(step), keys)
+
+
+def _key_id(state: RunState, step: int) -> bytes:
+    first = step_key_id(state.plan.name(step))
+    current = current_id(first, state.undone_ids)
+    return b"" if current == first else current
 
 
 def _refusals(state: RunState, step: int) -> Iterator[RefusedAction]:
@@ -111,6 +131,7 @@ def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
     journal = Journal() if journal is None else journal
     attempt, is_last = state.history(step).attempt, step == state.plan.size - 1
     paths: dict[bytes, list[bytes]] = {}
+    undone = state.undone_ids
     for path, use in journal.effects.items():
         paths.setdefault(use.id, []).append(path)
     return tuple(
@@ -133,11 +154,11 @@ def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
             and (effect.is_child or (effect.is_over and not effect.has_failed)),
             is_due=effect.step == step
             or (effect.step is None and is_last and name not in state.shown),
-            is_from_earlier_attempt=journal.started.get(name) != attempt
-            and journal.acknowledged.get(name) != "waived",
+            is_from_earlier_attempt=journal.started.get(name) != attempt,
+            is_waived=journal.acknowledged.get(name) == "waived",
         )
         for name, effect in (state.started_children | state.effects).items()
-        if state.holders.get(name, step) == step or name in paths
+        if (state.holders.get(name, step) == step or name in paths) and name not in undone
         # A failed child run has left the journal, but its error may be replayed.
         for path in paths.get(name, [effect.path * (effect.is_child and effect.step == step)])
     )
@@ -192,6 +213,8 @@ def _decide(
     """Return the event to log for a request, if any, and the reply."""
     state, step = run.state, attempt.step
     match request:
+        case CallEvent(stage="keyed") if (request.id, request.outer) in state.key_reads:
+            return None if step in state.receivers.get(request.id, ()) else request, False
         case CallEvent():
             return request, False
         case StartEffect(event, position):
@@ -221,17 +244,17 @@ def _decide(
             start = state.trace_changed_from(step, since)
             trace = state.trace_of(step, attempt.calls[call], start)
             return None, TraceChanges(start, state.index, trace.positions)
-        case ReadEffects(inherited, refusals):
-            _adopt(run, step, refusals)
+        case ReadEffects(inherited, decisions):
+            _adopt(run, step, decisions)
             for record in inherited:
                 _inherit(run, attempt, record)
-            return None, KnownEffects(known_effects(state, step))
+            return None, KnownEffects(known_effects(state, step), _effect_decisions(state, step))
 
 
-def _adopt(run: Run, step: int, refusals: tuple[HumanDecision, ...]) -> None:
-    for refusal in refusals:
-        if all(known.id != refusal.id for known in run.state.decisions.all()):
-            run.persist(DecisionDeferred(step, replace(refusal, step=step), run.now))
+def _adopt(run: Run, step: int, decisions: tuple[HumanDecision, ...]) -> None:
+    for decision in decisions:
+        if all(known.id != decision.id for known in run.state.decisions.all()):
+            run.persist(DecisionDeferred(step, replace(decision, step=step), run.now))
 
 
 def effect_status(run: Run, step: int, call: int, request: FindEffect) -> EffectStatus:
@@ -261,6 +284,7 @@ def _child_status(run: Run, attempt: Attempt, event: CallEvent) -> ChildStatus:
         holder != attempt.step and holder in run.attempts,
         event.name in state.children,
         budget.share(run, attempt),
+        state.index,
     )
 
 

@@ -107,7 +107,8 @@ def unapplied_decisions(
         return []
     step, kind = wait.step, command.kind
     if kind in ("deny", "answer"):
-        return state.rejections_in(_taken(state, command, wait, now))
+        taken = _taken(state, command, wait, now)
+        return state.rejections_in(taken) + state.effect_decisions_in(taken)
     if not wait.takes_value:
         return []
     if kind == "edit":
@@ -194,6 +195,7 @@ def _taken(
         needs_approval=command.needs_approval,
         problem=command.problem,
         draft=draft,
+        effects=command.effects,
     )
 
 

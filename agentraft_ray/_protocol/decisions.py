@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from agentraft_ray._protocol.messages import OutputKey
-from agentraft_ray._protocol.records import HumanDecision
+from agentraft_ray._protocol.records import EffectAnswer, EffectRef, HumanDecision
 
 __all__ = ["Decisions", "describe", "describe_objection"]
 
@@ -23,11 +23,13 @@ class Decisions(msgspec.Struct, gc=False):
 
     Attributes:
         by_step: The decisions on each step, oldest first, including the discarded ones.
+        undone: The effects that these decisions mark as undone.
         chosen: The decision behind each step's waiting or committed output.
         hinted: The steps whose open attempt is the retry that a reviewer has requested.
     """
 
     by_step: dict[int, list[HumanDecision]] = {}
+    undone: list[EffectRef] = []
     chosen: dict[int, HumanDecision] = {}
     hinted: frozenset[int] = frozenset()
 
@@ -41,7 +43,18 @@ class Decisions(msgspec.Struct, gc=False):
 
     def holding(self, step: int) -> list[HumanDecision]:
         """Return the decisions that hold for a step, including refusals, oldest first."""
-        return [item for item in self.by_step.get(step, ()) if item.kind != "discarded"]
+        known = self.by_step.get(step, ())
+        return [item for item in known if item.kind != "discarded" and item.effect is None]
+
+    @property
+    def on_effects(self) -> tuple[HumanDecision, ...]:
+        """The decisions on earlier effects, which hold for all steps."""
+        return tuple(item for item in self.all() if item.effect and item.kind != "discarded")
+
+    @property
+    def effect_answers(self) -> list[EffectAnswer]:
+        """The answers in `on_effects`."""
+        return [item.effect for item in self.on_effects if item.effect]
 
     def refusals(
         self, about: Literal["running", "action"], step: int | None = None
@@ -55,6 +68,7 @@ class Decisions(msgspec.Struct, gc=False):
         self.by_step = {}
         for decision in decisions:
             self.by_step.setdefault(decision.step, []).append(decision)
+        self.undone = [it.effect for it in self.effect_answers if it.kind == "undone"]
 
     def add(self, decision: HumanDecision) -> None:
         """Add a decision. An acceptance replaces its earlier stage, and a label its last form."""
@@ -65,6 +79,8 @@ class Decisions(msgspec.Struct, gc=False):
                 known[index] = decision
                 return
         known.append(decision)
+        if decision.effect and decision.effect.kind == "undone":
+            self.undone.append(decision.effect.effect)
 
     def choice(self, step: int, output: bytes) -> HumanDecision | None:
         """Return the decision that has made this value the step's output, or None."""

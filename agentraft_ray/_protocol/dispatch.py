@@ -74,6 +74,8 @@ def open_attempt(run: Run, step: int) -> None:
     state, attempt = run.state, run.open(step)
     if state.of(step).blame:
         blame.resolve(run, attempt)
+    elif state.is_stopped(step):
+        blame.hold(run, attempt)
     elif state.of(step).unfilled:
         attempt.phase = Phase.GATE
         why = "the step has failed, and needs a human's value"
@@ -138,10 +140,6 @@ def _start_backoff(run: Run, attempt: Attempt, history: StepHistory) -> bool:
 
 def request_permit(run: Run, attempt: Attempt) -> None:
     """Request a permit from the step's breaker, or dispatch immediately if there is no breaker."""
-    if blame.is_held(run.state, attempt.step):
-        run.release_probe(attempt, "released")
-        attempt.phase, attempt.due, attempt.waits_for = Phase.BLAME, None, None
-        return
     if not run.policies.breaker:
         _dispatch(run, attempt)
         return

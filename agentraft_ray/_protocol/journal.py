@@ -80,7 +80,9 @@ class Journal:
             self.acknowledged[record.id] = record.stage
         elif record.stage == "began" and record.kind == "effect":
             self.started[record.id] = record.attempt
-        if record.stage == "void" or record.is_repeat:  # Another call has a repeat's receipt.
+        is_stopped = record.kind == "run" and record.stage == "interrupted"
+        # Another call has a repeat's receipt.
+        if record.stage == "void" or record.is_repeat or is_stopped:
             self.effects.pop(record.path, None)
         elif record.stage == "discarded":
             self.outcomes.pop(record.path, None)

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from agentraft_ray._protocol import budget, calls, commands, dispatch, transitions
+from agentraft_ray._protocol import blame, budget, calls, commands, dispatch, transitions
 from agentraft_ray._protocol.attempt import EXTERNAL_WAIT_PHASES, PERMIT_PHASES, Phase
 from agentraft_ray._protocol.messages import (
     AnyCommand,
@@ -311,13 +311,15 @@ class RunMachine(Run):
     def _open_attempts(self) -> None:
         """Start an attempt for each step that is ready to run and has no attempt in progress."""
         state, attempts = self.state, self.attempts
-        if not self._is_started or self._is_drained or len(attempts) == len(state.ready):
+        if not self._is_started or self._is_drained:
             return
         # An attempt may end immediately, or roll back to another step.
-        while (
-            state.finished is None and not self.deferred and (due := state.ready - attempts.keys())
-        ):
-            dispatch.open_attempt(self, min(due))
+        while state.finished is None and not self.deferred:
+            if state.decisions.undone:
+                blame.notice_undone(self)
+            if len(attempts) == len(state.ready):
+                return
+            dispatch.open_attempt(self, min(state.ready - attempts.keys()))
 
     def _tick(self) -> None:
         self.running_effects = {

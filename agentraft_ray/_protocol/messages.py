@@ -22,6 +22,7 @@ from agentraft_ray._protocol.records import (
     FieldTally,
     GuardCheck,
     HumanDecision,
+    ListedEffect,
     Payload,
     Question,
     Record,
@@ -57,6 +58,7 @@ __all__ = [
     "CancelAttempt",
     "ChildStatus",
     "ChildTotal",
+    "ChildrenStopped",
     "CommandReceived",
     "CommitRead",
     "ComputeKeys",
@@ -64,6 +66,7 @@ __all__ = [
     "CountFields",
     "CountReturned",
     "Decision",
+    "EffectDecisions",
     "EffectStatus",
     "FieldCount",
     "FindEffect",
@@ -97,6 +100,7 @@ __all__ = [
     "StepCalled",
     "StepRaised",
     "StepReturned",
+    "StopChildren",
     "StopForBudget",
     "Tick",
     "TraceChanges",
@@ -311,11 +315,11 @@ class ReadTrace(_Event, frozen=True):
 class ReadEffects(_Event, frozen=True):
     """A request for the step's `KnownEffects`, after logging the `inherited` ones of other runs.
 
-    The run also adopts the `refusals` of a child run.
+    The run also adopts `decisions` on actions and effects, for example those of a child run.
     """
 
     inherited: tuple[CallRecorded, ...] = ()
-    refusals: tuple[HumanDecision, ...] = ()
+    decisions: tuple[HumanDecision, ...] = ()
 
 
 JournalRequest = (
@@ -434,6 +438,13 @@ class CommitRead(_Event, frozen=True):
     output: Payload
 
 
+class ChildrenStopped(_Event, frozen=True):
+    """The reply to `StopChildren`."""
+
+    call: Call
+    effects: tuple[ListedEffect, ...]
+
+
 class KeysReturned(_Event, frozen=True):
     """The reply to `ComputeKeys`, by the digest of each output."""
 
@@ -482,6 +493,7 @@ class CommandReceived(_Event, frozen=True):
             owner, which has the output type, replaces it with the new output or sets `problem`.
         is_deferred: Whether a decision only holds for later outputs, because the run is ending.
         decisions: For "amend", the decisions on outputs that no longer wait.
+        effects: The ids or names of the effects that the answer "same" or "undone" is about.
     """
 
     id: str
@@ -498,6 +510,7 @@ class CommandReceived(_Event, frozen=True):
     problem: str = ""
     is_deferred: bool = False
     decisions: tuple[HumanDecision, ...] = ()
+    effects: tuple[str, ...] = ()
 
 
 class Tick(_Event, frozen=True):
@@ -514,6 +527,7 @@ AnyEvent = (
     | CountReturned
     | KeysReturned
     | CommitRead
+    | ChildrenStopped
     | PermitGranted
     | PermitDenied
     | CommandReceived
@@ -550,7 +564,8 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         may_be_skipped: Whether the user has given that permission in advance.
         is_due: Whether this step must account for it before it returns. Any step may take over the
             effect of a removed step, so such an effect is due in the last step.
-        is_from_earlier_attempt: Whether it precedes this attempt, and no human has waived it.
+        is_from_earlier_attempt: Whether it precedes this attempt.
+        is_waived: Whether this step was allowed to start new effects without it.
     """
 
     id: bytes
@@ -568,6 +583,21 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     may_be_skipped: bool
     is_due: bool
     is_from_earlier_attempt: bool
+    is_waived: bool = False
+
+
+class EffectDecisions(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The decisions on earlier effects, as a running step receives them.
+
+    Attributes:
+        decisions: The decisions that have an `EffectAnswer`.
+        kept: See `RunState.kept_effects`.
+        keys: The positions of the records in which steps have read their idempotency keys.
+    """
+
+    decisions: tuple[HumanDecision, ...] = ()
+    kept: frozenset[str] = frozenset()
+    keys: tuple[int, ...] = ()
 
 
 class RefusedAction(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -592,6 +622,8 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
         expired: The runs that may have further effects, but whose logs have expired.
         root_task: For a child run, the task of its outermost ancestor, which its guards read.
         may_lack_effects: Whether other runs may have effects that this run was not created with.
+        stopped: The run or its ancestor, if its parent has stopped it, or else "".
+        undone: The decisions in which other runs of the lineage have marked effects as undone.
     """
 
     term: int = 0
@@ -600,6 +632,8 @@ class LedgerView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     expired: tuple[str, ...] = ()
     root_task: TaskRecord | None = None
     may_lack_effects: bool = False
+    stopped: str = ""
+    undone: tuple[HumanDecision, ...] = ()
 
 
 class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -651,6 +685,11 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         entries: The outcomes to replay, in log order.
         effects: The step's `KnownEffect`s, once for each path that has requested them.
+        decided: The decisions on those effects.
+        key_id: The id under which the step's use of its idempotency key is recorded, or b"" for
+            the first `step_key_id`.
+        key_number: See `StepHistory`.
+        follows_dropped: See `TaskRecord`.
         feedback: The attempt number and hint of the step's latest rejection. Errors and timeouts do
             not change it.
         is_probing: Whether this execution checks if an outage is over.
@@ -683,6 +722,10 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refusals: tuple[RefusedAction, ...] = ()
     batch_budget: tuple[BudgetSpec, Cost] | None = None
     is_batch: bool = False
+    decided: EffectDecisions = EffectDecisions()
+    key_id: bytes = b""
+    key_number: int = 0
+    follows_dropped: bool = False
     blamed_child: Finding | None = None
     only_child: bytes = b""
     context: bytes = b""
@@ -754,6 +797,19 @@ class ReadCommit(_Event, frozen=True):
     position: int
 
 
+class StopChildren(_Event, frozen=True):
+    """The command to stop child runs, and then to read the effects behind the ids in `listed`.
+
+    `position` is the length of the log when the stop began.
+    """
+
+    call: Call
+    step: int
+    children: tuple[str, ...]
+    position: int
+    listed: tuple[bytes, ...]
+
+
 class ComputeKeys(_Event, frozen=True):
     """The command to compute the current keys of stored samples or decided values."""
 
@@ -786,6 +842,7 @@ class ChildStatus(_Event, frozen=True):
         is_taken: Whether it has not started, because another step is waiting for it.
         was_started: Whether this run has started the child before.
         budget: The budget for the child, or None for no limit.
+        index: The length of the log before the request.
     """
 
     position: int
@@ -793,6 +850,7 @@ class ChildStatus(_Event, frozen=True):
     is_taken: bool
     was_started: bool
     budget: BudgetSpec | None
+    index: int
 
 
 class QuestionStatus(_Event, frozen=True):
@@ -810,9 +868,10 @@ class TraceChanges(_Event, frozen=True):
 
 
 class KnownEffects(_Event, frozen=True):
-    """The reply to `ReadEffects`. See `Replay.effects`."""
+    """The reply to `ReadEffects`. See `Replay`."""
 
     effects: tuple[KnownEffect, ...]
+    decided: EffectDecisions
 
 
 JournalReply = bool | ChildStatus | QuestionStatus | TraceChanges | KnownEffects
@@ -907,6 +966,7 @@ AnyCommand = (
     | CountFields
     | ComputeKeys
     | ReadCommit
+    | StopChildren
     | CallAcknowledged
     | CancelAttempt
     | AcquirePermit

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.legacy_text import wait_fields
 from agentraft_ray._protocol.plan import BudgetSpec, PlanSpec
+from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost
@@ -48,12 +49,16 @@ __all__ = [
     "DecisionApplied",
     "DecisionDeferred",
     "DecisionSubject",
+    "EffectAnswer",
+    "EffectRef",
     "ErrorInfo",
     "FieldTally",
     "FieldsCounted",
     "GuardCheck",
     "GuardVerdict",
     "HumanDecision",
+    "ListedCall",
+    "ListedEffect",
     "OutputProposed",
     "OwnerClaimed",
     "OwnerCode",
@@ -223,7 +228,50 @@ class ActionKey(_Value, frozen=True):
     rule: str = ""
 
 
-DecisionSubject = Literal["output", "failure", "label", "running", "action"]
+class EffectRef(_Value, frozen=True):
+    """The identity and the place of an effect among a run, its forks and their descendants.
+
+    Attributes:
+        lineage: The first run in the lineage that has started the effect.
+        key: The `CallRecorded.id` of the effect in that lineage.
+        step: The name of its step.
+        run_id: A run whose log has the effect's latest record, at `position`.
+        via: The `CallRecorded.id` of each child run on the way to the effect, outermost first.
+    """
+
+    lineage: str
+    key: bytes
+    step: str
+    run_id: str
+    position: int
+    via: tuple[bytes, ...] = ()
+
+    @property
+    def id(self) -> str:
+        """The short name under which a reviewer selects the effect."""
+        return digest_of_parts(self.lineage.encode(), self.key).hex()[:12]
+
+
+class EffectAnswer(_Value, frozen=True):
+    """A human's answer about an earlier effect.
+
+    Attributes:
+        kind: "happened" and "absent" resolve an unknown outcome. See docs/how-to/going-back.md for
+            the other kinds.
+        call: The id of the new effect or child run, or b"" if the step has requested none.
+        content: The digest of that call's name and arguments. For an unknown outcome, it is the
+            `CallRecorded.execution`.
+        is_compared: Whether the question has shown the effect as the counterpart of that call.
+    """
+
+    kind: Literal["same", "continue", "undone", "happened", "absent"]
+    effect: EffectRef
+    call: bytes = b""
+    content: bytes = b""
+    is_compared: bool = False
+
+
+DecisionSubject = Literal["output", "failure", "label", "running", "action", "effect"]
 """A step's output, the missing output of a failed step, an audited output, a start or an action."""
 
 
@@ -245,6 +293,7 @@ class HumanDecision(_Value, frozen=True):
         action: The refused call.
         attempt: The number of the step's attempt in `run`.
         overruled_blame: The `Finding.check` whose blame the human has overruled, or "".
+        effect: The answer about an earlier effect.
     """
 
     id: str
@@ -267,6 +316,7 @@ class HumanDecision(_Value, frozen=True):
     action: ActionKey | None = None
     attempt: int = 0
     overruled_blame: str = ""
+    effect: EffectAnswer | None = None
 
     @property
     def is_refusal(self) -> bool:
@@ -280,6 +330,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
     If `is_graded` is set, the first reply of the last step is stored even if it is rejected.
     If the inputs refer to files, `identity` is a digest of the inputs without their `locations`.
     `hint` is a parent's feedback for the first attempt of the last step.
+    `follows_dropped` is set for a child run whose ancestors have given up earlier effects.
     """
 
     goal: str
@@ -290,6 +341,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
     locations: tuple[str, ...] = ()
     identity: bytes = b""
     hint: str = ""
+    follows_dropped: bool = False
 
 
 class ErrorInfo(_Value, frozen=True):
@@ -573,6 +625,7 @@ CallStage = Literal[
     "waived",
     "shown",
     "discarded",
+    "keyed",
 ]
 """The event that a `CallRecorded` describes.
 
@@ -580,7 +633,8 @@ CallStage = Literal[
 - ``ended``: a call or effect returned or raised, or the step received an answer. If an effect
   raised, it is unknown whether it happened.
 - ``cancelled``: step code cancelled the call before it received an outcome.
-- ``interrupted``: an effect is no longer running, and it is unknown whether it happened.
+- ``interrupted``: an effect is no longer running, and it is unknown whether it happened. For a
+  child run: the step has cancelled its call, and the child is stopped.
 - ``void``: an effect did not happen, or a child run failed. It may begin again.
 - ``reused``: the step received the result of an effect that had already happened.
 - ``claimed``: the step has replayed the earlier effect `id`, which no step held.
@@ -588,6 +642,7 @@ CallStage = Literal[
 - ``waived``: a human allowed the step to start new effects without requesting that effect again.
 - ``shown``: the step's model was told about that effect. These four stages have the kind "call".
 - ``discarded``: the step no longer makes the call at `path`, so its outcome leaves the journal.
+- ``keyed``: the step has read its idempotency key, which is `name`. The kind is "call".
 """
 
 ORPHANED = -1
@@ -601,6 +656,34 @@ WaitCause = Literal["approval", "rejected", "disagreement", "unknown_effect", "q
 """The reason why a human is needed. "rejected" includes outputs on which a verifier abstained."""
 
 
+class ListedCall(_Value, frozen=True):
+    """A call as a reviewer reads it. For a new call, see `EffectAnswer` for `id` and `content`."""
+
+    name: str
+    arguments: dict[str, str]
+    id: bytes = b""
+    content: bytes = b""
+    is_child: bool = False
+
+
+class ListedEffect(_Value, frozen=True):
+    """An effect that a question is about.
+
+    Attributes:
+        kind: An "effect", the use of a step's idempotency "key", or a "child" run whose effects
+            cannot be listed.
+        result: The result as text, the key, or "".
+        inner: The effects and keys that are undone together with this effect.
+    """
+
+    ref: EffectRef
+    kind: Literal["effect", "key", "child"]
+    call: ListedCall
+    result: str
+    is_unknown: bool
+    inner: tuple[EffectRef, ...] = ()
+
+
 class Question(_Value, frozen=True):
     """A question from a step to a human.
 
@@ -610,6 +693,9 @@ class Question(_Value, frozen=True):
         until: The deadline as a Unix time, or 0 for no deadline.
         form: The JSON Schema of the answer, or "" for plain text.
         action: The call that the answer "no" refuses.
+        effects: The earlier effects that the question is about.
+        call: The new call that may repeat one of them.
+        is_comparison: Whether the only effect is an earlier call of the same function.
     """
 
     text: str
@@ -619,6 +705,9 @@ class Question(_Value, frozen=True):
     form: str = ""
     cause: WaitCause = "question"
     action: ActionKey | None = None
+    effects: tuple[ListedEffect, ...] = ()
+    call: ListedCall | None = None
+    is_comparison: bool = False
 
 
 class ChildInfo(_Value, frozen=True):
@@ -635,6 +724,7 @@ class ChildInfo(_Value, frozen=True):
         generation: The number of forks between the first run of this child and this run.
         has_acted: False once it has ended without an effect, also in its descendants.
         context: The parent step's `Replay.context` if that step has built the child, or b"".
+        undone: The `EffectRef.id` of each undone effect that the child has taken into account.
     """
 
     name: str
@@ -647,6 +737,7 @@ class ChildInfo(_Value, frozen=True):
     generation: int = 0
     has_acted: bool = True
     context: bytes = b""
+    undone: tuple[str, ...] = ()
 
 
 class CallDetails(_Value, frozen=True):
@@ -833,6 +924,16 @@ class CallRecorded(_Record, frozen=True, tag="called.2"):
         return True
 
     @property
+    def is_in_ledger(self) -> bool:
+        """Whether the record is about an effect, a child run or the use of an idempotency key."""
+        return self.kind in ("effect", "run") or self.stage == "keyed"
+
+    @property
+    def execution(self) -> bytes:
+        """A value that tells the executions of an effect apart. Copies of a record share it."""
+        return repr(self.at).encode()
+
+    @property
     def is_performed(self) -> bool:
         """Whether the effect's function returned, even if its result could not be stored."""
         return self.stage == "ended" and (
@@ -890,8 +991,10 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
         removed: Each step that loses its commit, with the log position of that commit.
         then: "retry" runs the step again, and passes a repeated output to a human. "revise" allows
             a repeat. "review" passes the output to a human now. "restart" occurs only in logs of
-            release 0.4, and resets the step's retries.
+            release 0.4, and resets the step's retries. "redo" runs a step again, committed or
+            not, because it has received an undone effect. It uses no retry.
         child: The name of the step's only child run that receives the hint, or "".
+        keeps_keys: False in the logs of 0.4 and 0.5, whose rollbacks changed idempotency keys.
     """
 
     suspect: int
@@ -902,8 +1005,9 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     cost: Cost
     at: float
     is_fact: bool = False
-    then: Literal["retry", "revise", "review", "restart"] = "restart"
+    then: Literal["retry", "revise", "review", "restart", "redo"] = "restart"
     child: str = ""
+    keeps_keys: bool = False
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
@@ -940,6 +1044,7 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
     needs_approval: bool = False
     problem: str = ""
     draft: str = ""
+    effects: tuple[str, ...] = ()
 
 
 WaitKind = Literal[

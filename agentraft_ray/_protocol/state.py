@@ -21,6 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.decisions import Decisions
+from agentraft_ray._protocol.effect_answers import answers_to, as_decision
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import Journal
@@ -47,6 +48,7 @@ from agentraft_ray._protocol.records import (
     CostReported,
     DecisionApplied,
     DecisionDeferred,
+    EffectRef,
     FieldsCounted,
     GuardCheck,
     HumanDecision,
@@ -161,6 +163,7 @@ class Effect(NamedTuple):
     `step` is the step that has last held it, or None if a fork has removed that step. See
     `CallRecorded` for `key`, `outer`, `path` and `generation`. `has_acted` is False for a child run
     that is known to have started no effect. `result` is the digest of the result, or b"".
+    A child run also has a `run_id`, and the `ChildInfo.undone`.
     """
 
     position: int
@@ -175,6 +178,8 @@ class Effect(NamedTuple):
     has_acted: bool
     result: bytes
     generation: int
+    run_id: str = ""
+    undone: tuple[str, ...] = ()
 
 
 class RunState:
@@ -216,6 +221,7 @@ class RunState:
         "index",
         "inherited",
         "kept_samples",
+        "key_reads",
         "keys_of",
         "not_performed",
         "of_children",
@@ -226,10 +232,12 @@ class RunState:
         "plan",
         "progress",
         "ready",
+        "receivers",
         "rejected_count",
         "reopened_position",
         "reservations",
         "resumed_at",
+        "revived_position",
         "rollbacks",
         "run_id",
         "shown",
@@ -311,6 +319,7 @@ class RunState:
 
     def _init_waits(self) -> None:
         self.parked_position = self.reopened_position = 0
+        self.revived_position = 0  # the latest record that has brought back withdrawn waits
         self.decisions = Decisions()
         # The samples of earlier votes that no open vote has used yet, by step and seat.
         self.kept_samples: dict[int, dict[tuple[str, int], SampleKept]] = {}
@@ -322,6 +331,10 @@ class RunState:
         # The current step that has performed or received each effect or child run. A step gives up
         # its effects when it is rolled back or run again, or returns without requesting them.
         self.holders: dict[bytes, int] = {}
+        # The steps whose present work has used each effect, child's result or idempotency key.
+        self.receivers: dict[bytes, frozenset[int]] = {}
+        # The first read of each idempotency key, by its id and that of the effect around the read.
+        self.key_reads: dict[tuple[bytes, bytes], Effect] = {}
         # The effects without a holder whose own step has shown them to its model, and the effects
         # of removed steps that any step has shown or was allowed to skip.
         self.shown: dict[bytes, int] = {}
@@ -410,11 +423,93 @@ class RunState:
 
     @property
     def effect_positions(self) -> list[int]:
-        """The position of the latest record of each effect and child run, in ascending order."""
+        """The position of the latest record of each effect, child run and key, ascending."""
         return sorted(
             {effect.position for effect in self.effects.values()}
             | {child.position for child in self.started_children.values()}
+            | {read.position for read in self.key_reads.values()}
         )
+
+    @property
+    def lineage_root(self) -> str:
+        """The id of the run whose effects and idempotency keys this run shares."""
+        return self.keys_of or self.run_id
+
+    @property
+    def undone_ids(self) -> set[bytes]:
+        """The ids of the run's own effects and keys that a human has undone."""
+        return {ref.key for ref in self.decisions.undone if ref.lineage == self.lineage_root}
+
+    def receivers_of(self, undone: Iterable[EffectRef]) -> list[int]:
+        """Return the steps whose present work rests on any of these effects, earliest first."""
+        same = [it for it in self.decisions.effect_answers if it.kind == "same"]
+        ids: set[bytes] = set()
+        for ref in undone:
+            if ref.lineage == self.lineage_root:
+                ids.add(ref.key)
+            # A call that has received the effect of another run is recorded under its own id.
+            users = [*ref.via, *(it.call for it in same if it.effect.id == ref.id)]
+            for user in users:
+                child = self.started_children.get(user)
+                if (ref.id not in child.undone) if child else (user not in self.effects):
+                    ids.add(user)
+        return sorted({step for key in ids for step in self.receivers.get(key, ())})
+
+    def steps_to_redo(self) -> list[int]:
+        """Return the steps that must run again, because they have received an undone effect."""
+        return self.receivers_of(self.decisions.undone) if self.decisions.undone else []
+
+    @property
+    def blamed_steps(self) -> list[int]:
+        """The steps that were blamed, and are neither rolled back nor kept yet."""
+        return [it.blame[0] for it in self.progress.values() if it.blame]
+
+    def is_stopped(self, step: int) -> bool:
+        """Return True if a ready step must not work, because it may be rolled back.
+
+        The step that has raised a blame is not stopped, because it leads the rollback.
+        """
+        return not self.of(step).blame and any(
+            step == first or self.plan.depends_on(step, first)
+            for first in (*self.blamed_steps, *self.steps_to_redo())
+        )
+
+    def awaited_children(self) -> set[str]:
+        """Return the ids of the unfinished child runs whose steps still want their results."""
+        return {
+            child.run_id
+            for key, child in self.started_children.items()
+            if child.run_id in self.children
+            and key in self.holders
+            and not self.is_stopped(self.holders[key])
+        }
+
+    def released_effects(self) -> set[bytes]:
+        """Return the effects and child runs that no step's present attempt is known to hold."""
+        released = set()
+        for key, effect in (self.started_children | self.effects).items():
+            journal = self.of(self.holders[key]).journal if key in self.holders else None
+            if key not in self.holders or (journal and effect.position < journal.retried_at):
+                released.add(key)
+        return released
+
+    def kept_effects(self, step: int) -> frozenset[str]:
+        """Return the `EffectRef.id` of each effect that a step need not account for.
+
+        A human has kept such an effect beside a call that is still in use. The answer holds for the
+        step of that call. It holds for all steps if the call has taken the effect's place.
+        """
+        kept = set()
+        for answer in self.decisions.effect_answers:
+            ref = answer.effect
+            users = {*self.receivers.get(answer.call, ()), self.holders.get(answer.call)} - {None}
+            if users and answer.kind in ("same", "continue"):
+                key = ref.via[0] if ref.via else ref.key
+                effect = self.effects.get(key) or self.started_children.get(key)
+                is_replaced = answer.is_compared or answer.kind == "same"
+                if is_replaced or step in users or (effect and effect.step in users):
+                    kept.add(ref.id)
+        return frozenset(kept)
 
     def trace_of(self, step: int, sample: int | None = 0, start: int = 0) -> Trace:
         """Return the trace of a step's commit or open attempt. See `select` for `sample`.
@@ -424,6 +519,8 @@ class RunState:
         if self._status[step] or step in self.committed_traces:  # A correction keeps the trace.
             return self.committed_traces.get(step, EMPTY_TRACE)
         journal, effects = self.of(step).journal, self.step_effects.get(step)
+        if effects and (undone := self.undone_ids):  # Rules and checks must not count them.
+            effects = {key: entry for key, entry in effects.items() if key not in undone}
         if (poll := self.of(step).poll) is not None and poll.picked is not None:
             return select(poll.picked.calls, (effects or {}).values(), None)
         if poll is not None and poll.reused and sample is not None:
@@ -513,6 +610,26 @@ class RunState:
             return [replace(made, about="running")]
         return [replace(made, output=output) for output in self.waiting_outputs(step)]
 
+    def effect_decisions_in(self, command: CommandTaken) -> list[HumanDecision]:
+        """Return the decisions of a command that answers a question about earlier effects."""
+        question = self.of(command.step).questions.get(command.output)
+        if question is None or command.kind != "answer":
+            return []
+        step, name = command.step, self.plan.name(command.step)
+        return [
+            as_decision(
+                answer,
+                self.run_id,
+                step,
+                name,
+                command.at,
+                by=command.by,
+                note=command.draft,
+                wait=command.wait,
+            )
+            for answer in answers_to(question, command.note, command.effects)
+        ]
+
     def _entered_before(self, step: int) -> list[HumanDecision]:
         """Return the step's last decision, if a human has entered its output after a failure."""
         last = self.decisions.of(step)[-1:]
@@ -548,9 +665,13 @@ class RunState:
         has_ended = self.is_committed(step) or history.attempts_ended or history.attempt
         return bool(has_ended or progress.proposal or progress.poll or progress.journal)
 
-    def has_acted(self, step: int) -> bool:
-        """Return True if the step or a removed step has started an effect outside child runs."""
-        return any(not it.is_child and it.step in (step, None) for it in self.effects.values())
+    def effects_of(self, step: int) -> dict[bytes, Effect]:
+        """Return the effects and child runs of a step and of the removed steps."""
+        known = self.started_children | self.effects
+        return {key: it for key, it in known.items() if it.step in (step, None)}
+
+    def _has_acted(self, step: int) -> bool:
+        return any(not it.is_child for it in self.effects_of(step).values())
 
     def waiting_outputs(self, step: int) -> list[Payload]:
         """Return a step's waiting output, or all candidates of a vote that has no winner."""
@@ -1042,6 +1163,8 @@ class RunState:
             self._check_attempt(step, record.lineage, record.attempt)
         for payload in record.payloads:
             self._check_payload(payload, payload.digest)
+        if record.id and record.kind != "question":
+            self._note_receiver(record)
         if record.check is not None:
             self._checked(record, record.check)
         entry = entry_of(record, self.index)
@@ -1049,19 +1172,38 @@ class RunState:
         self.has_generated |= record.is_generated
         if record.id and record.kind != "question":
             self._note_holder(record)
-        if is_effect and stage != "reused":
+        if stage == "keyed":
+            self._key_read(record)
+        elif is_effect and stage != "reused":
             self._effect_called(record, entry, is_copied=is_copied)
         elif record.question is not None:
             self._open(step).questions[record.id] = record.question
             self._open(step).opened[record.id] = self.index
         elif record.kind == "question":  # a cancelled question needs no answer
             self.of(step).questions.pop(record.id, None)
-        if step in self.ready and (record.path or stage in ("waived", "shown")):
+        if (
+            step in self.ready
+            and stage != "keyed"
+            and (record.path or stage in ("waived", "shown"))
+        ):
             self._journal(step).add(record, self.index, entry)
         sample = 0 if record.details is None else record.details.sample
         self._charge_part(step, record.attempt, record.cost, sample)
         if not record.is_inherited:
             self._advance(record.at)
+
+    def _note_receiver(self, record: CallRecorded) -> None:
+        # A copy from another run has no path, and is not delivered.
+        is_read = record.stage == "keyed" and bool(record.path)
+        if record.is_delivered or is_read or record.stage in ("claimed", "shown"):
+            self.receivers[record.id] = self.receivers.get(record.id, _NOTHING) | {record.step}
+        elif record.kind == "run" and record.stage == "began" and record.path:
+            self.receivers.pop(record.id, None)  # The child will have a new result.
+
+    def _key_read(self, record: CallRecorded) -> None:
+        if record.id:  # A fork with new keys has removed the id.
+            read = self._effect_of(record)._replace(name="any action with its idempotency key")
+            self.key_reads.setdefault((record.id, record.outer), read)
 
     def _note_holder(self, record: CallRecorded) -> None:
         """Update `holders` and `shown` for a record about an effect or child run."""
@@ -1076,6 +1218,8 @@ class RunState:
             case "dropped" | "waived" if holder == step:
                 del self.holders[effect_id]
             case "void" if record.kind == "effect":
+                self.holders.pop(effect_id, None)
+            case "interrupted" if record.kind == "run":
                 self.holders.pop(effect_id, None)
             case "waived" | "shown" if effect := self.effects.get(effect_id):
                 if effect.step is None:
@@ -1166,22 +1310,8 @@ class RunState:
             self.not_performed += (known.position,)
         elif record.kind == "effect" and record.stage == "void" and record.output is not None:
             self.not_performed += (self.index,)
-        is_over, is_child, child = record.stage == "ended", record.kind == "run", record.child
-        effect = Effect(
-            self.index,
-            is_over,
-            is_over and record.error is not None,
-            None if record.lineage == ORPHANED else record.step,
-            is_child,
-            record.key,
-            record.outer,
-            record.path,
-            name=child.name if child else record.public_name if is_child else record.name,
-            has_acted=record.has_acted,
-            result=record.output.digest if record.output else b"",
-            generation=record.generation,
-        )
-        if is_child:
+        effect = self._effect_of(record)
+        if effect.is_child:
             self.started_children[record.id] = effect
         # A fork did not start the child runs in its copied records.
         if record.kind == "run" and not is_copied:
@@ -1196,6 +1326,26 @@ class RunState:
             self.effects.pop(record.id, None)
         else:
             self.effects[record.id] = effect
+
+    def _effect_of(self, record: CallRecorded) -> Effect:
+        is_over, is_child, child = record.stage == "ended", record.kind == "run", record.child
+        return Effect(
+            self.index,
+            is_over,
+            is_over and record.error is not None,
+            None if record.lineage == ORPHANED else record.step,
+            is_child,
+            record.key,
+            record.outer,
+            # A replay of the cancelled call does not account for a stopped child.
+            b"" if is_child and record.stage == "interrupted" else record.path,
+            name=child.name if child else record.public_name if is_child else record.name,
+            has_acted=record.has_acted,
+            result=record.output.digest if record.output else b"",
+            generation=record.generation,
+            run_id=record.name if is_child else "",
+            undone=child.undone if child else (),
+        )
 
     def _forgotten(self, record: CallsForgotten) -> None:
         self._note_trace_edit(record.step, 0)
@@ -1217,29 +1367,34 @@ class RunState:
     def _rolled_back(self, record: RolledBack) -> None:
         self._check_rollback(record)
         self._charge(record.cost)
-        self.rollbacks += 1
+        self.rollbacks += record.then != "redo"
         blamed, cone, is_review = record.suspect, self.cone(record.suspect), record.then == "review"
         finding = self._finding_in(record, record.certificate.verifier)
         history = self.histories.setdefault(blamed, StepHistory())
         if record.then == "restart":
             history.rejections = history.errors = 0
-        elif record.then != "revise":
+        elif record.then not in ("revise", "redo"):
             self._note_accusation(blamed, finding)
-        if not record.child:
+        if not record.child and record.then != "redo":
             history.add_rejection(record, self.trace_of(blamed), self._held_children(blamed))
             history.rejections += record.then in ("retry", "revise")
             if record.then != "revise":
                 history.blamed[self.context_digest(blamed), self.output_digest(blamed)] = finding
+        if len(self.blamed_steps) > 1:  # This rollback may remove the other blames.
+            self.revived_position = self.index
         self.kept_samples.pop(blamed, None)  # The hint changes its prompt.
         for step in cone:
             self._remove_work(step)
             if step != blamed:
                 self.histories[step].forget_failures()
-        if record.then == "revise":  # As after a rejection, the idempotency key stays the same.
+            if not record.keeps_keys and (step != blamed or record.then != "revise"):
+                self.histories[step].key_number += 1
+        if record.then == "revise":  # Like a rejection, it needs no new approval to run.
             history.lineage -= 1
         for step in (released := cone[1:] if is_review else cone):
             self.committed_traces.pop(step, None)
         self._release(set(released))
+        self.receivers = {key: steps.difference(released) for key, steps in self.receivers.items()}
         self._binding_cache.clear()
         self.reservations = {key: it for key, it in self.reservations.items() if key[0] not in cone}
         self.ready.add(blamed)
@@ -1252,7 +1407,8 @@ class RunState:
 
     def _check_rollback(self, record: RolledBack) -> None:
         blamed, blame = record.suspect, self.of(record.accuser).blame
-        if not 0 <= blamed < self.plan.size or not self._status[blamed]:
+        is_open = record.then == "redo" and blamed in self.ready
+        if not is_open and (not 0 <= blamed < self.plan.size or not self._status[blamed]):
             self._reject_record("the rolled-back step is not committed")
         needs_blame = record.accuser >= 0 and record.then != "restart"
         if needs_blame and (blame is None or blame[0] != blamed):
@@ -1262,7 +1418,8 @@ class RunState:
         if record.certificate.kind != "reject" or record.certificate.step != blamed:
             self._reject_record("the rollback has no verdict that rejects the blamed step")
         self._check_binding(record.certificate, self.output_digest(blamed))
-        if self.rollbacks >= self.plan.policies.max_rollbacks and record.then != "review":
+        is_limited = record.then not in ("review", "redo")
+        if is_limited and self.rollbacks >= self.plan.policies.max_rollbacks:
             self._reject_record("the run has no rollbacks left")
 
     def _remove_work(self, step: int) -> None:
@@ -1299,11 +1456,14 @@ class RunState:
             self._reject_record("the answer does not match an open question")
         for refusal in self.rejections_in(record):
             self._add_decision(refusal)
+        for decision in self.effect_decisions_in(record):
+            self._add_decision(decision)
         progress = self._open(record.step)
         del progress.questions[record.output]
         if progress.blame and record.note == "no":  # The human keeps the blamed output.
             self._note_accusation(*progress.blame)
             progress.blame = None
+            self.revived_position = self.index
         else:
             self._journal(record.step).answers[record.output] = record.note
 
@@ -1343,6 +1503,16 @@ class RunState:
             self.histories.setdefault(step, StepHistory()).reset_retries()
             self._end_poll(step)
             self._open(step).questions = {}
+            self._take_effects(step)
+
+    def _take_effects(self, step: int) -> None:
+        """Let a human's value for a failed step account for that step's effects."""
+        undone = self.undone_ids
+        for key in self.effects_of(step):
+            if key not in self.holders and key not in undone:
+                self.holders[key] = step
+                if not any(key in ref.via for ref in self.decisions.undone):
+                    self.receivers[key] = self.receivers.get(key, _NOTHING) | {step}
 
     def _offer_earlier_value(self, step: int) -> None:
         """Let a step that has failed again wait, if a human has entered its output before."""
@@ -1350,7 +1520,7 @@ class RunState:
             self._entered_before(step)
             and self.exhausted(step)
             and self.plan.policies.on_undecided == "ask"
-            and not (self.has_acted(step) or self._is_copied())
+            and not (self._has_acted(step) or self._is_copied())
         ):
             self._open(step).unfilled = self.index
 
@@ -1397,7 +1567,7 @@ class RunState:
         self.reservations.clear()
         if record.is_correction:
             return
-        self.reopened_position = self.index
+        self.reopened_position = self.revived_position = self.index
         if record.budget is not None:
             self.plan = self.plan.within(record.budget)
         for name, effect in self.effects.items():

@@ -39,6 +39,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         retried_index: The log position of the latest retry, or 0.
         steps: How each step was accepted, "stopped", or "" if it has not ended. It is empty for a
             pipeline of one step.
+        effect_decisions: The decisions on earlier effects, which also hold for the run's parent.
+        has_acted: Whether the run or a child run may have started an effect or used a key.
     """
 
     log_index: int = 0
@@ -61,6 +63,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     refusals: tuple[HumanDecision, ...] = ()
     retried_index: int = 0
     steps: dict[str, str] = {}
+    effect_decisions: tuple[HumanDecision, ...] = ()
+    has_acted: bool = False
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -73,6 +77,9 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.inherited,
             versions=state.versions,
             refusals=tuple(decisions.refusals("action")),
+            effect_decisions=decisions.on_effects,
+            has_acted=bool(state.key_reads)
+            or any(it.has_acted for it in (state.started_children | state.effects).values()),
             retried_index=state.reopened_position,
             estimated=state.estimated,
             edited_by="; ".join(

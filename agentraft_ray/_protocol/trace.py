@@ -73,6 +73,8 @@ def status_of(record: CallRecorded) -> CallStatus:
         return "refused" if record.check.objections[0].outcome == "refused" else "blocked"
     if record.stage == "cancelled" or (record.stage == "void" and record.error is None):
         return "cancelled"
+    if record.kind == "run" and record.stage == "interrupted":
+        return "cancelled"
     if record.stage in ("began", "interrupted"):
         return "unknown"
     return "succeeded" if record.error is None else "failed"

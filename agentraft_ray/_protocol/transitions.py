@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from agentraft_ray._protocol import blame, budget, calls, commands, dispatch, verification
+from agentraft_ray._protocol import blame, budget, calls, commands, dispatch, stopping, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.messages import (
+    ChildrenStopped,
     CommitRead,
     CountReturned,
     KeysReturned,
@@ -40,6 +41,7 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.REUSING, KeysReturned): dispatch.reused,
     (Phase.COMPARING, KeysReturned): verification.compared,
     (Phase.VERIFYING, VerdictReturned): verification.verdict_returned,
+    (Phase.STOPPING, ChildrenStopped): blame.stopped,
     (Phase.READING, CommitRead): blame.commit_read,
 }
 """The rule for each phase and event type.
@@ -67,6 +69,8 @@ def time_out(run: Run, attempt: Attempt) -> None:
             dispatch.request_permit(run, attempt)
         case Phase.OUTAGE:
             dispatch.probe_service(run, attempt)
+        case Phase.STOPPING:
+            stopping.await_effects(run, attempt)
         case Phase.ANSWER:
             commands.end_wait(run, attempt)
         case Phase.FAULTED | Phase.BLOCKED:

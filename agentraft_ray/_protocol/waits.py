@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple
 import msgspec
 
 from agentraft_ray._protocol.decisions import describe_objection
+from agentraft_ray._protocol.effect_answers import selection_problem
 from agentraft_ray._protocol.messages import CommandReceived, WaitEntry
 from agentraft_ray._protocol.records import HumanDecision, Question, WaitCause
 from agentraft_ray._protocol.state import RunState
@@ -58,20 +59,22 @@ class OpenWait(NamedTuple):
         return "edit" in self.decisions
 
     def entry(self, state: RunState) -> WaitEntry:
-        # A retry revives the waits of a cancelled run, whose entries may be removed at any time.
-        position = max(self.position, state.reopened_position)
+        # A retry or a declined rollback revives waits, whose entries may be removed at any time.
+        position = max(self.position, state.revived_position)
         return WaitEntry(self.cause, state.plan.spec.name, state.admitted_at, self.step, position)
 
 
-def open_waits(state: RunState) -> list[OpenWait]:
+def open_waits(state: RunState, *, with_stopped: bool = False) -> list[OpenWait]:
     """Return the waits of a run, without those of its child runs.
 
     A run that failed with `OutputUndecided` keeps its outputs' waits, as a decision reopens it.
+    The waits of stopped steps are withdrawn, but a decision that was already sent still counts.
     """
     ended = state.finished
     if ended is not None and (ended.error is None or ended.error.kind != "OutputUndecided"):
         return []
-    waits = [wait for step in sorted(state.ready) for wait in _waits_of_step(state, step)]
+    steps = [step for step in sorted(state.ready) if with_stopped or not state.is_stopped(step)]
+    waits = [wait for step in steps for wait in _waits_of_step(state, step)]
     return [wait for wait in waits if ended is None or wait.about == "output"]
 
 
@@ -88,9 +91,9 @@ def correctable(state: RunState) -> OpenWait | None:
     return None if failed is None else _failure(state, failed)._replace(decisions=("edit",))
 
 
-def find_wait(state: RunState, wait_id: str) -> OpenWait | None:
+def find_wait(state: RunState, wait_id: str, *, with_stopped: bool = True) -> OpenWait | None:
     """Return the open or `correctable` wait with this id, or None."""
-    waits = [*open_waits(state), correctable(state)]
+    waits = [*open_waits(state, with_stopped=with_stopped), correctable(state)]
     return next((wait for wait in waits if wait and wait.id == wait_id), None)
 
 
@@ -189,7 +192,17 @@ def objection(state: RunState, wait: OpenWait, command: CommandReceived) -> str:
             f"the answer to {wait.question.text!r:.200} must be one of "
             f"{', '.join(map(repr, options))}, got {value!r:.100}"
         )
-    return ""
+    return _effects_objection(wait.question, command)
+
+
+def _effects_objection(question: Question, command: CommandReceived) -> str:
+    """Return the reason why an answer does not fit the effects of its question, or ""."""
+    if question.effects and command.kind == "answer":
+        if command.is_bulk:
+            return "the question is about an earlier effect. Review it singly."
+        if command.value in ("same", "undone"):
+            return selection_problem(question.effects, command.effects, command.value)
+    return "only the answers 'same' and 'undone' take effects." if command.effects else ""
 
 
 def _bulk_skip_reason(state: RunState, wait: OpenWait) -> str:

@@ -114,11 +114,10 @@ def chain(head: bytes, stored: bytes) -> bytes:
     return sha256(head + stored).digest()
 
 
-def idempotency_key(run_id: str, step: str, lineage: int, attempt: int | None = None) -> str:
+def idempotency_key(run_id: str, step: str, version: int, attempt: int | None = None) -> str:
     """Return the key (32 hex digits) that a step passes to external services.
 
-    The key is the same for all attempts of the step, unless `attempt` is given. It changes with
-    `lineage`, which increases each time the step is rolled back.
+    The key is the same for all attempts of the step, unless `attempt` is given.
     """
-    text = f"{run_id}\n{step}\n{lineage}" + ("" if attempt is None else f"\n{attempt}")
+    text = f"{run_id}\n{step}\n{version}" + ("" if attempt is None else f"\n{attempt}")
     return sha256(text.encode()).hexdigest()[:32]

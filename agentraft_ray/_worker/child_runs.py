@@ -230,6 +230,12 @@ class ChildRuns:
             coordinator = await asyncio.shield(wrapped.coordinator)
             return await coordinator.connection.call(coordinator.client.result(run_id))
 
+    async def use_logs(self, work: Callable[[RunLogs], Coroutine[Any, Any, T]]) -> T:
+        """Call `work` with the logs of the store, on the event loop that serves them."""
+        with self._wrapped(self._parent).in_use() as wrapped:
+            coordinator = await asyncio.shield(wrapped.coordinator)
+            return await coordinator.connection.call(work(coordinator.client.logs))
+
     async def _follow(self, wrapped: _Wrapped, child: ChildRequest, mode: ChildMode) -> RunResult:
         run_id = child.run_id
         coordinator, work = wrapped.coordinator.result(), self._running.get(run_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import dataclasses
@@ -13,6 +14,7 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.decisions import describe
+from agentraft_ray._protocol.effect_answers import step_key_id
 from agentraft_ray._protocol.journal import CLARIFICATION
 from agentraft_ray._protocol.messages import AskQuestion, CallEvent, Replay
 from agentraft_ray._protocol.records import (
@@ -33,11 +35,13 @@ from agentraft_ray._util.running_step import has_event_loop, running_step
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.codec import Codec, encode_output
 from agentraft_ray._values.output_type import OutputType
+from agentraft_ray._values.readable import as_json
 from agentraft_ray._values.result_type import ReceiptType, ResultType
 from agentraft_ray._worker.child_runs import (
     child_id,
 )
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
+from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.approval import REFUSAL_HINT
 from agentraft_ray._worker.effects.arguments import (
     EffectFunction,
@@ -57,11 +61,7 @@ from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._worker.journal.call import CallOutcome, CallSpec, StepCall
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.journal.interception import ChangedArguments
-from agentraft_ray._worker.journal.questions import (
-    AnswerForm,
-    as_json,
-    checked_question,
-)
+from agentraft_ray._worker.journal.questions import AnswerForm, checked_question
 from agentraft_ray._worker.journal.recording import (
     TraceSpec,
     bound_arguments,
@@ -158,6 +158,7 @@ class StepJournal:
         self._functions: dict[DeclaredEffect, tuple[EffectFunction, OutputType]] = {}
         self._tool_calls: dict[tuple[Scope, DeclaredEffect], EffectToolCall] = {}
         self._count = 0
+        self._key_reads: set[bytes] = set()  # the effects around the recorded reads of the key
         self._clarifications = dict(replay.clarifications)
 
     # --- the operations of `StepContext` ---
@@ -261,8 +262,7 @@ class StepJournal:
     def perform(self, declared: object, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """Perform a call of a declared effect. The result is awaitable if its function is async.
 
-        The result is None if a human confirms an effect whose result was lost. `once` starts the
-        effect before it calls the wrapper, to give it its own name.
+        `once` starts the effect before it calls the wrapper, to give it its own name.
         """
         assert isinstance(declared, DeclaredEffect)
         scope = self.scope
@@ -319,7 +319,11 @@ class StepJournal:
         )
         key = digest_of_parts(b"declared", name.encode(), identity)[:16]
         effect = EffectSpec(
-            key, "repeatable" if declared.is_repeatable else "single", declared, checked
+            key,
+            "repeatable" if declared.is_repeatable else "single",
+            declared,
+            checked,
+            is_for_model=tool is not None,
         )
         scope = parent.child(key)
         try:
@@ -502,6 +506,32 @@ class StepJournal:
         form = None if schema is None else AnswerForm(schema)
         return self.question(self.scope, text, options, form, default, timeout_s, key)
 
+    def note_key(self, key: str) -> None:
+        """Record that the step has read its idempotency key, and may now act with it.
+
+        A thread waits for the record, so it never receives the key after its step was stopped.
+        """
+        scope, execution = self.scope, self.execution
+        if execution.is_closed and not scope.is_in_effect:
+            raise AttemptOver
+        outer = scope.effect_id or scope.enclosing_effect()
+        if outer in self._key_reads or execution.is_closed or execution.interceptor is not None:
+            return
+        self._key_reads.add(outer)
+        key_id = self.replay.key_id or step_key_id(self._ctx.step_name)
+        event = CallEvent(key_id, "call", "keyed", key, path=key_id, outer=outer)
+        if not has_event_loop():
+            write = execution.write if outer else execution.request
+            run_blocking(self.host.run(write(event)))
+        elif asyncio.get_running_loop() is self.host.loop:
+            execution.write_later(event)
+        else:
+            self.host.loop.call_soon_threadsafe(execution.write_later, event)
+
+    async def finish(self) -> None:
+        """Account for the earlier effects that the step has returned without."""
+        await Accounting(self.history, Scope(), None).finish()
+
     # --- lower-level operations ---
 
     @property
@@ -668,20 +698,18 @@ class _QuestionCall(StepCall):
 
     async def _valid_answer(self) -> str:
         """Return the first valid answer, repeating the question after each invalid one."""
-        question = self._question
-        while True:
-            answer = await self.execution.answer(self.scope, self.id, question)
-            try:
-                if self._form is not None:
-                    self._form.read(answer)
-                return answer
-            except ValueError as error:
-                self.id = digest_of_parts(self.id, answer.encode())[:16]
-                question = replace(
-                    question,
-                    text=self._question.text
-                    + plain_text(f" ({answer!r:.100} is not valid: {error})"),
-                )
+
+        def checked(answer: str) -> str:
+            if self._form is not None:
+                self._form.read(answer)
+            return answer
+
+        def renamed(question_id: bytes) -> None:
+            self.id = question_id
+
+        return await self.execution.valid_answer(
+            self.scope, self.id, self._question, checked, renamed
+        )
 
 
 class _ApprovalCall(_QuestionCall):

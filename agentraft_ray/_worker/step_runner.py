@@ -247,8 +247,9 @@ class RunningStep:
             await self._wait_if_interrupted()
             if self._meter is not None:
                 await self._settle(self._meter)
-            if self._replay.effects or ctx.keys_of:
-                await self.journal.history.finish()
+            has_stopped = self._journal is not None and self._journal.history.has_stopped
+            if self._replay.effects or ctx.keys_of or has_stopped:
+                await self.journal.finish()
             event = await self._returned(output)
         except BaseException as error:
             if is_cancellation_or_exit(error):
@@ -397,6 +398,14 @@ class RunningStep:
             self._interceptor,
         )
         return StepJournal(execution, root, replay, compiled)
+
+    def note_key(self, key: str) -> None:
+        """Record that the step has read its idempotency key."""
+        self.journal.note_key(key)
+
+    def step_name(self, step: int) -> str:
+        """Return the name of a step of the pipeline."""
+        return self._compiled.plan.name(step)
 
     def rejection(self) -> Rejection | None:
         """Return the step's latest rejection. This implements `StepContext.rejection`."""
@@ -696,6 +705,9 @@ class _NoHost:
     def note_cost(self, cost: Cost) -> None:
         """Do nothing, because no call is running."""
 
+    def note_key(self, key: str) -> None:
+        """Do nothing, because no attempt is running here."""
+
     def end_with(self, error: Exception) -> None:
         """Do nothing, because no attempt is running."""
 
@@ -723,6 +735,11 @@ class _FinishedHost(_NoHost):
     @property
     def journal(self) -> StepJournal:
         raise AttemptOver
+
+    def note_key(self, key: str) -> None:
+        """End the thread of a stopped step before it can act with its key."""
+        if isinstance(ctx := running_step.get(), StepContext) and ctx.host is self:
+            raise AttemptOver
 
 
 _FINISHED_HOST = _FinishedHost()
@@ -794,6 +811,7 @@ class StepRunner:
             prices=dict(compiled.prices),
             voter=asked.voter or None,
             voters=plan.step(step).voters,
+            key_version=(asked.replay.key_number, asked.replay.key_id.hex()),
         )
         return RunningStep(
             self, asked.call, compiled, step, context, asked.timeout_s, host, asked.replay, outputs

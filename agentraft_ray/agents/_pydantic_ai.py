@@ -45,7 +45,7 @@ from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
 from agentraft_ray._values.file import File
-from agentraft_ray._worker.journal.questions import as_json
+from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import (
     AgentRun,
     AgentToolCall,

@@ -39,9 +39,9 @@ from agentraft_ray._util.blocking import awaited, user_threads
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray._values.file import File
 from agentraft_ray._values.media_types import EXTENSIONS
+from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.interception import InjectedError
-from agentraft_ray._worker.journal.questions import as_json
 from agentraft_ray.agents._agent_run import (
     AgentRun,
     AgentToolCall,

@@ -13,8 +13,10 @@ from msgspec.structs import replace
 
 from agentraft_ray._protocol.budget import BATCH_RESOURCES, batch_stop
 from agentraft_ray._protocol.decisions import describe_objection
+from agentraft_ray._protocol.effect_questions import describe_call
 from agentraft_ray._protocol.records import (
     HumanDecision,
+    ListedCall,
     Wait,
     abbreviated,
     describe_waits,
@@ -30,6 +32,7 @@ from agentraft_ray.batch._versions import version_after
 from agentraft_ray.checkpoint._batches.counters import NOTHING, Amount
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo, StoredEffect
 from agentraft_ray.checkpoint._log.commands import command_event
+from agentraft_ray.checkpoint._log.listed_effects import shown_arguments
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._run_store import RunMeta
@@ -145,6 +148,8 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
                 effect.seconds,
                 effect.cost.to_cost(),
                 "" if effect.run_id == result.run_id else effect.run_id,
+                effect.id,
+                effect.is_kept,
             )
             for effect in result.effects
         ),
@@ -230,6 +235,9 @@ def _result_cause(result: RunResult) -> Cause:
     if rejection := result.error_fields.get("rejection"):
         step = result.error_fields["step"]
         cause, reason = f"RejectedByReviewer:{step}", f"step {step!r}: {rejection}"
+    if result.success and (kept := [effect for effect in result.effects if effect.is_kept]):
+        calls = (describe_call(ListedCall(it.name, shown_arguments(it.arguments))) for it in kept)
+        reason = f"A reviewer has kept these earlier effects: {'; '.join(calls)}."
     return Cause(cause_kind=cause and result.error_kind, cause=cause, reason=_short(reason))
 
 

@@ -341,7 +341,9 @@ class Planner:
             self._with_effects_ids += [str(entry.id)][
                 : _MAX_LISTED_IDS - len(self._with_effects_ids)
             ]
-            self._effects.update({it.name for it in entry.effects if it.status != "failed"})
+            self._effects.update(
+                {it.name for it in entry.effects if it.status not in ("failed", "undone")}
+            )
 
     def _kind(self, entry: Entry, *, is_missing: bool, is_startable: bool) -> str:
         if is_missing or entry.is_gone:

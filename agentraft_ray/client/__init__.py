@@ -17,9 +17,11 @@ from agentraft_ray.client._review_items import (
 from agentraft_ray.client._summaries import MAX_PAGE_RUNS, STATUSES, RunFilter, statuses_of
 from agentraft_ray.client._transcripts import Transcript, TranscriptCall
 from agentraft_ray.client._views import (
+    EarlierEffectView,
     EntryView,
     FieldTallyView,
     InvalidEdit,
+    NewCallView,
     NodeView,
     OutputView,
     RunPage,
@@ -42,11 +44,13 @@ __all__ = [
     "Decision",
     "Dispute",
     "EarlierDecision",
+    "EarlierEffectView",
     "EntryView",
     "EraseReport",
     "FeedUpdate",
     "FieldTallyView",
     "InvalidEdit",
+    "NewCallView",
     "NodeView",
     "OutputView",
     "ReviewEntry",

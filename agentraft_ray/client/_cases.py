@@ -249,7 +249,7 @@ class _Reader:
             self._outputs.pop(step, None)
             if key is None or self._origin(key) in _ACCEPTED:
                 continue
-            if step == record.suspect:
+            if step == record.suspect and record.then != "redo":
                 self._labels[key] = (ErrorType(record.certificate.error_type), "log:rolled-back")
             else:  # Only its inputs were wrong, so its quality is unknown.
                 self._labels.pop(key, None)

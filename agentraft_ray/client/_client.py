@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import Self
@@ -35,7 +35,7 @@ from agentraft_ray.checkpoint._log.inherited_decisions import Discard
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.outputs import RunOutputs, types_in_log
-from agentraft_ray.checkpoint._log.reopening import reopen
+from agentraft_ray.checkpoint._log.reopening import mark_undone, reopen
 from agentraft_ray.checkpoint._log.run_log import RunLogs, is_partial
 from agentraft_ray.checkpoint._log.traces import ActionCache, CallReader
 from agentraft_ray.checkpoint._log.wait_index import batch_of
@@ -645,6 +645,7 @@ class Client(DecisionVerbs):
         by: str = "",
         fresh: bool = False,
         discard: Discard = (),
+        undone: Collection[str] = (),
     ) -> None:
         """Reopen a failed or cancelled run, so that it runs again when it is resumed.
 
@@ -654,10 +655,13 @@ class Client(DecisionVerbs):
             by: The name to record in the log.
             fresh: See `Coordinator.retry`.
             discard: See `Coordinator.retry`.
+            undone: See `Coordinator.retry`.
         """
         await require_run(self.logs, check_run_id(run_id))
         await send_held(self.logs, run_id)
-        await reopen(self.logs, run_id, budget=budget, by=by, fresh=fresh, discard=discard)
+        await reopen(
+            self.logs, run_id, budget=budget, by=by, fresh=fresh, discard=discard, undone=undone
+        )
 
     async def fork(
         self,
@@ -668,6 +672,7 @@ class Client(DecisionVerbs):
         plan: Plan | None = None,
         new_keys: bool = False,
         discard: Discard = (),
+        undone: Collection[str] = (),
         by: str = "",
     ) -> str:
         """Create a copy of a run without the results of one step and its dependents.
@@ -682,6 +687,7 @@ class Client(DecisionVerbs):
             plan: The plan of the new run's pipeline. Defaults to that of the original run.
             new_keys: Whether the new run gets its own idempotency keys.
             discard: See `Coordinator.retry`.
+            undone: See `Coordinator.retry`.
             by: The name to record in the log.
 
         Returns:
@@ -699,6 +705,8 @@ class Client(DecisionVerbs):
             plan = await self.logs.admitted_plan(run_id)
             plan.require_index(step, run_id)
         wanted = check_new_run_id(new_id) if new_id else f"{run_id[:115]}-{uuid.uuid4().hex[:12]}"
+        if undone:
+            await mark_undone(self.logs, run_id, undone, by)
         async with Owner(self.store, self.lease_ttl_s, "client-") as owner:
             try:
                 await fork(

@@ -12,6 +12,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import OpenWait
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.edits import typed_edit
+from agentraft_ray.checkpoint._log.listed_effects import read_listed
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 
@@ -27,14 +28,20 @@ async def refusals_of_failed_step(logs: RunLogs, state: RunState, step: int) -> 
     """Return the refusals and rejections that a value for a failed step would override.
 
     Raises:
-        AgentRaftError: The step or one of its child runs has started an effect.
+        AgentRaftError: An effect of the step or of its child runs has an unknown outcome.
     """
-    if state.has_acted(step):
+    effects = await read_listed(logs, state, state.effects_of(step))
+    if unknown := [effect.call.name for effect in effects if effect.is_unknown]:
         raise AgentRaftError(
-            f"step {state.plan.name(step)!r} of run {state.run_id} has started an effect, which "
-            "an entered output could contradict. Retry the run instead.",
+            f"step {state.plan.name(step)!r} of run {state.run_id} has started the effect "
+            f"{unknown[0]!r}, whose outcome is unknown. Retry the run, and answer whether it has "
+            "happened.",
             run_id=state.run_id,
         )
+    return await _refusals(logs, state, step)
+
+
+async def _refusals(logs: RunLogs, state: RunState, step: int) -> list[HumanDecision]:
     found = [item for item in state.decisions.holding(step) if item.kind != "accept"]
     for started in list(state.started_children.values()):
         if started.step in (step, None):
@@ -42,7 +49,7 @@ async def refusals_of_failed_step(logs: RunLogs, state: RunState, step: int) -> 
             assert isinstance(record, CallRecorded)
             child = await logs.fold(record.name)
             for inner in range(child.plan.size):
-                found += await refusals_of_failed_step(logs, child, inner)
+                found += await _refusals(logs, child, inner)
     return found
 
 

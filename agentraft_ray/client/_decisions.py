@@ -68,6 +68,8 @@ class Decision:
         value: The answer, or the accepted value. By default, an output is accepted as it is.
         fields: Instead of `value`, the fields to change. See `Client.accept`.
         candidate: The `CandidateView.id` of the output to accept, or to change with `fields`.
+        effects: For the answers "same" and "undone", the ids of the `WaitView.effects` that they
+            are about. They are required if the question lists several effects.
         by: The reviewer's name, for the log.
         note: The reason for accepting against a finding, or the hint for the retry.
         is_bulk: Whether many waits are decided at once. Such a decision never becomes a label.
@@ -83,6 +85,7 @@ class Decision:
     _: KW_ONLY
     fields: Mapping[str, Any] | None = None
     candidate: str = ""
+    effects: Sequence[str] = ()
     by: str = ""
     note: str = ""
     is_bulk: bool = False
@@ -163,7 +166,7 @@ class RunDecisions:
 
     def wait(self, wait_id: str) -> OpenWait:
         """Return a wait that can be decided, or raise WaitEnded."""
-        wait = find_wait(self.state, wait_id)
+        wait = find_wait(self.state, wait_id, with_stopped=False)
         if wait is None or self.about(wait_id) or self._obsolete_reason():
             raise self.ended(wait_id)
         return wait
@@ -219,6 +222,7 @@ class RunDecisions:
             overrule=bool(decision.note.strip()),
             is_bulk=decision.is_bulk,
             needs_approval=decision.needs_approval,
+            effects=_effect_names(decision),
         )
         if decision.kind == "accept" and _has_value(decision):
             offer = await Offer.read(self._logs, self.state, wait)
@@ -244,6 +248,11 @@ async def inherited_objections(
         return []
     row = await RunDecisions.read(logs, ancestors[-1].run, folds)
     return list(map(describe_objection, row.state.objections()))
+
+
+def _effect_names(decision: Decision) -> tuple[str, ...]:
+    given = decision.effects
+    return (given,) if isinstance(given, str) else tuple(sorted(map(str, given)))
 
 
 def _has_value(decision: Decision) -> bool:
@@ -401,7 +410,9 @@ async def _send_final(logs: RunLogs, held: Held) -> None:
 
 async def _endorse(logs: RunLogs, folds: FoldCache, run_id: str, command: CommandReceived) -> int:
     """Record one reviewer's support for a decision, and return the number of its supporters."""
-    motion = digest_of_parts(*map(str.encode, (command.wait, command.kind, command.value))).hex()
+    motion = digest_of_parts(
+        *map(str.encode, (command.wait, command.kind, command.value, *command.effects))
+    ).hex()
     note = command.note or command.value
     endorsement = CommandReceived(f"{command.id}-endorse", ENDORSE, motion, "", command.by, note)
     await push(logs, run_id, stored_command(endorsement))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -93,7 +93,15 @@ class DecisionVerbs(ABC):
         """
         await self._decide_step(step, Decision(run_id, wait_id, "reject", by=by, note=note))
 
-    async def answer(self, run_id: str, answer: str, *, question: str = "", by: str = "") -> None:
+    async def answer(
+        self,
+        run_id: str,
+        answer: str,
+        *,
+        question: str = "",
+        effects: Sequence[str] = (),
+        by: str = "",
+    ) -> None:
         """Answer a question (`StepContext.ask`) from a run or one of its child runs.
 
         Only the first answer counts.
@@ -102,6 +110,8 @@ class DecisionVerbs(ABC):
             run_id: The id of the run.
             answer: The answer.
             question: The text or id of the question, if there are several.
+            effects: For the answers "same" and "undone", the ids of the `WaitView.effects` that
+                they are about. They are required if the question lists several effects.
             by: The name to record in the log.
 
         Raises:
@@ -110,7 +120,9 @@ class DecisionVerbs(ABC):
 
         async def send(client: _Client) -> None:
             wait = await client.question(run_id, question)
-            await client.decide(Decision(wait.run_id, wait.id, "answer", answer, by=by))
+            await client.decide(
+                Decision(wait.run_id, wait.id, "answer", answer, effects=effects, by=by)
+            )
 
         await self._send(run_id, send)
 

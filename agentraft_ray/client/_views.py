@@ -14,6 +14,7 @@ from typing import Any, Literal, TypeVar
 import msgspec
 
 from agentraft_ray._protocol.decisions import describe
+from agentraft_ray._protocol.effect_questions import differing, meanings
 from agentraft_ray._protocol.plan import BudgetSpec, Plan, plan_of
 from agentraft_ray._protocol.records import (
     AttemptFailed,
@@ -30,6 +31,8 @@ from agentraft_ray._protocol.records import (
     DecisionApplied,
     DecisionDeferred,
     FieldsCounted,
+    ListedCall,
+    ListedEffect,
     OutputProposed,
     OwnerClaimed,
     Record,
@@ -293,6 +296,49 @@ class InvalidEdit:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class NewCallView:
+    """The effect or child run that a step requests after an earlier effect.
+
+    Attributes:
+        name: The name of the effect, or of the child's pipeline.
+        arguments: The arguments as text, by parameter name. Secrets are masked.
+        is_child: Whether the call starts a child run.
+    """
+
+    name: str
+    arguments: dict[str, str]
+    is_child: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlierEffectView:
+    """An effect that a question is about.
+
+    Attributes:
+        id: The `Action.id`, with which an answer selects the effect.
+        kind: An "effect", any action with a step's idempotency "key", or a "child" run whose
+            effects cannot be listed.
+        name: The name of the effect, of the step with the key, or of the child run.
+        arguments: The arguments as text, by parameter name. Secrets are masked.
+        result: The result as text, the key, or "".
+        is_unknown: Whether the effect may not have happened. It cannot be selected then.
+        differing: The arguments that differ in the new call, if that has the same name.
+        run_id: The run that has the effect, which may be a child run.
+        step: The name of the step in that run.
+    """
+
+    id: str
+    kind: Literal["effect", "key", "child"]
+    name: str
+    arguments: dict[str, str]
+    result: str
+    is_unknown: bool
+    differing: tuple[str, ...]
+    run_id: str
+    step: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class WaitView:
     """A decision that a run needs from a human.
 
@@ -313,6 +359,10 @@ class WaitView:
         form: The JSON Schema of the answer, or None if the answer is text.
         edited_by: The reviewer who wrote the output, or None if the step did.
         invalid_edit: The latest edit of this output, if it did not fit the step's type.
+        effects: The earlier effects that the question is about. Its first line then stands alone,
+            and its other lines repeat these three attributes as text.
+        new_call: The call that may repeat one of those effects.
+        meanings: The meaning of each option, if the question is about effects.
     """
 
     id: str
@@ -329,6 +379,9 @@ class WaitView:
     form: dict[str, Any] | None = None
     edited_by: str | None = None
     invalid_edit: InvalidEdit | None = None
+    effects: tuple[EarlierEffectView, ...] = ()
+    new_call: NewCallView | None = None
+    meanings: dict[str, str] = field(default_factory=dict, hash=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -584,6 +637,28 @@ def wait_view(state: RunState, wait: OpenWait) -> WaitView:
         form=msgspec.json.decode(asked.form) if asked.form else None,
         edited_by=_editor(state, wait.step),
         invalid_edit=InvalidEdit(edit.by, edit.draft, edit.problem) if edit else None,
+        effects=tuple(_earlier_effect(effect, asked.call) for effect in asked.effects),
+        new_call=_new_call(asked.call) if asked.call else None,
+        meanings=meanings(asked.options, len(asked.effects)) if asked.effects else {},
+    )
+
+
+def _new_call(call: ListedCall) -> NewCallView:
+    return NewCallView(name=call.name, arguments=call.arguments, is_child=call.is_child)
+
+
+def _earlier_effect(effect: ListedEffect, new: ListedCall | None) -> EarlierEffectView:
+    earlier = effect.call
+    return EarlierEffectView(
+        id=effect.ref.id,
+        kind=effect.kind,
+        name=earlier.name,
+        arguments=earlier.arguments,
+        result=effect.result,
+        is_unknown=effect.is_unknown,
+        differing=tuple(differing(earlier, new)) if new and new.name == earlier.name else (),
+        run_id=effect.ref.run_id,
+        step=effect.ref.step,
     )
 
 
@@ -885,6 +960,7 @@ _STAGES = {
     "void": "did not happen",
     "reused": "has already happened; its result was reused",
     "discarded": "was discarded, because its request changed",
+    "keyed": "was read as the idempotency key",
     "claimed": "was replayed",
     "dropped": "was not requested again",
     "shown": "was shown to the model as an earlier effect",

@@ -16,6 +16,7 @@ from collections.abc import (
     AsyncIterator,
     Awaitable,
     Callable,
+    Collection,
     Coroutine,
     Iterable,
 )
@@ -392,11 +393,12 @@ class Coordinator(DecisionVerbs):
         by: str = "",
         fresh: bool = False,
         discard: Discard = (),
+        undone: Collection[str] = (),
     ) -> RunResult:
         """Run a failed or cancelled run again until it finishes or has to wait.
 
         The run keeps its id, committed outputs and idempotency keys, and the failed step gets new
-        retries. Effects never run again.
+        retries. Effects never run again, unless they are `undone`.
 
         Args:
             run_id: The id of the run.
@@ -409,11 +411,15 @@ class Coordinator(DecisionVerbs):
             discard: "samples" to let votes draw again, "decisions" to ignore what reviewers have
                 accepted or rejected, or both. It applies to the steps that run again. An error
                 bound does not cover the result.
+            undone: The effects that you have reversed since the run ended, each by its `Action.id`
+                or its unique name. Each step that has received one of them runs again, with its
+                dependents, and performs it again under a new idempotency key. The name of a step
+                stands for its actions with `ctx.idempotency_key`.
 
         Raises:
             AgentRaftError: The run has succeeded, is running or is waiting. See also `recover`.
         """
-        await self.reopen(run_id, budget=budget, by=by, fresh=fresh, discard=discard)
+        await self.reopen(run_id, budget=budget, by=by, fresh=fresh, discard=discard, undone=undone)
         return await self.resume(run_id)
 
     async def reopen(
@@ -424,6 +430,7 @@ class Coordinator(DecisionVerbs):
         by: str = "",
         fresh: bool = False,
         discard: Discard = (),
+        undone: Collection[str] = (),
     ) -> None:
         """Prepare a `retry` without running it. The run then waits for `resume` or `recover`.
 
@@ -433,13 +440,16 @@ class Coordinator(DecisionVerbs):
             by: The name to record in the log.
             fresh: See `retry`.
             discard: See `retry`.
+            undone: See `retry`.
         """
         await self.connection.check_code()
         await self.connection.call(
             self.client.check_pipeline_unchanged(run_id, self.compiled, even_finished=True)
         )
         await self.connection.call(
-            self.client.retry(run_id, budget=budget, by=by, fresh=fresh, discard=discard)
+            self.client.retry(
+                run_id, budget=budget, by=by, fresh=fresh, discard=discard, undone=undone
+            )
         )
 
     # Reading and reviewing.
@@ -565,6 +575,7 @@ class Coordinator(DecisionVerbs):
         new_id: str | None = None,
         new_keys: bool = False,
         discard: Discard = (),
+        undone: Collection[str] = (),
         by: str = "",
     ) -> str:
         """Create a copy of a run without the results of one step and its dependents.
@@ -581,6 +592,7 @@ class Coordinator(DecisionVerbs):
             new_keys: Whether the fork gets its own idempotency keys. By default it uses those of
                 the original run, so that a payment is not made twice.
             discard: See `retry`.
+            undone: See `retry`.
             by: The name to record in the log.
 
         Returns:
@@ -600,6 +612,7 @@ class Coordinator(DecisionVerbs):
                 new_keys=new_keys,
                 by=by,
                 discard=discard,
+                undone=undone,
             )
         )
         await self.connection.changed(fork_id, created=True)

@@ -59,6 +59,8 @@ class BaseContext:
     voter: str | None = None
     # The voters of all stages, with which `llm` checks its keys and URLs.
     voters: tuple[tuple[str, ...], ...] = field(default=(), repr=False, compare=False)
+    # The step's `Replay.key_number` and `Replay.key_id`.
+    key_version: tuple[int, str] = field(default=(0, ""), repr=False, compare=False)
     _unpriced = 0  # The number of charges in `cost` whose price is unknown.
 
     @property
@@ -77,11 +79,18 @@ class BaseContext:
 
     @property
     def idempotency_key(self) -> str:
-        """An idempotency key for this step that is stable across crashes, retries and forks.
+        """An idempotency key for this step, stable across crashes, retries, rollbacks and forks.
 
-        A rollback, or a fork with `new_keys=True`, changes the key.
+        It changes only after a human has marked the step's action as undone, and in a fork with
+        `new_keys=True`. A step that has read the key is not rolled back without a human. A service
+        may return its old receipt for a known key although the amount has changed, so prefer
+        `once(..., keyed=True)`, which notices changed arguments.
         """
-        return idempotency_key(self.keys_of or self.run_id, self.step_name, self.lineage)
+        number, suffix = self.key_version
+        key = idempotency_key(self.keys_of or self.run_id, self.step_name + suffix, number)
+        if self.host is not None:
+            self.host.note_key(key)
+        return key
 
     @property
     def attempt_key(self) -> str:

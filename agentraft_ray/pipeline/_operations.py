@@ -164,6 +164,9 @@ class AttemptHost(Protocol):
     def rejection(self) -> Rejection | None:
         """Return the step's latest rejection, or None."""
 
+    def note_key(self, key: str) -> None:
+        """Record that the step has read its idempotency key."""
+
     def metered(self, report: Cost) -> list[Cost]:
         """Return the costs of the metered calls that a report of step code repeats."""
 

@@ -29,24 +29,27 @@ from agentraft_ray._engine.manager.tasks import BackgroundTasks
 from agentraft_ray._engine.manager.unloading import RunUnloader
 from agentraft_ray._engine.observers import Mirror
 from agentraft_ray._engine.recovery import Recovery
-from agentraft_ray._engine.scheduler import Executor, Scheduler
+from agentraft_ray._engine.scheduler import Executor, Scheduler, StoreWork
 from agentraft_ray._protocol.budget import within_batch
 from agentraft_ray._protocol.messages import (
     Announce,
     AnyEvent,
+    ChildrenStopped,
     CommitRead,
-    ComputeKeys,
     CountFields,
     ReadCommit,
     RunStep,
+    StopChildren,
     Verify,
 )
 from agentraft_ray._util.identity import is_batch_run
 from agentraft_ray.checkpoint._log.command_queue import QueueReader
 from agentraft_ray.checkpoint._log.lease import Owner
+from agentraft_ray.checkpoint._log.listed_effects import read_listed
 from agentraft_ray.checkpoint._log.log_watcher import LogWatcher
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint._log.run_log import AcknowledgedLogs, RunLogs
+from agentraft_ray.checkpoint._log.stopping import stop_children
 from agentraft_ray.checkpoint._run_store import Answer, AnswerKind, AppendEntry
 from agentraft_ray.errors import LogCorrupted, OwnershipLost, StoreError
 
@@ -307,17 +310,25 @@ class RunManager(Generic[P]):
         except Exception as error:  # noqa: BLE001 - an error breaks only its own run
             self.interrupt(run, error)
 
-    def on_count(self, run: ManagedRun[P], command: CountFields | ComputeKeys | ReadCommit) -> None:
-        """Read or compare stored outputs in the background."""
-        self._tasks.spawn(self._count(run, command))
+    def on_store_work(self, run: ManagedRun[P], command: StoreWork) -> None:
+        """Read or compare stored outputs, or stop child runs, in the background."""
+        self._tasks.spawn(self._use_store(run, command))
 
-    async def _count(
-        self, run: ManagedRun[P], command: CountFields | ComputeKeys | ReadCommit
-    ) -> None:
+    async def _stop(self, run_id: str, command: StopChildren) -> ChildrenStopped:
+        await stop_children(self.logs, run_id, command.children, command.position)
+        if not command.listed:
+            return ChildrenStopped(command.call, ())
+        state = await self.logs.fold(run_id)  # The live state may be ahead of the store.
+        effects = await read_listed(self.logs, state, set(command.listed))
+        return ChildrenStopped(command.call, effects)
+
+    async def _use_store(self, run: ManagedRun[P], command: StoreWork) -> None:
         try:
             if isinstance(command, ReadCommit):
                 record = await run.outputs.fetch_record(command.position)
                 event: AnyEvent = CommitRead(command.call, record.output)
+            elif isinstance(command, StopChildren):
+                event = await self._stop(run.run_id, command)
             elif isinstance(command, CountFields):
                 event = await self._counter.count(run, command)
             else:

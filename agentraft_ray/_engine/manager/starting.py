@@ -128,7 +128,9 @@ class RunStarter(Generic[P]):
         self._on_start()
         # A user may retry a child after its parent has ended.
         if (parent := state.task.parent) and not state.was_reopened:
-            self._tasks.spawn_write(partial(cancel_if_abandoned, self._logs, run.run_id, parent))
+            self._tasks.spawn_write(
+                partial(cancel_if_abandoned, self._logs, run.run_id, parent, state.keys_of)
+            )
         return run
 
     def new_commits(self) -> Commits | None:

@@ -8,10 +8,11 @@ from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.messages import RefusedAction
 from agentraft_ray._protocol.records import ActionKey, GuardCheck, GuardVerdict, HumanDecision
 from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.identity import EffectSpec
 from agentraft_ray._worker.journal.call import StepCall
-from agentraft_ray._worker.journal.questions import as_json, checked_question
+from agentraft_ray._worker.journal.questions import checked_question
 from agentraft_ray.taxonomy import MAX_HINT_CHARS
 
 __all__ = ["REFUSAL_HINT", "CallApproval"]

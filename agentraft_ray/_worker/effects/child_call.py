@@ -27,6 +27,7 @@ from agentraft_ray._worker.child_runs import (
     child_id,
     child_record_id,
 )
+from agentraft_ray._worker.effects.accounting import Accounting, NewCall
 from agentraft_ray._worker.effects.child_spec import ChildSpec
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
@@ -132,8 +133,10 @@ class ChildCall(StepCall):
                 earlier = await execution.read(history.known[self.id].position)
                 self._refer_to(earlier.name, earlier.child)
             else:
-                while await history.may_repeat(scope):
-                    await history.account_for(scope, f"a child run of {self._pipeline.name!r}")
+                call = NewCall(self.id, self._child.info.name, self.spec.arguments, self.details)
+                accounting = Accounting(history, scope, call)
+                while await accounting.is_needed():
+                    await accounting.settle()
                 self._refer_to(self._own_id, self._new_info(None))
             if self.ctx.keys_of:
                 await execution.budget.find_child(self.spec.name)
@@ -227,7 +230,7 @@ class ChildCall(StepCall):
             )
         known = {it.decision.id for it in self._gate.refusals}
         if refusals := tuple(it for it in result.totals.refusals if it.id not in known):
-            await execution.request(ReadEffects(refusals=refusals))
+            await execution.request(ReadEffects(decisions=refusals))
             self._gate.refusals += tuple(map(RefusedAction, refusals))
         self.scope.charge(result.cost.to_cost())  # Only the trace shows this amount.
         if result.cost.tokens or result.is_generated:

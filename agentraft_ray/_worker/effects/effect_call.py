@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.effect_answers import current_id
 from agentraft_ray._protocol.messages import (
     CallEvent,
     ConfirmEffect,
@@ -21,19 +23,21 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import (
     CallRecorded,
     CallStage,
+    EffectRef,
     ErrorInfo,
     GuardCheck,
-    Question,
     abbreviated,
 )
-from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._util.identity import digest_of_parts, idempotency_key
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._values.codec import encode_output
 from agentraft_ray._values.validation import Source
+from agentraft_ray._worker.effects.accounting import Accounting, NewCall, has_happened
 from agentraft_ray._worker.effects.approval import CallApproval
+from agentraft_ray._worker.effects.confirmed_result import ask_for_result
 from agentraft_ray._worker.effects.entity_lease import EntityLease
 from agentraft_ray._worker.effects.gate import Gate
-from agentraft_ray._worker.effects.history import MAX_LIST_CHARS, POLL_S, EffectHistory
+from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.identity import EffectSpec
 from agentraft_ray._worker.effects.lease_messages import Holder
 from agentraft_ray._worker.effects.outcomes import declares_not_performed, was_refused
@@ -44,11 +48,13 @@ from agentraft_ray._worker.journal.execution import Backoff, Pause
 from agentraft_ray._worker.journal.failures import encode_failure
 from agentraft_ray.checkpoint._log.lineage import CORRECTED
 from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
 from agentraft_ray.errors import ActionBlocked, CallFailed, EffectRepeated, NonRetryableError
 from agentraft_ray.guard._rules import blocked_error
 
 __all__ = ["EffectCall", "EffectResultLost"]
 
+_MAX_LIST_CHARS = 1_000
 _SUSPENDED = (
     "its function did not finish, because a call inside it had to wait; 'no' runs the function "
     "again without repeating its recorded calls, and 'yes' skips the rest"
@@ -83,7 +89,7 @@ class EffectCall(StepCall):
         self._approval = approval = CallApproval(self, effect, gate, self._lease.entities)
         self._rules = None if effect.declared is None else RuleCheck(self, effect, gate, approval)
         self._ledger: LedgerView | None = None
-        self._distinct: set[bytes] = set()  # similar effects that a human has let this call follow
+        self._undone = 0  # the number of undone effects when the call was identified
         self._backoff = Backoff()
         self._writes: WriteRequests | None = None  # None unless the function was called
         self._may_resume = effect.is_keyed  # whether it may run again after an unknown outcome
@@ -124,6 +130,10 @@ class EffectCall(StepCall):
             return None
         position = status.position
         record = None if position < 0 else await self.execution.read(position)
+        if self._effect.kind == "named" and not await self._claim_name(record):
+            return None
+        if record is None and (same := self._same_effect()):
+            return await self._receive(same)
         if record is not None and self._is_final(record, status):
             return await self._reuse(record)
         if ledger.replaced_by or ledger.expired:
@@ -131,9 +141,7 @@ class EffectCall(StepCall):
         resumed = record if self._may_resume else None
         if record is not None and resumed is None and await self._has_happened(record, position):
             return await self._confirm(position)
-        is_changed = record is None and bool(
-            await self._history.may_repeat(self.scope) or await self._similar_effects()
-        )
+        is_changed = record is None and await self._accounting().is_needed()
 
         # Lease the entities and check the rules. A human's refusal needs neither.
         holder = None
@@ -163,17 +171,18 @@ class EffectCall(StepCall):
         await self._lease.end("leave")
         if await self._find() != status:  # An equal call of another step was in the way.
             return None
-        if holder is not None:
+        is_blocked = check is not None and check.is_blocked
+        # A rule such as "not paid yet" may block the call because of the earlier effect itself.
+        if is_changed and (not is_blocked or await self._accounting().has_counterpart()):
+            self._gate.leave(self.scope)
+            await self._accounting().settle()
+        elif holder is not None:
             if await self._history.is_current(ledger):
                 await self._lease.wait_for_unknown(holder)
-        elif check is not None and check.is_blocked:
+        elif check is not None and is_blocked:
             if status.position < 0 or not self._may_resume:
                 return await self._block(check, is_restart=status.position >= 0)
             self._may_resume = False  # The effect itself may be the reason, so a human decides.
-        elif is_changed:
-            self._gate.leave(self.scope)
-            await self._history.account_for(self.scope, repr(self.spec.name))
-            await self._ask_about_similar_effects()
         elif self._rules and check and not check.allows(self.spec.arguments):
             await self._rules.wait(status.position)
         else:
@@ -184,31 +193,64 @@ class EffectCall(StepCall):
         """Copy the lineage's effects, identify the call among them, and wait for its turn."""
         history, scope = self._history, self.scope
         ledger = await history.ledger()
-        if ledger is not self._ledger:
+        if ledger is not self._ledger or len(history.catalog.undone) != self._undone:
             if self._ledger is not None:  # Another run has acted, and may have taken the ordinal.
                 self._gate.leave(scope)
                 history.ids.release(scope.path)
-            self._ledger = ledger
-            self.id = await history.assign(scope, self._effect, is_nested=bool(self._outer))
-            self._lease.identify(self.id)
-            # An unknown effect with a named entity is noticed through its lease.
-            if self._effect.kind != "named" and not self._lease.is_named:
-                await history.check_lost(scope, self.id, self.public_name)
+            self._ledger, self._undone = ledger, len(history.catalog.undone)
+            self._identify(await history.assign(scope, self._effect, is_nested=bool(self._outer)))
+            if self._effect.kind == "named" and history.catalog.decided.decisions:
+                status = await self.execution.find_effect(FindEffect(self._changed_id))
+                if status.position >= 0 or status.is_running:
+                    self._identify(self._changed_id)
         if scope.is_guarded:
             await self._gate.enter(scope)
         return ledger
 
+    def _identify(self, effect_id: bytes) -> None:
+        """Set the id of the call. Each further effect under a name has its own idempotency key."""
+        self.id, effect = effect_id, self._effect
+        self._lease.identify(effect_id)
+        if effect.is_keyed and effect_id != effect.key:
+            key = idempotency_key(self._history.catalog.lineage, f"effect {effect_id.hex()}", 1)
+            fn = partial(self.spec.fn, idempotency_key=key)
+            self.spec = dataclasses.replace(self.spec, fn=fn)
+            if "idempotency_key" in effect.arguments:
+                effect.arguments["idempotency_key"] = key
+
+    @property
+    def _changed_id(self) -> bytes:
+        """The id of a `ctx.once` call whose name belongs to an effect with other arguments."""
+        first = digest_of_parts(self._effect.key, self.spec.arguments)[:16]
+        return current_id(first, self._history.catalog.undone)
+
+    async def _claim_name(self, record: CallRecorded | None) -> bool:
+        """Request the effect with the name of `ctx.once`, or take another id and return False.
+
+        Raises:
+            CallFailed: The present work of the run uses that name with other arguments.
+        """
+        history, name = self._history, self.spec.name
+        if record is None or record.arguments == self.spec.arguments:
+            history.note_request(self.id, self.scope.path)
+            return True
+        await history.refresh()
+        is_in_use = history.has_requested(record.id) or record.id not in history.known
+        self._identify(self._changed_id)
+        if is_in_use and not self._same_effect():
+            message = (
+                f"the effect {name!r} was already requested with other arguments in this run. If "
+                "it is the same action, pass the same arguments in each call. If it is a "
+                "second action, give it its own name."
+            )
+            raise CallFailed(message, call=name, kind="EffectExists")
+        return False
+
     # --- earlier executions ---
 
     async def _find(self) -> EffectStatus:
-        execution, path = self.execution, self.scope.path if self.scope.is_guarded else None
-        try:
-            status = await execution.recorder.find_effect(FindEffect(self.id, path))
-        except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
-            await execution.abort_with(error)
-        if status is None or execution.is_closed:
-            await execution.stop()
-        return status
+        path = self.scope.path if self.scope.is_guarded else None
+        return await self.execution.find_effect(FindEffect(self.id, path))
 
     async def _wait_while_running(self) -> None:
         if any(outer.is_effect and outer.effect_id == self.id for outer in self.scope.ancestors):
@@ -225,19 +267,7 @@ class EffectCall(StepCall):
         return record.path == path and self._history.ids.is_journaled(self.id, path)
 
     def _is_final(self, record: CallRecorded, status: EffectStatus) -> bool:
-        """Return True if the call receives the recorded outcome.
-
-        Raises:
-            CallFailed: The name of `ctx.once` was used with other arguments.
-        """
-        name = self.spec.name
-        if self._effect.kind == "named" and record.arguments != self.spec.arguments:
-            message = (
-                f"the effect {name!r} was already requested with other arguments in this run. If "
-                "it is the same action, pass the same arguments in every attempt. If it is a "
-                "second action, give it its own name."
-            )
-            raise CallFailed(message, call=name, kind="EffectExists")
+        """Return True if the call receives the recorded outcome."""
         # An automatic retry of the step receives the same error.
         is_same_error = status.is_over and not self._may_resume and self._is_own(record)
         return record.is_performed or is_same_error
@@ -266,52 +296,78 @@ class EffectCall(StepCall):
             )
             message = f"the effect {self.public_name!r} did not start, because {reason}."
             await self.execution.abort_with(NonRetryableError(message))
-        runs = abbreviated(", ".join(ledger.expired), MAX_LIST_CHARS)
+        runs = abbreviated(", ".join(ledger.expired), _MAX_LIST_CHARS)
         await self.execution.ask_to_continue(
             self.scope,
             (b"expired", self.id, runs.encode()),
             f"The log of {runs} has expired, so {self.spec.name!r} may repeat one of its effects.",
         )
 
-    async def _similar_effects(self) -> dict[bytes, str]:
-        """Return the names of the earlier effects that this call may repeat, by id."""
-        similar = await self._history.similar(self.scope, self.public_name, self._lease.entities)
-        return {
-            record.id: repr(record.name)
-            for record in similar
-            if record.key != self._effect.key and record.id not in self._distinct
-        }
+    def _as_new_call(self) -> NewCall:
+        effect, spec = self._effect, self.spec
+        once_name = spec.name if effect.kind == "named" and self.id != effect.key else ""
+        return NewCall(
+            self.id, self.public_name, spec.arguments, self.details, effect.key, once_name
+        )
 
-    async def _ask_about_similar_effects(self) -> None:
-        if similar := await self._similar_effects():
-            listed = abbreviated("; ".join(similar.values()), MAX_LIST_CHARS)
-            # Without `entity=`, one answer covers the attempt, or a loop would stop at each item.
-            await self.execution.ask_to_continue(
-                self.scope,
-                (b"similar", self.id if self._lease.entities else b"", *sorted(similar)),
-                f"An earlier attempt has started {listed}. A new call may repeat that action with "
-                f"other arguments: {self.spec.name!r}.",
+    def _accounting(self) -> Accounting:
+        return Accounting(self._history, self.scope, self._as_new_call())
+
+    def _same_effect(self) -> EffectRef | None:
+        """Return the earlier effect that a human has declared to be this very action, or None."""
+        catalog = self._history.catalog
+        if not catalog.decided.decisions:
+            return None
+        for answer in catalog.answers_for(self._as_new_call().content):
+            is_undone = any(it.kind == "undone" for it in catalog.answers_about(answer.effect))
+            if (answer.kind, answer.call) == ("same", self.id) and not is_undone:
+                return answer.effect
+        return None
+
+    async def _receive(self, same: EffectRef) -> CallOutcome:
+        """Deliver the result of another call. The trace shows the arguments that were used."""
+        execution, history = self.execution, self._history
+        position = -1
+        if same.lineage == history.catalog.lineage:
+            position = (await execution.find_effect(FindEffect(same.key))).position
+        if position >= 0:
+            record = await execution.read(position)
+            self._identify(same.key)
+            history.note_request(same.key, self.scope.path)
+        else:
+            [record] = await execution.use_logs(
+                lambda logs: CallReader(logs.store, logs.cipher, same.run_id).records(
+                    [same.position]
+                )
             )
-            self._distinct.update(similar)
+            history.is_stale = True
+        self.spec = dataclasses.replace(self.spec, name=record.name, arguments=record.arguments)
+        self.details = record.details and replace(record.details, error="")
+        if not record.is_performed and position >= 0:
+            return await self._confirm(position)
+        outcome = self.adopt(record) if record.is_performed else await self._entered_result(-1)
+        execution.pin_open_calls()
+        await execution.deliver(self.scope, self.event("reused", outcome))
+        return outcome
 
     async def _has_happened(self, record: CallRecorded, position: int) -> bool:
         """Ask a human about an unknown outcome, and release the entities that it holds."""
-        error = record.error.message if record.error else record.details and record.details.error
-        reason = f" ({error})" if error else ""
-        question = Question(
-            f"The effect {self.spec.name!r} started, but has no recorded result{reason}. Has it "
-            "happened?",
-            ("yes", "no"),
-            cause="unknown_effect",
-        )
-        question_id = digest_of_parts(self.id, b"%d" % position)[:16]
-        answer = await self.execution.answer(self.scope, question_id, question)
+        history, ctx = self._history, self.ctx
+        ref = EffectRef(history.catalog.lineage, self.id, ctx.step_name, ctx.run_id, position)
+        is_performed = await has_happened(history, self.scope, StartedEffect.of(record, ref))
         await self._lease.end("resolve")
-        return answer != "no"
+        return is_performed
+
+    async def _entered_result(self, position: int) -> CallOutcome:
+        """Return the result of an effect that a human has confirmed."""
+        if self._effect.is_for_model:
+            return CallOutcome(encode_output(None))
+        question_id = digest_of_parts(b"result", self.id, b"%d" % position)[:16]
+        return CallOutcome(await ask_for_result(self, question_id))
 
     async def _confirm(self, position: int) -> CallOutcome:
-        """Deliver None as the result of an effect that a human has confirmed."""
-        history, outcome = self._history, CallOutcome(encode_output(None))
+        """Deliver the result of an effect that a human has confirmed."""
+        history, outcome = self._history, await self._entered_result(position)
         # The calls inside the effect will not be repeated, so they cannot release anything.
         for inner in history.unknown_inside(self.id):
             await self._lease.resolve_other(await self.execution.read(inner.position))

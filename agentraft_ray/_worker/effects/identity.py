@@ -6,11 +6,12 @@ declared effect. Only a repeatable effect adds its step and its ordinal among eq
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Literal
 
+from agentraft_ray._protocol.effect_answers import current_id
 from agentraft_ray._protocol.messages import KnownEffect
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._worker.journal.scopes import Scope
@@ -28,13 +29,15 @@ class EffectSpec:
         arguments: The arguments that its rules check, by parameter name.
         is_keyed: Whether it has an idempotency key, so that it may run again after an unknown
             outcome.
+        is_for_model: Whether an agent's model receives the result, and can do without it.
     """
 
     key: bytes
     kind: Literal["named", "single", "repeatable"]
     declared: DeclaredEffect | None
-    arguments: Mapping[str, Any]
+    arguments: dict[str, Any]
     is_keyed: bool = False
+    is_for_model: bool = False
 
 
 class EffectIds:
@@ -46,13 +49,15 @@ class EffectIds:
 
     def __init__(self, step: str) -> None:
         self._step = step.encode()
+        self._undone: Container[bytes] = ()
         self._journaled: dict[bytes, bytes] = {}  # ids by path
         self._earlier: dict[bytes, dict[bytes, None]] = {}  # ids by key, oldest first
         self._callers: dict[bytes, bytes] = {}  # paths by id
         self._first_free: dict[bytes, int] = {}  # a lower bound of each key's next ordinal
 
-    def update(self, effects: Iterable[KnownEffect]) -> None:
-        """Replace the effects that have started before."""
+    def update(self, effects: Iterable[KnownEffect], undone: Container[bytes]) -> None:
+        """Replace the effects that have started before, and the ids of the undone effects."""
+        self._undone = undone
         self._journaled, self._earlier = {}, {}
         for effect in effects:
             if effect.path:
@@ -75,13 +80,13 @@ class EffectIds:
         """Return the id for a call. The key of a nested effect already covers its place."""
         key, step = effect.key, b"" if is_nested else self._step
         if effect.kind != "repeatable":
-            return key
+            return current_id(key, self._undone)
         if (found := self.earlier(key, scope.path)) is not None:
             return found
         ordinals = count(self._first_free.get(key, 0))
         while True:
             self._first_free[key] = ordinal = next(ordinals)
-            found = digest_of_parts(key, step, b"%d" % ordinal)[:16]
+            found = current_id(digest_of_parts(key, step, b"%d" % ordinal)[:16], self._undone)
             if self._callers.get(found, scope.path) == scope.path:
                 return found
 

@@ -7,10 +7,10 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
-from typing import Any, NamedTuple, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -45,12 +45,15 @@ from agentraft_ray._worker.journal.interception import Interceptor
 from agentraft_ray._worker.journal.live_trace import LiveTrace, TraceView
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.journal.step_budget import StepBudget
-from agentraft_ray.checkpoint._log.sanitize import described
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.sanitize import described, plain_text
 from agentraft_ray.errors import NonRetryableError
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import Cost
 
 __all__ = ["Backoff", "Execution", "HostedAttempt", "Pause", "Recorder"]
+
+T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -102,6 +105,9 @@ class HostedAttempt(Protocol):
 
     def in_flight(self) -> Cost:
         """Return the estimated cost of the model calls in flight."""
+
+    def step_name(self, step: int) -> str:
+        """Return the name of a step of the pipeline."""
 
     def note_overload(self) -> None:
         """Note a call that was refused or has timed out."""
@@ -214,6 +220,7 @@ class Execution:
         self.pause: Pause | None = None
         self.is_interrupted = False
         self.clock_stopped = owner.clock_stopped
+        self.step_name = owner.step_name
         self._owner = owner
         self._began = time.perf_counter()
         self._entries, self._unordered = _plan_replay(replay.entries)
@@ -409,6 +416,24 @@ class Execution:
         if record is None:
             await self.stop()
         return record
+
+    async def find_effect(self, request: FindEffect) -> EffectStatus:
+        """Return the status of an effect. If the attempt is over, this never returns."""
+        try:
+            status = await self.recorder.find_effect(request)
+        except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
+            await self.abort_with(error)
+        if status is None or self.is_closed:
+            await self.stop()
+        return status
+
+    async def use_logs(self, work: Callable[[RunLogs], Coroutine[Any, Any, T]]) -> T:
+        """Read or stop other runs while the step's clock is stopped. An error ends the attempt."""
+        try:
+            with self.clock_stopped():
+                return await self.recorder.children.use_logs(work)
+        except Exception as error:  # noqa: BLE001 - step code must not mistake this for a failure of its call
+            await self.abort_with(error)
 
     async def trace(self) -> TraceView:
         """Return the step's finished calls from the log. Runs on the host's event loop."""
@@ -755,14 +780,37 @@ class Execution:
             await self.wait_outside(scope, Pause())
         return status.answer
 
-    async def ask_to_continue(self, scope: Scope, about: Iterable[bytes], risk: str) -> None:
-        """Ask a human whether to continue despite the risk of repeating or omitting an effect.
+    async def valid_answer(
+        self,
+        scope: Scope,
+        question_id: bytes,
+        question: Question,
+        read: Callable[[str], T],
+        on_asked: Callable[[bytes], None] = lambda _: None,
+    ) -> T:
+        """Return the first answer that `read` converts without a ValueError.
 
-        The answer "fail" ends the step. `about` identifies the question.
+        After an invalid answer, the question is repeated under a new id, which `on_asked` receives.
         """
+        asked = question
+        while True:
+            answer = await self.answer(scope, question_id, asked)
+            try:
+                return read(answer)
+            except ValueError as error:
+                on_asked(question_id := digest_of_parts(question_id, answer.encode())[:16])
+                problem = plain_text(f" ({answer!r:.100} is not valid: {error})")
+                asked = replace(question, text=question.text + problem)
+
+    async def ask_to_continue(self, scope: Scope, about: Iterable[bytes], risk: str) -> None:
+        """Ask a human whether to continue despite a risk that no list of effects describes."""
         question = Question(
             f"{risk} Continue anyway?", ("continue", "fail"), cause="unknown_effect"
         )
+        await self.ask_or_fail(scope, about, question)
+
+    async def ask_or_fail(self, scope: Scope, about: Iterable[bytes], question: Question) -> None:
+        """Ask a question that `about` identifies, and end the step if the answer is "fail"."""
         if await self.answer(scope, digest_of_parts(*about)[:16], question) == "fail":
             await self.abort_with(
                 NonRetryableError(

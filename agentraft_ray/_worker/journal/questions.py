@@ -10,7 +10,7 @@ from typing import Any
 from agentraft_ray._protocol.records import Question
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 
-__all__ = ["AnswerForm", "as_json", "checked_question"]
+__all__ = ["AnswerForm", "checked_question"]
 
 _MAX_OPTIONS = 100
 _MAX_SCHEMA_CHARS = 4_000
@@ -60,14 +60,6 @@ class AnswerForm:
         raise ValueError(
             ": ".join([*filter(None, [".".join(map(str, first["loc"]))]), first["msg"]])
         )
-
-
-def as_json(value: Any) -> str:
-    """Return a value as text for a human or a model."""
-    try:
-        return json.dumps(value, ensure_ascii=False, default=repr)
-    except TypeError:  # a key that JSON does not support
-        return repr(value)
 
 
 def checked_question(

@@ -23,9 +23,10 @@ from langgraph.types import Interrupt
 
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned, has_event_loop
+from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.call import CallSpec
-from agentraft_ray._worker.journal.questions import AnswerForm, as_json
+from agentraft_ray._worker.journal.questions import AnswerForm
 from agentraft_ray._worker.journal.scopes import Scope, current_scope
 from agentraft_ray.agents._langgraph.run import GraphRun, call_key
 from agentraft_ray.agents._recorded.calls import invoke

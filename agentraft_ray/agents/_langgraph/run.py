@@ -8,7 +8,7 @@ from typing import Any
 from langgraph.errors import GraphBubbleUp
 
 from agentraft_ray._providers.hooks import ModelRequest
-from agentraft_ray._worker.journal.questions import as_json
+from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentRun
 from agentraft_ray.agents._langgraph.values import GraphCodec
 from agentraft_ray.agents._options import AgentOptions

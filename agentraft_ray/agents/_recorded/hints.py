@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from agentraft_ray._protocol.records import CallRecorded
 from agentraft_ray._values.codec import decode_output
-from agentraft_ray._worker.journal.questions import as_json
+from agentraft_ray._values.readable import as_json
 from agentraft_ray._worker.step_journal import StepJournal
 from agentraft_ray.agents._recorded.matching import OPENING
 from agentraft_ray.agents._results import shown_part

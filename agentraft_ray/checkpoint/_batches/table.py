@@ -258,6 +258,8 @@ class StoredEffect(NamedTuple):
     seconds: float = 0.0
     cost: Cost = FREE
     run_id: str = ""  # Empty for the row's own run.
+    id: str = ""
+    is_kept: bool = False
 
     def action(self, row_run_id: str) -> Action:
         """Return the effect in its public form."""
@@ -396,7 +398,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     @property
     def has_effects(self) -> bool:
         """True if an effect of the row has happened or may have happened."""
-        return any(effect.status != "failed" for effect in self.effects)
+        return any(effect.status not in ("failed", "undone") for effect in self.effects)
 
     @property
     def result(self) -> Result | None:

@@ -67,5 +67,7 @@ async def _decisions_in(
         made = await lineage_decisions(logs, state, plan, plan.size - 1)
         made += await decisions_of_children(logs, state, plan)
         known = {decision.id for decision in found}
-        found[:0] = [replace(item, inputs=b"") for item in made if item.id not in known]
+        found[:0] = [
+            replace(item, inputs=b"") for item in made if item.id not in known and not item.effect
+        ]
     return tuple(found)

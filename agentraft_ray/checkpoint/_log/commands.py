@@ -24,6 +24,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import OwnerToken, digest_of_parts
 from agentraft_ray._values.codec import encode_output
+from agentraft_ray.checkpoint._log.lineage import is_stopped
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._run_store import AnswerKind, Command
@@ -52,6 +53,7 @@ __all__ = [
     "command_event",
     "end_children",
     "end_unattended",
+    "has_other_parent",
     "push",
     "stored_command",
     "untyped_event",
@@ -184,7 +186,7 @@ def cancel_command(by: str = "", *, by_parent: bool = False) -> Command:
     return stored_command(CommandReceived(uuid.uuid4().hex, "cancel", by=by, by_parent=by_parent))
 
 
-async def _has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
+async def has_other_parent(logs: RunLogs, run_id: str, parent: str) -> bool:
     """Return True if a run other than `parent`, such as its fork, still waits for this child."""
     for other in {
         (await logs.first_record(run_id)).task.parent,
@@ -205,14 +207,21 @@ async def _is_ending(logs: RunLogs, run_id: str) -> bool:
 
 
 async def _cancel_child(logs: RunLogs, run_id: str, parent: str) -> None:
-    if not await _has_other_parent(logs, run_id, parent):
+    if not await has_other_parent(logs, run_id, parent):
         await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
 
 
-async def cancel_if_abandoned(logs: RunLogs, run_id: str, parent: str) -> None:
-    """Cancel a child run that was created or reopened too late for `cancel_children` to find it."""
+async def cancel_if_abandoned(
+    logs: RunLogs, run_id: str, parent: str, keys_of: str | None = None
+) -> None:
+    """Cancel a child run that was created or reopened too late for its parent to find it.
+
+    The parent may have called `cancel_children` or `stop_children`. See `is_stopped` for `keys_of`.
+    """
     with contextlib.suppress(RunNotFound, RunExpired):
-        if await _is_ending(logs, parent) and run_id in (await logs.fold(parent)).children:
+        if await is_stopped(logs, run_id, keys_of):
+            await push(logs, run_id, cancel_command(by_parent=True), wakes_parent=False)
+        elif await _is_ending(logs, parent) and run_id in (await logs.fold(parent)).children:
             await _cancel_child(logs, run_id, parent)
 
 

@@ -103,9 +103,14 @@ def heirs(old: Plan, step: int, new: Plan, at: int) -> list[int]:
 def discarded(
     decisions: Iterable[HumanDecision], kept_steps: Container[int]
 ) -> tuple[HumanDecision, ...]:
-    """Mark decisions as discarded, so that no later run copies them from an earlier log again."""
+    """Mark decisions as discarded, so that no later run copies them from an earlier log again.
+
+    Of the answers about effects, only "same" is discarded. The others state what has happened.
+    """
     return tuple(
-        item if item.step in kept_steps else replace(item, kind="discarded", output=_NO_VALUE)
+        item
+        if item.step in kept_steps or (item.effect and item.effect.kind != "same")
+        else replace(item, kind="discarded", output=_NO_VALUE)
         for item in decisions
     )
 

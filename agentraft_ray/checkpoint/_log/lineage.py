@@ -7,11 +7,13 @@ runs, and has a term that increases whenever another run gains the right to star
 - An effect first records its start, and then checks that the term has not changed.
 
 In any order of these operations, either the effect does not run or the next run finds its start.
-A run has no table until it is forked or its task is corrected.
+A parent stops the effects of a child run and its descendants in the same way. A run has no table
+until it is forked or stopped, or its task is corrected.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple
@@ -54,6 +56,8 @@ class _Lineage(msgspec.Struct):
         holder: The run that has taken the current term, or "".
         unread: For each run, the runs that may have effects that it was not created with.
         task: The digest of the task that a run must have to start effects, or None for any task.
+        stopped: The child runs that must not start effects, each with the parent that has stopped
+            it and the length of that parent's log.
     """
 
     admitted_at: float = 0.0
@@ -62,6 +66,7 @@ class _Lineage(msgspec.Struct):
     holder: str = ""
     unread: dict[str, set[str]] = {}
     task: bytes | None = None
+    stopped: dict[str, tuple[str, int]] = {}
 
     def add(self, origin: str, fork_id: str) -> None:
         self.unread[fork_id] = {*self.unread.setdefault(origin, set()), origin}
@@ -156,6 +161,51 @@ async def require_task(
     raise table.contention()
 
 
+async def _table_of(logs: RunLogs, run_id: str) -> _Table:
+    """Return the table of a run's lineage. A run that does not exist yet starts its own."""
+    with contextlib.suppress(RunNotFound, RunExpired):
+        first = await logs.first_record(run_id)
+        return _Table(logs, run_id, first.keys_of, first.at)
+    return _Table(logs, run_id, "", 0.0)
+
+
+async def is_superseded(logs: RunLogs, run_id: str) -> bool:
+    """Return True if a fork has replaced a run."""
+    lineage = await (await _table_of(logs, run_id)).read()
+    return bool(lineage.origins) and await _active_run(logs, lineage) != run_id
+
+
+async def is_stopped(logs: RunLogs, child: str, keys_of: str | None = None) -> bool:
+    """Return True if `forbid_effects` holds for a child run. Its `keys_of` saves one read."""
+    table = await _table_of(logs, child) if keys_of is None else _Table(logs, child, keys_of, 0.0)
+    return child in (await table.read()).stopped
+
+
+async def forbid_effects(logs: RunLogs, child: str, parent: str, position: int) -> None:
+    """Keep a child run and its descendants from starting effects. See `stop_children`."""
+    table = await _table_of(logs, child)
+    await watch_lineage(logs.store, table.root)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        by, since = lineage.stopped.get(child, ("", 0))
+        lineage.stopped[child] = parent, max(position, since if by == parent else 0)
+        if await table.write(lineage):
+            return
+    raise table.contention()
+
+
+async def allow_effects(logs: RunLogs, child: str, parent: str, position: int) -> None:
+    """End `forbid_effects`, unless the parent's request at `position` has preceded it."""
+    table = await _table_of(logs, child)
+    for _ in range(_MAX_CONFLICTS):
+        lineage = await table.read()
+        stop = lineage.stopped.pop(child, None)
+        is_outdated = stop is not None and stop[0] == parent and position < stop[1]
+        if stop is None or is_outdated or await table.write(lineage):
+            return
+    raise table.contention()
+
+
 async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     """Return whether a run may start effects and, if `reads_logs` is set, the effects it lacks."""
     return await despite_outage(partial(_view, logs, state, reads_logs=reads_logs))
@@ -163,11 +213,13 @@ async def view_ledger(logs: RunLogs, state: RunState, *, reads_logs: bool) -> Le
 
 async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerView:
     table, run_id = _Table.of(logs, state), state.run_id
-    replaced_by = await _replacing_ancestor(logs, {table.root, run_id}, state.task.parent)
+    replaced_by, stopped = await _check_ancestors(logs, {table.root, run_id}, state.task.parent)
     ancestors = await logs.ancestors(state.task.parent) if reads_logs else []
     root_task = next((first.task for first in ancestors if not first.task.parent), None)
     for _ in range(_MAX_CONFLICTS):
         lineage = await table.read()
+        if stopped or run_id in lineage.stopped:
+            return LedgerView(stopped=stopped or run_id)
         if lineage.excludes(state.task):
             replaced_by = CORRECTED
         if not lineage.origins or not reads_logs:
@@ -197,6 +249,12 @@ async def _view(logs: RunLogs, state: RunState, *, reads_logs: bool) -> LedgerVi
             await _missing_effects(logs, run_id, filter(None, others.values())),
             tuple(expired),
             root_task,
+            undone=tuple(
+                decision
+                for log in filter(None, others.values())
+                for decision in log.state.decisions.on_effects
+                if decision.effect and decision.effect.kind == "undone"
+            ),
         )
     raise table.contention()
 
@@ -212,10 +270,11 @@ async def _active_run(logs: RunLogs, lineage: _Lineage) -> str:
     return run_id
 
 
-async def _replacing_ancestor(logs: RunLogs, child: set[str], parent: str) -> str:
-    """Return the run that has replaced an ancestor of a child run without requesting the child.
+async def _check_ancestors(logs: RunLogs, child: set[str], parent: str) -> tuple[str, str]:
+    """Return the `replaced_by` and `stopped` of a child's `LedgerView` that its ancestors cause.
 
-    `child` has the ids of that run and of the first run in its lineage.
+    A run that has replaced an ancestor counts unless it waits for the child too. `child` has the
+    ids of that run and of the first run in its lineage.
     """
     seen = {""}
     while parent not in seen:
@@ -228,13 +287,15 @@ async def _replacing_ancestor(logs: RunLogs, child: set[str], parent: str) -> st
         lineage, grandparent = await table.read(), task.parent if task else ""
         if lineage.origins and (active := await _active_run(logs, lineage)) != parent:
             log = await _read_log(logs, active)
-            if log is None or child.isdisjoint(log.state.children):
-                return active
-            task = log.state.task
+            if log is None or child.isdisjoint(log.state.awaited_children()):
+                return active, ""
+            task, parent = log.state.task, active
+        if parent in lineage.stopped:
+            return "", parent
         if task is not None and lineage.excludes(task):
-            return CORRECTED
+            return CORRECTED, ""
         child, parent = {table.root, *lineage.origins}, grandparent
-    return ""
+    return "", ""
 
 
 class _Log(NamedTuple):
@@ -249,7 +310,7 @@ async def _read_log(logs: RunLogs, run_id: str) -> _Log | None:
     state = None
     try:
         async for state, record in logs.replay(run_id):
-            if isinstance(record, CallRecorded) and record.kind in ("effect", "run"):
+            if isinstance(record, CallRecorded) and record.is_in_ledger:
                 records[state.index - 1] = record
     except (RunNotFound, RunExpired):
         return None

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 import uuid
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.commands import take_command
 from agentraft_ray._protocol.decisions import describe_objection
+from agentraft_ray._protocol.effect_answers import as_decision, selected, selection_problem, undoing
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import CommandReceived
 from agentraft_ray._protocol.plan import BudgetSpec
@@ -27,19 +29,21 @@ from agentraft_ray.checkpoint._log.inherited_decisions import (
     discarded,
     lineage_decisions,
 )
+from agentraft_ray.checkpoint._log.listed_effects import read_listed
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry
 from agentraft_ray.errors import (
     AgentRaftError,
+    InvalidConfig,
     RunExpired,
     WaitEnded,
 )
 from agentraft_ray.limits import Budget
 from agentraft_ray.taxonomy import FREE
 
-__all__ = ["amend", "reopen"]
+__all__ = ["amend", "mark_undone", "reopen"]
 
 
 async def reopen(
@@ -53,6 +57,7 @@ async def reopen(
     may_skip_effects: bool = False,
     discard: Discard = (),
     is_completion: bool = False,
+    undone: Collection[str] = (),
 ) -> None:
     """Reopen a failed or cancelled run so that it can be resumed with its committed steps.
 
@@ -65,6 +70,7 @@ async def reopen(
         fresh: Whether to discard recorded calls instead of replaying them.
         may_skip_effects: See `RunReopened`.
         discard: See `Coordinator.retry`.
+        undone: See `mark_undone`.
         is_completion: Whether the failed step waits for a human's value instead of running.
 
     Raises:
@@ -73,6 +79,9 @@ async def reopen(
         RunExpired: The run's log has expired.
     """
     discards = checked_discard(discard)
+    if undone:
+        _check_is_retryable(await logs.fold(run_id))
+        await mark_undone(logs, run_id, undone, by)
     while True:
         state = await logs.fold(run_id)
         _check_is_retryable(state)
@@ -153,6 +162,45 @@ async def amend(logs: RunLogs, seen: RunState, command: CommandReceived) -> None
         if (await logs.store.append(entry)).kind is AnswerKind.APPENDED:
             return
     raise WaitEnded(f"run {run_id} has just changed. Check its result.", run_id=run_id)
+
+
+async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: str) -> None:
+    """Record that a human has reversed effects of an ended run or of its descendants.
+
+    A retry or fork then runs each step again that has received one of them. The id of an effect
+    that is already undone is ignored, so the call is safe to repeat.
+
+    Args:
+        logs: The store and its cipher.
+        run_id: The run.
+        effects: The `Action.id` or the unique name of each effect. The name of a step stands for
+            its actions with `ctx.idempotency_key`.
+        by: The name to record in the log.
+
+    Raises:
+        InvalidConfig: The run has not ended, or an effect is missing or has an unknown outcome.
+    """
+    state = await logs.fold(run_id)
+    known = {ref.id for ref in state.decisions.undone}
+    given = [effects] if isinstance(effects, str) else list(effects)
+    listed = await read_listed(logs, state)
+    if given:  # The effects inside a given effect are undone with it.
+        known |= {ref.id for effect in selected(listed, given) for ref in effect.inner}
+    if not (names := [name for name in given if not (isinstance(name, str) and name in known)]):
+        return
+    if state.finished is None:
+        raise InvalidConfig(
+            f"run {run_id} must have ended before its effects are marked as undone. Cancel it "
+            "first, or give the answer 'undone' if it asks about them."
+        )
+    if problem := selection_problem(listed, names, "undone"):
+        raise InvalidConfig(f"run {run_id}: {problem}")
+    last, by = state.plan.size - 1, plain_text(by, MAX_BY_CHARS)
+    decisions = tuple(
+        as_decision(answer, run_id, last, state.plan.name(last), time.time(), by=by)
+        for answer in undoing(selected(listed, names))
+    )
+    await amend(logs, state, CommandReceived(uuid.uuid4().hex, "amend", by=by, decisions=decisions))
 
 
 def _merged_budget(present: BudgetSpec | None, given: BudgetSpec) -> BudgetSpec:

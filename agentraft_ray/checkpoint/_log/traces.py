@@ -6,9 +6,10 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import time
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import fields
 from typing import Any, NamedTuple
 
@@ -16,7 +17,15 @@ import msgspec
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.journal import enclosing_paths
-from agentraft_ray._protocol.records import NO_COST, CallRecorded, Payload, RunCost, decode_record
+from agentraft_ray._protocol.records import (
+    NO_COST,
+    CallRecorded,
+    EffectAnswer,
+    EffectRef,
+    Payload,
+    RunCost,
+    decode_record,
+)
 from agentraft_ray._protocol.state import RunState, fold
 from agentraft_ray._protocol.trace import status_of
 from agentraft_ray._values.codec import decode_output
@@ -30,6 +39,7 @@ from agentraft_ray.trace import Action, BlockedAction, CallStatus, TracedCall
 __all__ = [
     "ActionCache",
     "CallReader",
+    "StartedEffect",
     "TracePosition",
     "build_trace",
     "calls_of",
@@ -132,6 +142,71 @@ def _action(record: CallRecorded, run_id: str, step: str, status: CallStatus) ->
     )
 
 
+class StartedEffect(NamedTuple):
+    """An effect, the use of an idempotency key, or a child run, with its latest record.
+
+    Attributes:
+        within: The `EffectRef.id` of the effects directly around it or around its runs.
+        is_held: Whether a current step holds it, and each child run on the way to it.
+    """
+
+    action: Action
+    ref: EffectRef
+    record: CallRecorded
+    within: tuple[str, ...]
+    is_held: bool = True
+
+    @classmethod
+    def of(cls, record: CallRecorded, ref: EffectRef) -> StartedEffect:
+        """Return the effect in a record that includes its blobs."""
+        place: dict[str, Any] = {"run_id": ref.run_id, "step": ref.step}
+        status: CallStatus = "succeeded" if record.is_performed else "unknown"
+        if record.stage == "keyed":
+            action = Action(kind="effect", name=ref.step, result=record.name, **place)
+        elif record.kind == "run":
+            action = Action(kind="child_run", name=record.name, status="unknown", **place)
+        elif record.details is None:  # An adapter has hidden the call.
+            action = Action(kind="effect", name=record.name, status=status, **place)
+        else:
+            action = _action(record, ref.run_id, ref.step, status)
+        within = (replace(ref, key=record.outer).id,) if record.outer else ()
+        return cls(dataclasses.replace(action, id=ref.id), ref, record, within)
+
+    @property
+    def is_key(self) -> bool:
+        return self.record.stage == "keyed"
+
+    @property
+    def stands(self) -> bool:
+        """Whether the effect may have happened, and is not undone."""
+        return self.action.status in ("succeeded", "unknown")
+
+    def inside(self, child: StartedEffect) -> StartedEffect:
+        """Return an effect of a child run as the child's parent sees it."""
+        return self._replace(
+            ref=replace(self.ref, via=(child.ref.key, *self.ref.via)),
+            within=child.within + self.within,
+            is_held=self.is_held and child.is_held,
+        )
+
+    def answered(self, answers: Iterable[EffectAnswer]) -> StartedEffect:
+        """Return the effect with the status that the answers about it establish."""
+        action = self.action
+        for answer in answers:
+            is_resolved = action.status == "unknown" and answer.content == self.record.execution
+            if answer.kind == "undone":
+                action = dataclasses.replace(action, status="undone")
+            elif answer.kind == "happened" and is_resolved:
+                action = dataclasses.replace(action, status="succeeded", error=None)
+            elif answer.kind == "absent" and is_resolved:
+                action = dataclasses.replace(action, status="failed")
+            elif answer.kind == "continue" and (answer.is_compared or not self.is_held):
+                action = dataclasses.replace(action, is_kept=True)
+        if action.is_kept and action.status == "undone":
+            action = dataclasses.replace(action, is_kept=False)
+        return self if action is self.action else self._replace(action=action)
+
+
 def _blocked(record: CallRecorded, run_id: str, step: str) -> BlockedAction:
     assert record.check is not None
     call, objections = traced_call(record, 0, is_repeat=False), record.check.objections
@@ -193,12 +268,17 @@ class _Balance(NamedTuple):
 class _OwnActions(NamedTuple):
     """The effects and blocked calls of one run, excluding those of its child runs.
 
-    It also holds the `head` hash of the log, the step of each child run, and the run's cost.
+    Attributes:
+        head: The hash of the log.
+        unperformed: The blocked calls, and the executions of effects that did not happen.
+        started: The other effects, the keys, and the child runs that may have actions.
+        answers: The answers about these effects and those of other runs.
     """
 
     head: bytes
-    actions: list[Action]
-    children: dict[str, str]
+    unperformed: list[Action]
+    started: list[StartedEffect]
+    answers: list[EffectAnswer]
     balance: _Balance
 
 
@@ -239,8 +319,22 @@ class CallReader:
 
     async def actions(self, state: RunState, cache: ActionCache | None = None) -> list[Action]:
         """Return the effects and blocked calls of the run and its descendants, by start time."""
-        actions = await self._with_descendants(await self._own_actions(state), cache)
-        return sorted(actions, key=lambda action: action.started_at)
+        found = await self._with_descendants(await self._own_actions(state), cache)
+        started = [it.action for it in found.started if it.record.details is not None]
+        return sorted([*found.unperformed, *started], key=lambda action: action.started_at)
+
+    async def started(
+        self, state: RunState, ids: Collection[bytes] | None = None
+    ) -> list[StartedEffect]:
+        """Return the effects and used keys of the run and its descendants.
+
+        `ids` selects among the run's own effects, keys and child runs. A child run stands for its
+        effects if its log has expired.
+        """
+        own = await self._own_actions(state)
+        if ids is not None:
+            own = own._replace(started=[it for it in own.started if it.ref.key in ids])
+        return (await self._with_descendants(own, None)).started
 
     async def unlogged_cost(self, state: RunState, cache: ActionCache | None = None) -> RunCost:
         """Return the cost that the run's log lacks.
@@ -289,41 +383,48 @@ class CallReader:
             for record in await self.records(sorted(state.not_performed))
             if record.details is not None
         ]
-        children: dict[str, str] = {}
-        for record in await self.records(state.effect_positions):
-            if record.details is None:
-                continue
-            step = state.plan.name(record.step)
-            if record.kind == "effect":
-                status: CallStatus = "succeeded" if record.is_performed else "unknown"
-                actions.append(_action(record, self._run_id, step, status))
-            elif record.details.actions is not None or record.stage != "ended":
-                children[record.name] = step
-        return _OwnActions(state.head, actions, children, _Balance.of(state))
+        started, positions = [], state.effect_positions
+        answers = state.decisions.effect_answers
+        taken = {it.effect.id for it in answers if it.kind == "same"}
+        for position, record in zip(positions, await self.records(positions), strict=True):
+            has_actions = record.details is not None and record.details.actions is not None
+            if record.has_acted or has_actions or record.stage != "ended":
+                step = state.plan.name(record.step)
+                ref = EffectRef(state.lineage_root, record.id, step, self._run_id, position)
+                is_held = record.id in state.holders
+                started.append(StartedEffect.of(record, ref)._replace(is_held=is_held))
+        # An effect whose result a later call has received is in use again.
+        answers = [
+            it
+            for it in answers
+            if it.is_compared or it.kind != "continue" or it.effect.id not in taken
+        ]
+        return _OwnActions(state.head, actions, started, answers, _Balance.of(state))
 
-    async def _with_descendants(self, own: _OwnActions, cache: ActionCache | None) -> list[Action]:
-        actions = list(own.actions)
-        metas = await self._metas(list(own.children))
-        for (run_id, step), meta in zip(own.children.items(), metas, strict=True):
+    async def _with_descendants(self, own: _OwnActions, cache: ActionCache | None) -> _OwnActions:
+        """Replace each child run with its actions, and apply the answers to all effects."""
+        unperformed, answers = list(own.unperformed), list(own.answers)
+        started = [it for it in own.started if it.record.kind != "run"]
+        children = [it for it in own.started if it.record.kind == "run"]
+        metas = await self._metas([child.record.name for child in children])
+        for child, meta in zip(children, metas, strict=True):
             if meta is None:  # The child run has not been created yet.
                 continue
-            reader = CallReader(self._store, self._cipher, run_id)
-            child = None if meta.expired else await reader._read_own_actions(meta, cache)
-            if child is None:
-                error = "Its log has expired."
-                actions.append(
-                    Action(
-                        kind="child_run",
-                        name=run_id,
-                        status="unknown",
-                        error=error,
-                        run_id=self._run_id,
-                        step=step,
-                    )
-                )
+            reader = CallReader(self._store, self._cipher, child.record.name)
+            found = None if meta.expired else await reader._read_own_actions(meta, cache)
+            if found is None:
+                expired = dataclasses.replace(child.action, error="Its log has expired.")
+                started.append(child._replace(action=expired))
             else:
-                actions += await reader._with_descendants(child, cache)
-        return actions
+                found = await reader._with_descendants(found, cache)
+                unperformed += found.unperformed
+                answers += [it for it in found.answers if it.kind != "continue"]
+                started += [effect.inside(child) for effect in found.started]
+        by_effect: dict[str, list[EffectAnswer]] = {}
+        for answer in answers:
+            by_effect.setdefault(answer.effect.id, []).append(answer)
+        started = [it.answered(by_effect.get(it.action.id, ())) for it in started]
+        return own._replace(unperformed=unperformed, started=started, answers=answers)
 
     async def _read_own_actions(
         self, meta: RunMeta, cache: ActionCache | None

@@ -1,0 +1,129 @@
+"""The answers of humans about earlier effects, and the identities that follow from them.
+
+An undone effect keeps its id and its records. An equal call gets the next id, and with it a new
+idempotency key. See decision record 0141.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Sequence
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.records import (
+    EffectAnswer,
+    HumanDecision,
+    ListedEffect,
+    Payload,
+    Question,
+)
+from agentraft_ray._util.identity import digest, digest_of_parts
+
+__all__ = [
+    "answers_to",
+    "as_decision",
+    "current_id",
+    "selected",
+    "selection_problem",
+    "step_key_id",
+    "undoing",
+]
+
+_NO_OUTPUT = Payload(digest(b""), 0, b"")
+_MAX_NAMED_EFFECTS = 20
+
+
+def current_id(effect_id: bytes, undone: Container[bytes]) -> bytes:
+    """Return the id of the effect that takes the place of an undone effect, or the id itself."""
+    while effect_id in undone:
+        effect_id = digest_of_parts(b"after", effect_id)[:16]
+    return effect_id
+
+
+def step_key_id(step: str) -> bytes:
+    """Return the id under which the use of a step's first idempotency key counts as an effect."""
+    return digest_of_parts(b"idempotency key", step.encode())[:16]
+
+
+def selected(listed: Sequence[ListedEffect], names: Sequence[str]) -> list[ListedEffect]:
+    """Return the effects with these ids or names, or all effects if there are no names."""
+    return [it for it in listed if not names or it.ref.id in names or it.call.name in names]
+
+
+def selection_problem(listed: Sequence[ListedEffect], names: Sequence[str], answer: str) -> str:
+    """Return the reason why the answer "same" or "undone" cannot apply to the effects, or ""."""
+    known = ", ".join(f"{it.ref.id} ({it.call.name})" for it in listed[:_MAX_NAMED_EFFECTS])
+    if len(listed) > _MAX_NAMED_EFFECTS:
+        known += ", ..."
+    for name in names:
+        if len(selected(listed, [name])) != 1:
+            return (
+                f"an effect must be given by its id or its unique name, got {name!r:.100}. "
+                f"The effects are: {known or 'none'}."
+            )
+    chosen = selected(listed, names)
+    if len(chosen) > 1 and (answer == "same" or not names):
+        wanted = "one effect" if answer == "same" else "the effects that you have reversed"
+        return f"the answer {answer!r} must name {wanted}. Select from: {known}."
+    for effect in chosen:
+        if effect.is_unknown:
+            return (
+                f"the outcome of {effect.call.name!r} is unknown, and must be resolved first. Let "
+                "the run continue without marking it, and answer whether it has happened."
+            )
+        if answer == "same" and effect.kind != "effect":
+            return f"the idempotency key of step {effect.call.name!r} has no result to pass on."
+    return ""
+
+
+def undoing(effects: Iterable[ListedEffect]) -> list[EffectAnswer]:
+    """Return the answers that mark effects as undone, together with the effects inside them."""
+    return [EffectAnswer("undone", ref) for it in effects for ref in (it.ref, *it.inner)]
+
+
+def answers_to(question: Question, answer: str, names: Sequence[str]) -> list[EffectAnswer]:
+    """Return the lasting part of the answer to a question that lists effects."""
+    effects, call = selected(question.effects, names), question.call
+    if answer == "undone":
+        answers = undoing(effects)
+    elif answer == "same":
+        answers = [EffectAnswer("same", it.ref) for it in effects]
+    elif answer == "continue":
+        answers = [EffectAnswer("continue", it.ref) for it in effects]
+    else:
+        return []
+    if call is None:
+        return answers
+    return [
+        replace(it, call=call.id, content=call.content, is_compared=question.is_comparison)
+        for it in answers
+    ]
+
+
+def as_decision(
+    answer: EffectAnswer,
+    run_id: str,
+    step: int,
+    name: str,
+    at: float,
+    *,
+    by: str = "",
+    note: str = "",
+    wait: str = "",
+) -> HumanDecision:
+    """Return an answer as a decision on the step `name`, which later runs inherit."""
+    subject = (answer.kind.encode(), answer.effect.id.encode(), answer.call, answer.content)
+    return HumanDecision(
+        id=digest_of_parts(*subject, wait.encode()).hex()[:32],
+        kind="accept",
+        step=step,
+        name=name,
+        inputs=b"",
+        output=_NO_OUTPUT,
+        by=by,
+        note=note,
+        at=at,
+        run=run_id,
+        about="effect",
+        effect=answer,
+    )

@@ -1,0 +1,348 @@
+"""The question about an earlier effect: when a step asks it, and about which effects.
+
+Before a new effect or child run, and before it returns, a step asks about each earlier effect that
+no current step has performed, received or shown to its model. A model may repeat even an effect
+that it has seen, so a similar call needs a human too. See decision record 0141.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+from agentraft_ray._protocol.effect_answers import as_decision
+from agentraft_ray._protocol.effect_questions import (
+    MAX_LISTED_EFFECTS,
+    differing,
+    earlier_effect_question,
+    unknown_effect_question,
+)
+from agentraft_ray._protocol.messages import FindEffect, KnownEffect
+from agentraft_ray._protocol.records import CallDetails, EffectAnswer, ListedCall
+from agentraft_ray._util.identity import digest_of_parts
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
+from agentraft_ray._worker.effects.lease_messages import LeaseRequest
+from agentraft_ray._worker.journal.scopes import Scope
+from agentraft_ray.checkpoint._log.listed_effects import listed, outermost, shown_arguments
+from agentraft_ray.checkpoint._log.stopping import stop_children
+from agentraft_ray.checkpoint._log.traces import StartedEffect
+
+__all__ = ["Accounting", "NewCall", "has_happened"]
+
+
+class NewCall(NamedTuple):
+    """An effect or child run that has not started before.
+
+    Attributes:
+        name: Its name without arguments.
+        arguments: The digest of its arguments.
+        key: The digest that equal calls of an effect share.
+        once_name: The name of a `ctx.once` call that was used with other arguments before, or "".
+    """
+
+    id: bytes
+    name: str
+    arguments: bytes
+    details: CallDetails | None
+    key: bytes = b""
+    once_name: str = ""
+
+    @property
+    def content(self) -> bytes:
+        """See `EffectAnswer`."""
+        return digest_of_parts(self.name.encode(), self.arguments)[:16]
+
+    @property
+    def is_child(self) -> bool:
+        return self.details is not None and self.details.kind == "child_run"
+
+    @property
+    def entities(self) -> tuple[bytes, ...]:
+        return self.details.entities if self.details else ()
+
+    def listed(self) -> ListedCall:
+        """Return the call as a question shows it."""
+        data = self.details.arguments.data if self.details and self.details.arguments else None
+        arguments = decode_output(data) if data else {}
+        if self.is_child and isinstance(inputs := arguments.get("inputs"), dict):
+            arguments = inputs or arguments
+        shown = shown_arguments(arguments)
+        return ListedCall(self.name, shown, self.id, self.content, self.is_child)
+
+    def resembles(self, effect: StartedEffect) -> bool:
+        """Return True for a call of the same function on the same entity, or the same `once`.
+
+        A call without entities matches all others.
+        """
+        record = effect.record
+        if self.is_child or record.kind != "effect":
+            return False
+        others = record.details.entities if record.details else ()
+        is_apart = self.entities and others and {*self.entities}.isdisjoint(others)
+        return record.name == self.once_name or (record.public_name == self.name and not is_apart)
+
+    def equals(self, effect: StartedEffect) -> bool:
+        """Return True for a call of the same function with the same arguments."""
+        return self.resembles(effect) and effect.record.arguments == self.arguments
+
+
+class Accounting:
+    """The earlier effects that stand between a step and a new call, or with None, its return.
+
+    The coroutines must run on the host's event loop.
+    """
+
+    def __init__(self, history: EffectHistory, scope: Scope, call: NewCall | None) -> None:
+        self._history, self._catalog, self._execution = history, history.catalog, history.execution
+        self._scope, self._call = scope, call
+
+    async def is_needed(self) -> bool:
+        """Return True if the call must `settle` first. Otherwise, check its preconditions."""
+        await self._history.refresh_if_stale()
+        if await self._unaccounted() or await self._undecided():
+            return True
+        for check in self._history.preconditions:
+            await check(self._scope)
+        return False
+
+    async def has_counterpart(self) -> bool:
+        """Return True if the call may be a changed form of an effect that nothing accounts for."""
+        call, unaccounted = self._call, await self._unaccounted()
+        assert call is not None
+        ids = {effect.ref.id for effects in unaccounted.values() for effect in effects}
+        return any(
+            call.resembles(effect)
+            and (
+                effect.ref.id in ids
+                or effect.ref.lineage != self._catalog.lineage
+                or effect.record.name == call.once_name
+            )
+            for effect in await self._undecided()
+        )
+
+    async def settle(self) -> None:
+        """Wait for the step to request its earlier effects again, and then ask about the others.
+
+        The caller must not keep other calls from running, and must check `is_needed` again.
+        """
+        history = self._history
+        await history.refresh()
+        if await self._unaccounted():
+            await history.await_requests(self._scope.path)
+        if not await self._ask():
+            for known in await self._unaccounted():
+                await history.waive(known)
+
+    async def finish(self) -> None:
+        """Ask about the effects that a step has returned without, and give them up.
+
+        The effects are not waived, so the answer does not authorize a new effect.
+        """
+        await self._history.prepare_to_return()
+        while await self._ask():
+            pass
+        await self._history.drop_unrequested()
+
+    # --- the selection of the effects ---
+
+    async def _unaccounted(self) -> dict[KnownEffect, list[StartedEffect]]:
+        """Return the effects that nothing accounts for, and the children that may still act."""
+        history, catalog, found = self._history, self._catalog, {}
+        for known in history.unrequested(self._scope.path):
+            if self._call is None and not known.is_due:
+                continue
+            effects = outermost(await catalog.effects_of(known))
+            effects = [it for it in effects if it.ref.id not in catalog.decided.kept]
+            if effects or known.id in catalog.unfinished:
+                found[known] = effects
+            else:
+                history.excuse(known)
+        return {known: it for known, it in found.items() if not history.has_requested(known.id)}
+
+    async def _undecided(self) -> list[StartedEffect]:
+        """Return the effects that need an answer for this call."""
+        found = [
+            effect
+            for known, effects in (await self._unaccounted()).items()
+            if not known.may_be_skipped
+            for effect in effects
+        ]
+        if (call := self._call) is not None and not call.is_child:
+            found += await self.similar(call) + await self._doubtful_keys()
+        if not found:
+            return []
+        subject = ("continue", call.id, call.content) if call else ("continue", b"", b"")
+        return [
+            effect
+            for effect in {it.ref.id: it for it in found}.values()
+            if all(
+                (it.kind, it.call, it.content) != subject
+                for it in self._catalog.answers_about(effect.ref)
+            )
+        ]
+
+    async def similar(self, call: NewCall) -> list[StartedEffect]:
+        """Return the effects that the call may repeat, even if they are accounted for."""
+        history, catalog, found = self._history, self._catalog, []
+        for known in list(history.known.values()) if call.once_name else history.suspects:
+            if known.is_child and history.has_requested(known.id):
+                continue
+            found += [
+                effect
+                for effect in await catalog.effects_of(known)
+                if effect.stands
+                and call.resembles(effect)
+                and self._may_repeat(call, known, effect)
+            ]
+        if history.follows_dropped:
+            found += [
+                effect
+                for effect in await catalog.dropped()
+                if effect.stands
+                and (call.equals(effect) or (call.resembles(effect) and effect.action.is_kept))
+            ]
+        return found
+
+    def _may_repeat(self, call: NewCall, known: KnownEffect, effect: StartedEffect) -> bool:
+        """Return True if a call needs an answer about an effect that it resembles."""
+        history, record = self._history, effect.record
+        # The user's permission to skip effects covers neither of these two cases.
+        if call.equals(effect) if known.is_child else record.name == call.once_name:
+            return not history.is_covered(known)
+        if known.may_be_skipped or (record.key == call.key and not known.is_child):
+            return False
+        is_seen = history.has_requested(known.id) or history.is_covered(known)
+        # Without `entity=`, an answer covers the execution, or a loop would stop at each item.
+        if not call.entities and any(
+            answer.kind == "continue"
+            and history.has_requested(answer.call)
+            and (answer.is_compared or is_seen or history.was_shown(known))
+            for answer in self._catalog.answers_about(effect.ref)
+        ):
+            return False
+        # A model that sees a timeout often repeats the action in other words.
+        is_lost = record.error is not None and not record.is_performed
+        if is_lost and (call.entities or record.stage == "interrupted"):
+            return True
+        if not known.is_from_earlier_attempt:
+            return False
+        # Code that has neither a model nor a hint rewords nothing.
+        is_plain = not history.has_feedback and not any(
+            it.is_generated for it in self._scope.lineage()
+        )
+        return not (is_seen and is_plain)
+
+    async def _doubtful_keys(self) -> list[StartedEffect]:
+        """Return the step's key if one of its undone effects may have used it without a trace."""
+        catalog, step = self._catalog, self._execution.host.ctx.step_name
+        undone_at = [
+            decision.at
+            for decision in (catalog.decided.decisions if catalog.undone else ())
+            if (answer := decision.effect)
+            and (answer.kind, answer.effect.lineage) == ("undone", catalog.lineage)
+            and answer.effect.step == step
+        ]
+        return [
+            key
+            for key in (await catalog.keys() if undone_at else ())
+            if key.ref.step == step
+            and key.record.at < max(undone_at)
+            and not (key.within or catalog.answers_about(key.ref))
+        ]
+
+    # --- the questions ---
+
+    async def _ask(self) -> bool:
+        """Ask the next question, or return False if none is left."""
+        await self._stop_dropped_children()
+        if not (effects := await self._undecided()):
+            return False
+        counterpart = self._counterpart(effects)
+        effects = [counterpart] if counterpart else effects[:MAX_LISTED_EFFECTS]
+        for effect in effects:
+            if effect.action.status == "unknown" and effect.record.kind == "effect":
+                await self._resolve(effect)
+                return True
+        call, parts = self._call and self._call.listed(), await self._parts()
+        question = earlier_effect_question(
+            [listed(effect, parts) for effect in effects], call, is_comparison=bool(counterpart)
+        )
+        subject = (call.id, call.content) if call else ()
+        about = (b"earlier", *subject, *sorted(effect.ref.id.encode() for effect in effects))
+        await self._execution.ask_or_fail(self._scope, about, question)
+        await self._history.refresh()
+        return True
+
+    def _counterpart(self, effects: Sequence[StartedEffect]) -> StartedEffect | None:
+        """Return the effect that is closest to the call, unless a human has compared one."""
+        call = self._call
+        if call is None or not (alike := list(filter(call.resembles, effects))):
+            return None
+        if len(alike) > 1 and any(it.is_compared for it in self._catalog.answers_for(call.content)):
+            return None
+        shown = call.listed()
+        return min(alike, key=lambda effect: len(differing(listed(effect).call, shown)))
+
+    async def _parts(self) -> list[StartedEffect]:
+        """Return the effects and keys that may be part of an earlier effect."""
+        history, catalog = self._history, self._catalog
+        found = await catalog.keys()
+        for known in list(history.known.values()):
+            if known.outer or (known.is_child and not history.has_requested(known.id)):
+                found += await catalog.effects_of(known)
+        if history.follows_dropped:
+            found += await catalog.dropped()
+        return [effect for effect in found if effect.within or effect.is_key]
+
+    async def _stop_dropped_children(self) -> None:
+        """Stop the children that no step waits for, so that the list of their effects is final."""
+        catalog, execution = self._catalog, self._execution
+        dropped = [known for known in await self._unaccounted() if known.id in catalog.unfinished]
+        if dropped:
+            stop = partial(
+                stop_children,
+                parent=execution.host.ctx.run_id,
+                children=[catalog.unfinished[known.id] for known in dropped],
+                position=max(known.position for known in dropped) + 1,
+            )
+            await execution.use_logs(stop)
+        for known in dropped:
+            catalog.forget(known)
+            await catalog.effects_of(known)
+            catalog.unfinished.pop(known.id, None)
+
+    async def _resolve(self, effect: StartedEffect) -> None:
+        """Wait for the outcome of an effect in flight, or else ask whether it has happened."""
+        execution, ref, details = self._execution, effect.ref, effect.record.details
+        if ref.lineage == self._catalog.lineage:
+            status = await execution.find_effect(FindEffect(ref.key))
+            if status.is_running or status.position != ref.position:
+                await execution.wait_for_others(self._scope, POLL_S, is_ours=False)
+                await self._history.refresh()
+                return
+        is_performed = await has_happened(self._history, self._scope, effect)
+        if details is not None and details.entities and execution.interceptor is None:
+            release = LeaseRequest(
+                "resolve", -1, details.entities, True, ref.key, ref.lineage, b"", details.name
+            )
+            await execution.recorder.lease(release)
+        ctx, content = execution.host.ctx, effect.record.execution
+        answer = EffectAnswer("happened" if is_performed else "absent", ref, content=content)
+        decision = as_decision(answer, ctx.run_id, 0, ctx.step_name, time.time())
+        await self._history.refresh(decisions=(decision,))
+
+
+async def has_happened(history: EffectHistory, scope: Scope, effect: StartedEffect) -> bool:
+    """Return a human's answer about an unknown outcome. Suspend the step until there is one."""
+    ref, record = effect.ref, effect.record
+    status = effect.answered(history.catalog.answers_about(ref)).action.status
+    if status != "unknown":
+        return status == "succeeded"
+    error = record.error.message if record.error else record.details and record.details.error
+    key = ref.key if ref.lineage == history.catalog.lineage else ref.id.encode()
+    question_id = digest_of_parts(key, b"%d" % ref.position)[:16]
+    question = unknown_effect_question(record.name, error or "")
+    return await history.execution.answer(scope, question_id, question) != "no"

@@ -1,0 +1,99 @@
+"""The effects of a run and its descendants, in the form in which a question lists them."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any, Literal
+
+from agentraft_ray._protocol.records import ListedCall, ListedEffect, abbreviated
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._values.readable import readable
+from agentraft_ray.checkpoint._log.run_log import RunLogs
+from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
+from agentraft_ray.errors import RunExpired, RunNotFound
+
+__all__ = ["dropped_effects", "listed", "outermost", "read_listed", "shown_arguments"]
+
+_MAX_VALUE_CHARS = 2_000
+
+
+def shown_arguments(arguments: Mapping[str, Any]) -> dict[str, str]:
+    """Return the arguments of a call as a reviewer reads them."""
+    return {
+        name: abbreviated(readable(value), _MAX_VALUE_CHARS) for name, value in arguments.items()
+    }
+
+
+def _is_inside(inner: StartedEffect, outer: StartedEffect) -> bool:
+    """Return True if an effect is part of another, or is a key that the other has received."""
+    if outer.ref.id in inner.within:
+        return True
+    return inner.is_key and inner.action.result in readable(dict(outer.action.arguments))
+
+
+def _parts(outer: StartedEffect, effects: Iterable[StartedEffect]) -> list[StartedEffect]:
+    candidates = [it for it in effects if it.within or it.is_key]
+    found = {outer.ref.id: outer}
+    while new := {
+        inner.ref.id: inner
+        for inner in candidates
+        if inner.ref.id not in found and any(_is_inside(inner, it) for it in found.values())
+    }:
+        found |= new
+    return list(found.values())[1:]
+
+
+def outermost(effects: Sequence[StartedEffect]) -> list[StartedEffect]:
+    """Return the effects that stand, except the parts of an effect that has happened."""
+    performed = [it for it in effects if it.action.status == "succeeded" and not it.is_key]
+    nested = [it for it in effects if it.within or it.is_key]
+    parts = {part.ref.id for outer in performed for part in _parts(outer, nested)}
+    return list({it.ref.id: it for it in effects if it.stands and it.ref.id not in parts}.values())
+
+
+def listed(effect: StartedEffect, others: Iterable[StartedEffect] = ()) -> ListedEffect:
+    """Return an effect as a question lists it. `others` includes the effects inside it."""
+    action = effect.action
+    kind: Literal["effect", "key", "child"] = "key" if effect.is_key else "effect"
+    result = "" if action.result is None else readable(action.result)
+    return ListedEffect(
+        ref=effect.ref,
+        kind="child" if action.kind == "child_run" else kind,
+        call=ListedCall(action.name, shown_arguments(action.arguments)),
+        result=abbreviated(result, _MAX_VALUE_CHARS),
+        is_unknown=action.status == "unknown",
+        inner=tuple(part.ref for part in _parts(effect, others)),
+    )
+
+
+async def read_listed(
+    logs: RunLogs, state: RunState, ids: Collection[bytes] | None = None
+) -> tuple[ListedEffect, ...]:
+    """Return a run's effects that stand. See `CallReader.started` for `ids`."""
+    effects = await CallReader(logs.store, logs.cipher, state.run_id).started(state, ids)
+    nested = [it for it in effects if it.within or it.is_key]
+    return tuple(listed(effect, nested) for effect in outermost(effects))
+
+
+async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[StartedEffect]:
+    """Return the effects that the ancestors of a child run may have given up.
+
+    `lineage` is the first run in the child's lineage, whose effects the child has already.
+    """
+    found: list[StartedEffect] = []
+    own = {lineage}
+    with contextlib.suppress(RunNotFound, RunExpired):
+        while parent:
+            state = await logs.fold(parent)
+            reader = CallReader(logs.store, logs.cipher, parent)
+            taken = {it.effect.id for it in state.decisions.effect_answers if it.kind == "same"}
+            found += [
+                effect
+                for effect in await reader.started(state, state.released_effects())
+                if effect.ref.lineage not in own
+                and not (effect.ref.id in taken and effect.ref.id in state.kept_effects(-1))
+            ]
+            own.add(state.lineage_root)
+            parent = state.task.parent
+    return found
