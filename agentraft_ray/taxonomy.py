@@ -257,6 +257,7 @@ class FailureCause(str, Enum):
     NO_MAJORITY = "no_majority"
     FILE_UNAVAILABLE = "file_unavailable"
     REJECTED_BY_EVALUATION = "rejected_by_evaluation"
+    CHILD_EXHAUSTED = "child_exhausted"
 
 
 class Advice(str, Enum):

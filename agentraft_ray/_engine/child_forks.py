@@ -1,4 +1,4 @@
-"""The fork that replaces a child run after an edit, a hint or a blame. See decision 0133."""
+"""The fork that replaces a child run that runs again. See decisions 0133 and 0144."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._protocol import blame
 from agentraft_ray._protocol.messages import Finding
-from agentraft_ray._protocol.records import BLAME, StepCommitted
+from agentraft_ray._protocol.records import BLAME, Rerun, StepCommitted
 from agentraft_ray._worker.child_runs import ChildRequest, Revision
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
@@ -27,12 +27,23 @@ async def fork_child(
     """Create `child` as a fork unless it exists. Return False if its origin keeps its result."""
     origin, plan = await logs.fold(revision.origin), compiled.plan
     at, recall, changed = plan.size - 1, None, set[int]()
-    if revision.changed:
+    # Only an equal task completes an interrupted copy, and a new task has a random id.
+    task = replace(child.record(compiled.limits), id=origin.task.id)
+    # A rollback of the last step keeps its stage and its used retries.
+    is_revised = (
+        revision.has_new_hint
+        and not revision.changed
+        and (not revision.outdated or revision.outdated == {plan.name(at)})
+        and blame.may_run_again(origin, at)
+    )
+    if not is_revised and (names := revision.changed | revision.outdated):
+        if revision.keeps_hint and not task.hint:
+            task = replace(task, hint=origin.history(origin.plan.size - 1).hint or "")
         done = {origin.plan.name(it) for it in range(origin.plan.size) if origin.is_committed(it)}
         changed = {
             step
             for step in range(plan.size)
-            if plan.step(step).name in revision.changed or plan.name(step) not in done
+            if plan.step(step).name in names or plan.name(step) not in done
         }
         at = next((it for it in sorted(changed) if changed.isdisjoint(plan.ancestors(it))), at)
     elif revision.blame:
@@ -41,7 +52,7 @@ async def fork_child(
         recall = partial(
             blame.recall, finding=revision.blame, output=commit.output, now=time.time()
         )
-    elif blame.may_run_again(origin, at):
+    elif is_revised:
         finding = Finding(f"{BLAME}the parent run", ErrorType.INCOMPLETE.value, child.hint)
         recall = partial(blame.recall, finding=finding, output=None, now=time.time())
     else:
@@ -55,11 +66,13 @@ async def fork_child(
                 child.run_id,
                 child.limited(plan, origin.cost),
                 owner.id,
-                # Only an equal task completes an interrupted copy, and a new task has a random id.
-                task=replace(child.record(compiled.limits), id=origin.task.id),
+                task=task,
                 changed=set(map(plan.name, changed)),
                 amend=partial(decisions_for_child, logs, child.task.parent, child.replaced, plan),
                 recall=recall,
+                may_skip_effects=revision.may_skip_effects,
+                discard="samples" if revision.rerun is Rerun.REDRAW else (),
+                reruns=dict.fromkeys(map(plan.name, range(plan.width)), revision.rerun),
             )
     await logs.admitted(child.run_id)  # The parent would wait forever for an incomplete copy.
     return True

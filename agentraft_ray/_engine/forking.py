@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -29,6 +29,7 @@ from agentraft_ray._protocol.records import (
     OutputProposed,
     OwnerClaimed,
     Record,
+    Rerun,
     RolledBack,
     RunAdmitted,
     RunFinished,
@@ -359,6 +360,7 @@ async def fork(
     discard: Discard = (),
     amend: Callable[[_Decisions], Awaitable[_Decisions]] | None = None,
     recall: _Recall | None = None,
+    reruns: Mapping[str, Rerun] | None = None,
 ) -> RunState:
     """Create a run that copies the log of `run_id` up to the point where `step` started.
 
@@ -381,6 +383,7 @@ async def fork(
         amend: A function that changes the decisions that the fork inherits.
         recall: If given, the fork copies the whole log of a successful run. This function then
             returns the records that remove the commit of `step`.
+        reruns: The child runs that run again, by the name of their step.
 
     Raises:
         RunNotFound: The original run does not exist.
@@ -425,6 +428,7 @@ async def fork(
         may_skip_effects,
         await amend(decisions) if amend else decisions,
         discards,
+        reruns=_reruns(origin, plan, reruns or {}, discards),
     )
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
     select = (
@@ -447,6 +451,27 @@ async def fork(
         await add_fork(logs, origin, new_id)
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
     return state
+
+
+def _reruns(
+    origin: RunState, plan: Plan, requested: Mapping[str, Rerun], discards: Collection[str]
+) -> dict[str, Rerun]:
+    """Return the `RunAdmitted.reruns` of a fork."""
+    found = [
+        (plan.step(index).name, rerun)
+        for name, rerun in requested.items()
+        if (index := plan.index_of(name)) is not None
+    ]
+    versions = {step.name: step.version for step in origin.plan.spec.block}
+    for step in plan.spec.block:
+        is_new = versions.get(step.name, step.version) != step.version
+        if rerun := Rerun.requested(discards, is_fresh=is_new):
+            found.append((step.name, rerun))
+    for key, rerun in origin.reruns.items():  # The origin has ended before it could run them.
+        index = origin.started_children[key].step
+        if rerun >= Rerun.ALL and index is not None and not origin.is_committed(index):
+            found.append((origin.plan.step(index).name, rerun))
+    return dict(sorted(found))  # The highest level of each step remains.
 
 
 async def replace_expired(

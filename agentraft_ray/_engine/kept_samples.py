@@ -26,6 +26,8 @@ def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> l
             is_other = origin.plan.index_of(plan.name(step)) not in (None, kept.step)
             if fork.is_committed(step) or is_other or not plan.step(step).votes:
                 continue
+            if step == plan.size - 1 and fork.task.hint not in ("", origin.task.hint):
+                continue  # The hint of a child's parent changes the prompt.
             calls = []
             for position, *rest in kept.calls:
                 calls.append((fork.index + len(copies), *rest))

@@ -46,6 +46,7 @@ from agentraft_ray._protocol.records import (
     CostReported,
     DecisionDeferred,
     HumanDecision,
+    Rerun,
     Wait,
 )
 from agentraft_ray._protocol.run import Run
@@ -87,6 +88,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         tuple(_refusals(state, step)) if state.decisions.by_step else (),
         blamed_child=state.of(step).blamed_child,
         only_child=history.only_child,
+        reopened_position=state.reopened_position,
         context=state.inputs_digest(step)
         if run.plan.spec.repeats > 1
         else state.context_digest(step),
@@ -95,12 +97,16 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
 
 def _refusals(state: RunState, step: int) -> Iterator[RefusedAction]:
     history = state.history(step)
+    # A child that runs again because its parent was rejected is part of an automatic retry.
+    is_retry = state.rerun_in_fork(step) is Rerun.PLAIN_CODE and not state.was_reopened
     for decision in state.decisions.refusals("action"):
         is_own = (decision.run, decision.step) == (state.run_id, step)
         if is_own and decision.attempt >= history.first_attempt:
             yield RefusedAction(
                 decision, "retry" if decision.attempt < history.attempt else "attempt"
             )
+        elif is_retry and not is_own:
+            yield RefusedAction(decision, "retry")
         else:
             yield RefusedAction(decision)
 
@@ -135,6 +141,7 @@ def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
             or (effect.step is None and is_last and name not in state.shown),
             is_from_earlier_attempt=journal.started.get(name) != attempt
             and journal.acknowledged.get(name) != "waived",
+            rerun=state.reruns.get(name, Rerun.NONE),
         )
         for name, effect in (state.started_children | state.effects).items()
         if state.holders.get(name, step) == step or name in paths
@@ -207,9 +214,9 @@ def _decide(
         case ReuseEffect(event):
             is_repeat = event.is_repeat or state.holders.get(event.id, step) != step
             return replace(event, is_repeat=is_repeat), is_repeat
-        case StartChild(event):
+        case StartChild(event, is_query):
             child = _child_status(run, attempt, event)
-            return None if child.is_over or child.is_taken else event, child
+            return None if is_query or child.is_over or child.is_taken else event, child
         case AskQuestion(question_id, question):
             journal = state.of(step).journal
             answer = None if journal is None else journal.answers.get(question_id)

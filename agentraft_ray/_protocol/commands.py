@@ -24,7 +24,10 @@ from agentraft_ray._protocol.waits import OpenWait, find_wait, objection, open_w
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import VerificationResult
 
-__all__ = ["end_wait", "take_command", "unapplied_decisions"]
+__all__ = ["DEFAULT_ANSWER", "end_wait", "take_command", "unapplied_decisions"]
+
+DEFAULT_ANSWER = "late-"
+"""The prefix of the id of the command that applies the default answer of a question."""
 
 _PHASES = {"running": Phase.GATE, "failure": Phase.GATE, "output": Phase.APPROVAL}
 
@@ -161,7 +164,9 @@ def end_wait(run: Run, attempt: Attempt) -> None:
         if wait.step == attempt.step and 0 < wait.question.until <= run.now
     ]
     for wait in late:
-        default = CommandReceived(f"late-{wait.id}", "answer", wait.id, wait.question.default)
+        default = CommandReceived(
+            DEFAULT_ANSWER + wait.id, "answer", wait.id, wait.question.default
+        )
         _take(run, default, True, wait)
     if late:
         dispatch.answered(run, attempt)

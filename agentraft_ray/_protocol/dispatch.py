@@ -108,6 +108,10 @@ def _fail_exhausted(run: Run, step: int) -> None:
         else f"{history.attempts_ended} attempts, the last"
     )
     message = f"step {name!r} failed {attempts} with {last}"
+    if history.cause == FailureCause.CHILD_EXHAUSTED.value:
+        message = f"step {name!r}: {last}"
+    elif not history.cause and run.state.has_unhinted_children(step):
+        message += " (No child run received this feedback. Pass hint=ctx.hint to ctx.run.)"
     is_reviewed = not history.cause and history.rejected_by.startswith(HUMAN)
     review = {"rejection": history.message[:_MAX_LAST_ERROR_CHARS]} if is_reviewed else {}
     run.fail(

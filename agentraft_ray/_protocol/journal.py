@@ -8,7 +8,7 @@ the calls.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Container, Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -80,14 +80,14 @@ class Journal:
             self.acknowledged[record.id] = record.stage
         elif record.stage == "began" and record.kind == "effect":
             self.started[record.id] = record.attempt
+        elif record.stage == "began" and record.child and record.child.predecessor:
+            self._remove(record.id)
         if record.stage == "void" or record.is_repeat:  # Another call has a repeat's receipt.
             self.effects.pop(record.path, None)
         elif record.stage == "discarded":
             self.outcomes.pop(record.path, None)
         elif record.stage == "waived":
-            for path in [path for path, use in self.effects.items() if use.id == record.id]:
-                del self.effects[path]
-                self.outcomes.pop(path, None)
+            self._remove(record.id)
         elif record.kind in ("effect", "run") and (record.stage == "began" or record.is_delivered):
             self.effects[record.path] = _EffectUse(record.id, position)
             self.acknowledged.pop(record.id, None)
@@ -98,6 +98,11 @@ class Journal:
             )
             self.answers.pop(record.id, None)
             self.has_progressed |= record.output is not None and record.error is None
+
+    def _remove(self, effect_id: bytes) -> None:
+        for path in [path for path, use in self.effects.items() if use.id == effect_id]:
+            del self.effects[path]
+            self.outcomes.pop(path, None)
 
     def has_result(self, path: bytes) -> bool:
         """Return True if the step has received a result or an error from the call at `path`."""
@@ -126,6 +131,12 @@ class Journal:
         ]
         self.forget(later, position)
         self.answers = self.clarifications()
+
+    def followed_by_effect(self, children: Container[bytes]) -> set[bytes]:
+        """Return the ids that precede the step's last effect, which is none of its `children`."""
+        uses = self.effects.values()
+        last = max((use.position for use in uses if use.id not in children), default=-1)
+        return {use.id for use in uses if use.position < last}
 
     def clarifications(self) -> dict[bytes, str]:
         """Return the meanings of unclear answers, which hold until the step is committed."""

@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     Payload,
     Question,
     Record,
+    Rerun,
     RunCost,
     SampleRecorded,
     TaskRecord,
@@ -290,9 +291,13 @@ class ReuseEffect(_Event, frozen=True):
 
 
 class StartChild(_Event, frozen=True):
-    """A request to log the start of a child run unless it is over. The reply is a `ChildStatus`."""
+    """A request to log the start of a child run unless it is over. The reply is a `ChildStatus`.
+
+    If `is_query` is set, nothing is logged.
+    """
 
     event: CallEvent
+    is_query: bool = False
 
 
 class AskQuestion(_Event, frozen=True):
@@ -551,6 +556,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_due: Whether this step must account for it before it returns. Any step may take over the
             effect of a removed step, so such an effect is due in the last step.
         is_from_earlier_attempt: Whether it precedes this attempt, and no human has waived it.
+        rerun: See `RunState.reruns`.
     """
 
     id: bytes
@@ -568,6 +574,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     may_be_skipped: bool
     is_due: bool
     is_from_earlier_attempt: bool
+    rerun: Rerun
 
 
 class RefusedAction(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -667,6 +674,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         blamed_child: The blame of one child run, which must run again with the hint.
         only_child: See `StepHistory`.
         context: A digest of the step's inputs. In a repeated block, it omits distant ancestors.
+        reopened_position: The log position of the user's latest retry of the run, or 0.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -686,6 +694,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blamed_child: Finding | None = None
     only_child: bytes = b""
     context: bytes = b""
+    reopened_position: int = 0
 
 
 class RunStep(_Event, frozen=True):

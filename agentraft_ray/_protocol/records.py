@@ -11,6 +11,7 @@ appended. Any other change needs a new tag, and the tests keep golden logs for e
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from enum import IntEnum
 from typing import Literal
 
 import msgspec
@@ -58,9 +59,11 @@ __all__ = [
     "OwnerClaimed",
     "OwnerCode",
     "Payload",
+    "Predecessor",
     "Question",
     "Record",
     "Remarks",
+    "Rerun",
     "RolledBack",
     "RunAdmitted",
     "RunCost",
@@ -300,6 +303,31 @@ class ErrorInfo(_Value, frozen=True):
     fields: dict[str, str | int | float | bool | None] = {}
 
 
+class Rerun(IntEnum):
+    """The child runs that run again with their step. Each level includes the levels below it.
+
+    Attributes:
+        NONE: No child, as after a crash.
+        PLAIN_CODE: The children of `CODE` that have called no model.
+        CODE: The children that run the user's code, and have no effect or human's value.
+        ALL: Every child.
+        REDRAW: Every child, and its votes draw new samples.
+    """
+
+    NONE = 0
+    PLAIN_CODE = 1
+    CODE = 2
+    ALL = 3
+    REDRAW = 4
+
+    @classmethod
+    def requested(cls, discards: Collection[str], *, is_fresh: bool = False) -> Rerun:
+        """Return the level for the `discard` and `fresh` arguments of a retry or fork."""
+        if "samples" in discards:
+            return cls.REDRAW
+        return cls.ALL if discards or is_fresh else cls.NONE
+
+
 class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all records."""
 
@@ -319,6 +347,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
         decisions: The decisions of the earlier runs in the lineage.
         discards: The user's `discard` argument.
         repeated: See `Impact.repeated`.
+        reruns: The children that a fork runs again, by `StepSpec.name`. The default is `CODE`.
     """
 
     run: str
@@ -336,6 +365,7 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     decisions: tuple[HumanDecision, ...] = ()
     discards: tuple[str, ...] = ()
     repeated: tuple[int, ...] = ()
+    reruns: dict[str, Rerun] = {}
 
 
 class OwnerCode(_Value, frozen=True):
@@ -621,6 +651,14 @@ class Question(_Value, frozen=True):
     action: ActionKey | None = None
 
 
+class Predecessor(_Value, frozen=True):
+    """A child run whose place another call has taken. See `CallRecorded` for the attributes."""
+
+    run: str
+    key: bytes
+    has_acted: bool
+
+
 class ChildInfo(_Value, frozen=True):
     """The description of a child run in the log of its parent.
 
@@ -635,6 +673,8 @@ class ChildInfo(_Value, frozen=True):
         generation: The number of forks between the first run of this child and this run.
         has_acted: False once it has ended without an effect, also in its descendants.
         context: The parent step's `Replay.context` if that step has built the child, or b"".
+        is_named: Whether the call has passed `name=`.
+        predecessor: The latest child with another task or pipeline that it has replaced.
     """
 
     name: str
@@ -647,6 +687,8 @@ class ChildInfo(_Value, frozen=True):
     generation: int = 0
     has_acted: bool = True
     context: bytes = b""
+    is_named: bool = False
+    predecessor: Predecessor | None = None
 
 
 class CallDetails(_Value, frozen=True):

@@ -56,6 +56,7 @@ from agentraft_ray._protocol.records import (
     Question,
     Record,
     Remarks,
+    Rerun,
     RolledBack,
     RunAdmitted,
     RunCost,
@@ -161,6 +162,7 @@ class Effect(NamedTuple):
     `step` is the step that has last held it, or None if a fork has removed that step. See
     `CallRecorded` for `key`, `outer`, `path` and `generation`. `has_acted` is False for a child run
     that is known to have started no effect. `result` is the digest of the result, or b"".
+    `has_feedback` is True for a child run that has received a hint or a blame.
     """
 
     position: int
@@ -175,6 +177,7 @@ class Effect(NamedTuple):
     has_acted: bool
     result: bytes
     generation: int
+    has_feedback: bool
 
 
 class RunState:
@@ -183,6 +186,7 @@ class RunState:
     __slots__ = (
         "_binding_cache",
         "_digests",
+        "_fork_reruns",
         "_hashed",
         "_positions",
         "_status",
@@ -228,6 +232,7 @@ class RunState:
         "ready",
         "rejected_count",
         "reopened_position",
+        "reruns",
         "reservations",
         "resumed_at",
         "rollbacks",
@@ -331,6 +336,8 @@ class RunState:
         self.not_performed: tuple[int, ...] = ()
         # Child runs by id, including failed ones.
         self.started_children: dict[bytes, Effect] = {}
+        # The rule that applies to each of them when a step requests it next.
+        self.reruns: dict[bytes, Rerun] = {}
         # For each step, the latest trace entry of each effect that it has started.
         self.step_effects: dict[int, dict[bytes, TraceEntry]] = {}
 
@@ -677,6 +684,15 @@ class RunState:
     def _held_children(self, step: int) -> list[bytes]:
         return [key for key in self.started_children if self.holders.get(key) == step]
 
+    def has_unhinted_children(self, step: int) -> bool:
+        """Return True if a step has several child runs, and its feedback has reached none."""
+        children = [self.started_children[key] for key in self._held_children(step)]
+        return len(children) > 1 and not any(child.has_feedback for child in children)
+
+    def rerun_in_fork(self, step: int) -> Rerun:
+        """Return the rule for the child runs that a step has inherited from another run."""
+        return self._fork_reruns.get(self.plan.step(step).name, Rerun.CODE)
+
     def check_name(self, accuser: int, verifier: str) -> str:
         """Return the `Finding.check` of a step's verifier."""
         return f"{BLAME}{self.plan.name(accuser)} ({verifier})"
@@ -747,6 +763,7 @@ class RunState:
         self.forked_from = record.forked_from
         self.former_verifiers = record.former_verifiers
         self.keys_of = record.keys_of
+        self._fork_reruns = record.reruns
         if record.may_skip_effects and record.forked_from is not None:
             self.skippable_before = record.forked_from[1]
         if record.decisions or record.discards:
@@ -831,6 +848,7 @@ class RunState:
             self.version = code.version
         if self.forked_from is not None and self.index == self.forked_from[1]:
             self.claims = 0  # This claim is by the process that created the fork, not by an owner.
+            self._outdate_inherited(self.started_children)
             self._release_restarted_steps()
             self.in_flight = FREE
         else:
@@ -973,6 +991,7 @@ class RunState:
             journal.forget(record.causes, self.index)
         else:
             self._rewind_journal(step)
+            self._outdate_after_rejection(step)
         history.rejections += not record.is_free
         if record.is_free:
             history.free_since = history.free_since or record.at
@@ -988,9 +1007,39 @@ class RunState:
             self._open(step).blame = record.blame, finding
             return
         self._open(step).blamed_child = finding
+        self._outdate_after_rejection(step)
         self._note_accusation(step, finding)
         self._rewind_journal(step)
         self.rejected_count += 1
+
+    def _outdate(self, children: Iterable[bytes], rerun: Rerun) -> None:
+        for key in children:
+            self.reruns[key] = max(rerun, self.reruns.get(key, Rerun.NONE))
+
+    def _children_in(self, steps: Container[int | None]) -> set[bytes]:
+        return {key for key, child in self.started_children.items() if child.step in steps}
+
+    def _outdate_after_rejection(self, step: int) -> None:
+        if children := self._children_in({step}):
+            journal = self.of(step).journal or Journal()
+            self._outdate(children - journal.followed_by_effect(children), Rerun.PLAIN_CODE)
+
+    def _outdate_inherited(self, children: Iterable[bytes]) -> None:
+        for key in children:
+            step = self.started_children[key].step
+            if step is None:  # Any step may take the place of a removed step.
+                self._outdate([key], max(self._fork_reruns.values(), default=Rerun.CODE))
+            elif not self.is_committed(step):
+                self._outdate([key], self.rerun_in_fork(step))
+
+    def _outdate_on_request(self, rerun: Rerun) -> None:
+        """Outdate the child runs of all steps without an output, even if a journal has them."""
+        for key, child in self.started_children.items():
+            step = child.step
+            if step is None or not (self.is_committed(step) or self.of(step).proposal):
+                self._outdate([key], rerun)
+                if step is not None and (journal := self.of(step).journal):
+                    journal.forget((), self.index)
 
     def _finding_in(self, record: AttemptRejected | RolledBack, check: str) -> Finding:
         verdict = verdict_in(record)
@@ -1056,6 +1105,10 @@ class RunState:
             self._open(step).opened[record.id] = self.index
         elif record.kind == "question":  # a cancelled question needs no answer
             self.of(step).questions.pop(record.id, None)
+        if record.kind == "run" and record.is_inherited:
+            self._outdate_inherited([record.id])
+        elif record.kind == "run":  # The step has kept the child, or has started it again.
+            self.reruns.pop(record.id, None)
         if step in self.ready and (record.path or stage in ("waived", "shown")):
             self._journal(step).add(record, self.index, entry)
         sample = 0 if record.details is None else record.details.sample
@@ -1180,6 +1233,7 @@ class RunState:
             has_acted=record.has_acted,
             result=record.output.digest if record.output else b"",
             generation=record.generation,
+            has_feedback=bool(child and child.feedback),
         )
         if is_child:
             self.started_children[record.id] = effect
@@ -1240,6 +1294,8 @@ class RunState:
         for step in (released := cone[1:] if is_review else cone):
             self.committed_traces.pop(step, None)
         self._release(set(released))
+        if record.then != "revise":  # The parent has chosen the rule; see `rerun_in_fork`.
+            self._outdate(self._children_in(set(cone)), Rerun.CODE)
         self._binding_cache.clear()
         self.reservations = {key: it for key, it in self.reservations.items() if key[0] not in cone}
         self.ready.add(blamed)
@@ -1411,6 +1467,8 @@ class RunState:
         self.impact.repeated |= {*filter(self.has_started, self.plan.covered & {*record.steps})}
         for step in record.steps:
             self._restart(step)
+        if rerun := Rerun.requested(record.discards, is_fresh=record.is_fresh):
+            self._outdate_on_request(rerun)
         self._release_restarted_steps()
         if not self._is_copied():
             self._inherit(record)

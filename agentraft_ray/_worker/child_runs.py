@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, TypeVar
@@ -16,13 +17,14 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.records import Rerun, TaskRecord
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
 from agentraft_ray.checkpoint._log.commands import add_parent, budget_spec, cancel_if_abandoned
+from agentraft_ray.checkpoint._log.kept_children import is_kept
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.errors import AgentRaftError, RunNotFound
@@ -92,11 +94,30 @@ class ChildRequest:
 
 @dataclass(frozen=True, slots=True)
 class Revision:
-    """The reason why the child run `origin` runs again: edited steps, a blame, or else a hint."""
+    """The reasons why the child run `origin` runs again.
+
+    Attributes:
+        changed: The steps that were edited, or that have another task.
+        outdated: The steps that run again unless `rerun` excludes the child.
+        rerun: The rule for this child and its own children.
+        has_new_hint: Whether the finished child has not seen the hint of the request yet.
+        keeps_hint: Whether the feedback that has repaired `origin` still applies.
+        may_skip_effects: See `RunAdmitted`.
+    """
 
     origin: str
     changed: frozenset[str]
+    outdated: frozenset[str]
+    rerun: Rerun
     blame: Finding | None
+    has_new_hint: bool
+    keeps_hint: bool
+    may_skip_effects: bool
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether there is any reason."""
+        return bool(self.changed or self.outdated or self.blame or self.has_new_hint)
 
 
 _Fork = Callable[[RunLogs, CompiledPipeline, ChildRequest, Revision], Coroutine[Any, Any, bool]]
@@ -197,7 +218,12 @@ class ChildRuns:
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             logs, call = coordinator.client.logs, coordinator.connection.call
-            if revision.changed:  # Reviewers must not decide in a run that is replaced.
+            if revision.outdated and await call(is_kept(logs, revision.origin, revision.rerun)):
+                revision = dataclasses.replace(revision, outdated=frozenset())
+            if not revision.is_needed:
+                return False
+            # Reviewers must not decide in a run that is replaced.
+            if revision.changed or revision.outdated:
                 await coordinator.cancel(revision.origin, by_parent=True)
             return await call(self._fork(logs, coordinator.compiled, child, revision))
 

@@ -52,6 +52,7 @@ from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray._worker.effects.identity import EffectSpec
 from agentraft_ray._worker.effects.injected_calls import FollowedEffect, OmittedEffect
+from agentraft_ray._worker.effects.siblings import Siblings
 from agentraft_ray._worker.journal.answers import HumanAnswer
 from agentraft_ray._worker.journal.bridges import AttemptOver, Bridge
 from agentraft_ray._worker.journal.call import CallOutcome, CallSpec, StepCall
@@ -152,6 +153,7 @@ class StepJournal:
         self._ctx = execution.host.ctx
         self.history = EffectHistory(execution, replay)
         self.gate = Gate(execution, replay)
+        self._siblings = Siblings(execution, self.history)
         self._finished: dict[Scope, dict[bytes, CallOutcome]] = {}
         self.pauses: tuple[type[BaseException], ...] = ()
         self._effects: dict[Scope, EffectSpec] = {}
@@ -476,7 +478,9 @@ class StepJournal:
             is_declared=any(
                 definition_of(child_pipeline(it)) == definition for it in step.children
             ),
+            is_named=name is not None,
         )
+        blame = self.replay.blamed_child
         wanted = ChildSpec(
             pipeline=pipeline,
             task=task,
@@ -485,8 +489,12 @@ class StepJournal:
             hint=hint and plain_text(hint),
             expected=expected,
             replay=self.replay,
+            is_spared=blame is not None and blame.child not in self._siblings.ended,
         )
-        kind = functools.partial(ChildCall, child=wanted, history=self.history, gate=self.gate)
+        self._siblings.keys.add(wanted.key)
+        kind = functools.partial(
+            ChildCall, child=wanted, history=self.history, gate=self.gate, siblings=self._siblings
+        )
         return self._start(kind, scope, spec)
 
     def ask(

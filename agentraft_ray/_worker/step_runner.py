@@ -54,7 +54,7 @@ from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, StepFunction
 from agentraft_ray._worker.journal.bridges import AttemptOver, HostLoop
 from agentraft_ray._worker.journal.execution import Execution, Recorder
-from agentraft_ray._worker.journal.failures import explicit_causes, is_final
+from agentraft_ray._worker.journal.failures import exhausted_child, explicit_causes, is_final
 from agentraft_ray._worker.journal.interception import Interceptor, current_interceptor
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray._worker.loop_watchdog import WatchedLoop
@@ -538,6 +538,9 @@ class RunningStep:
             kind = FailureCause.REJECTED_BY_EVALUATION
             return self._raised(kind, described(error), final=True, error=error)
         final = is_final(error)
+        if not final and (failure := exhausted_child(error)) is not None:
+            message = plain_text(str(failure))
+            return self._raised(FailureCause.CHILD_EXHAUSTED, message, final=True, error=error)
         return self._raised(
             FailureCause.NON_RETRYABLE if final else FailureCause.RAISED,
             described(error),

@@ -43,6 +43,7 @@ __all__ = [
     "changed_parts",
     "child_versions",
     "code_digests",
+    "runs_code",
     "short_digest",
     "step_versions",
 ]
@@ -92,6 +93,13 @@ def child_versions(pipeline: Pipeline) -> dict[str, tuple[str, str]]:
         own = short_digest(declared, survey.names, [*map(_body_of, survey.code)])
         versions[step.name] = own, survey.code_digest(read)
     return versions
+
+
+def runs_code(step: Step) -> bool:
+    """Return True if the user's code produces a step's output or its prompt."""
+    if not step.is_prompt or len(_layers(step.fn)) > 1:
+        return True
+    return callable(vars(step.fn)["declared_settings"]()["prompt"])
 
 
 def _body_of(item: object) -> object:

@@ -17,7 +17,7 @@ from agentraft_ray._engine.forking import fork, replace_expired, step_identity
 from agentraft_ray._engine.recovery import unreadable_outputs
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.plan import Plan, identifying_part
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.records import Rerun, TaskRecord
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
@@ -221,6 +221,9 @@ class Generations:
                     else:
                         return generation
             generation += 1
+        fresh_steps = [redo.step] if redo.step else []
+        if redo.fresh:
+            fresh_steps += map(plan.name, range(plan.width))
         async with Owner(client.store, client.lease_ttl_s, "client-") as owner:
             await fork(
                 client.logs,
@@ -232,6 +235,7 @@ class Generations:
                 task=task,
                 changed=changed,
                 discard=redo.forgets,
+                reruns=dict.fromkeys(fresh_steps, Rerun.ALL),
                 may_skip_effects=redo.may_skip_effects,
             )
         return generation

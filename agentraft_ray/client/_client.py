@@ -18,7 +18,7 @@ from agentraft_ray._engine.forking import fork
 from agentraft_ray._engine.observers import logged_events
 from agentraft_ray._engine.recovery import changed_pipeline, check_outputs_readable
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import Rerun, abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import check_new_run_id, check_run_id
 from agentraft_ray._values.disputes import Dispute
@@ -711,6 +711,7 @@ class Client(DecisionVerbs):
                     new_keys=new_keys,
                     by=by,
                     discard=discard,
+                    reruns={step: Rerun.ALL},
                 )
             except RunIdConflict:
                 if new_id is None or not await self._is_fork_at(wanted, run_id, step):

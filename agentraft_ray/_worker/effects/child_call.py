@@ -9,7 +9,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.budget import batch_stop
+from agentraft_ray._protocol.impact import BY_HUMAN
 from agentraft_ray._protocol.messages import (
     CallEvent,
     ChildStatus,
@@ -18,7 +18,7 @@ from agentraft_ray._protocol.messages import (
     ReportCost,
     StartChild,
 )
-from agentraft_ray._protocol.records import CallRecorded, CallStage, ChildInfo
+from agentraft_ray._protocol.records import CallRecorded, CallStage, ChildInfo, Rerun
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._worker.child_runs import (
     ChildMode,
@@ -30,12 +30,19 @@ from agentraft_ray._worker.child_runs import (
 from agentraft_ray._worker.effects.child_spec import ChildSpec
 from agentraft_ray._worker.effects.gate import Gate
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
+from agentraft_ray._worker.effects.siblings import Siblings, as_predecessor
 from agentraft_ray._worker.journal.call import CallOutcome, StepCall
 from agentraft_ray._worker.journal.execution import Pause
 from agentraft_ray._worker.journal.interception import current_interceptor
 from agentraft_ray._worker.journal.recording import encode_actions
 from agentraft_ray._worker.journal.scopes import agent_step
-from agentraft_ray.errors import AgentRaftError, RunNotFound
+from agentraft_ray.errors import (
+    AgentRaftError,
+    BudgetExhausted,
+    MaxRetriesExceeded,
+    RunExpired,
+    RunNotFound,
+)
 from agentraft_ray.result import RunResult
 
 __all__ = ["ChildCall"]
@@ -47,12 +54,19 @@ class ChildCall(StepCall):
     kind = "run"
 
     def __init__(
-        self, *arguments: Any, child: ChildSpec, history: EffectHistory, gate: Gate
+        self,
+        *arguments: Any,
+        child: ChildSpec,
+        history: EffectHistory,
+        gate: Gate,
+        siblings: Siblings,
     ) -> None:
         super().__init__(*arguments)
         self._child, self._pipeline, self._expected = child, child.pipeline, child.expected
         self._history, self._gate = history, gate
         self._own_id = self.spec.name
+        self._siblings = siblings
+        self._replaces = False  # whether `id` belongs to a child with another task or pipeline
 
     async def result(self) -> Any:
         """Return the child's output, validated against the type that the caller expects.
@@ -61,7 +75,10 @@ class ChildCall(StepCall):
             CallFailed: The child run failed.
             OutputMismatch: The output does not have the expected type.
         """
-        output = await super().result()
+        try:
+            output = await super().result()
+        finally:
+            self._siblings.ended.add(self._child.info.name)
         if self._expected is None:
             return output
         subject, declared = f"the output of pipeline {self._pipeline.name!r}", self.spec.output_type
@@ -72,27 +89,48 @@ class ChildCall(StepCall):
         """Start, resume or retry the child run, or reuse its result if it has already finished."""
         return await self.bridge.on_host(self._perform())
 
-    def is_outdated(self, record: CallRecorded, position: int) -> bool:
-        """Return True if the child may run again. After a later effect, only blame counts."""
-        revision = self._revision(record) if record.kind == "run" else None
-        return bool(revision and (revision.blame or not self._history.has_effect_after(position)))
+    def failed(self, error: Exception) -> CallOutcome:
+        """Return the outcome of a failed child, with a message that names it."""
+        outcome, name = super().failed(error), self._child.info.name
+        if outcome.error is None or not isinstance(error, MaxRetriesExceeded):
+            return outcome
+        run_id = self.spec.name
+        child = run_id if name == error.fields.get("step") else f"{name!r} ({run_id})"
+        reason = str(error).removeprefix(f"{MaxRetriesExceeded.__name__}: ")
+        message = f"child run {child}: {reason}"
+        return outcome._replace(error=replace(outcome.error, message=message))
 
-    def _revision(self, earlier: CallRecorded) -> Revision | None:
-        return self._child.revision(earlier, in_fork=bool(self.ctx.keys_of))
+    def is_outdated(self, record: CallRecorded, position: int) -> bool:
+        """Return True if the child may run again. A later effect overrides edits and hints."""
+        if record.kind != "run" or record.id not in self._history.known:
+            return False
+        revision = self._revision(record)
+        if revision.blame or revision.outdated:
+            return True
+        is_reopened = _is_exhausted(record) and not self._is_final(record)
+        return (revision.is_needed or is_reopened) and not self._history.has_effect_after(position)
+
+    def _revision(self, earlier: CallRecorded) -> Revision:
+        known, in_fork = self._history.known[earlier.id], bool(self.ctx.keys_of)
+        return self._child.revision(earlier, known, in_fork=in_fork, replaces=self._replaces)
+
+    def _is_final(self, earlier: CallRecorded) -> bool:
+        """Return True if the child is exhausted, and no `retry`, rollback or fork has followed."""
+        known = self._history.known[earlier.id]
+        is_retried = known.position < self._child.replay.reopened_position
+        return _is_exhausted(earlier) and not is_retried and known.rerun < Rerun.CODE
 
     def _is_resumed(self, earlier: CallRecorded) -> bool:
         """Return True if this attempt has created the child, which a deployment then continues."""
+        if self._history.known[earlier.id].rerun:
+            return False
         old, new = earlier.child or self._child.info, self._child.info
         is_open = earlier.stage == "began" and earlier.path == self.scope.path
         return is_open and (old.parent, old.attempt) == (new.parent, new.attempt)
 
     async def _perform(self) -> CallOutcome:
         execution, ctx = self.execution, self.ctx
-        status, earlier = await self._start()
-        if earlier and not self._is_resumed(earlier):
-            status = await self._revise(earlier, status) or status
-        # A fork shares its children with its origin.
-        mode: ChildMode = "retry" if status.was_started or ctx.keys_of else "start"
+        status, mode = await self._start()
         if status.position >= 0:
             record = await execution.read(status.position)
             if status.is_over:
@@ -105,7 +143,7 @@ class ChildCall(StepCall):
         with execution.budget.child_running():
             try:
                 result = await self._run_child(status, mode)
-                exhausted = batch_stop(result.error_fields)
+                exhausted = self._exhausted_budget(result)
                 result.raise_for_error()
                 outcome = CallOutcome(self.encode(result.output, "stored"))
             except AgentRaftError as error:
@@ -121,42 +159,107 @@ class ChildCall(StepCall):
             await execution.budget.wait_for_children()
         return outcome
 
-    async def _start(self) -> tuple[ChildStatus, CallRecorded | None]:
-        """Record the child's start, and return its status and its previous record."""
-        execution, history, scope = self.execution, self._history, self.scope
+    def _exhausted_budget(self, result: RunResult) -> tuple[str, float] | None:
+        """Return the resource and limit of the shared budget that has stopped the child."""
+        if result.error_kind != BudgetExhausted.__name__:
+            return None
+        resource, own = result.error_fields["resource"], self._child.replay.budget
+        # The child's limit is only the remainder of this run's limit.
+        limit = getattr(own[0], resource, None) if own else None
+        return resource, result.error_fields["limit"] if limit is None else limit
+
+    async def _start(self) -> tuple[ChildStatus, ChildMode]:
+        """Record the start of the child, or of its fork if it must run again."""
+        execution, history = self.execution, self._history
         await history.ledger()
         while True:
-            self._identify()
-            earlier = None
-            if self.id in history.known:
-                earlier = await execution.read(history.known[self.id].position)
-                self._refer_to(earlier.name, earlier.child)
-            else:
-                while await history.may_repeat(scope):
-                    await history.account_for(scope, f"a child run of {self._pipeline.name!r}")
+            earlier = await self._identify()
+            is_final = earlier is not None and self._is_final(earlier)
+            revision = None
+            if earlier and (self._replaces or not self._is_resumed(earlier)):
+                revision = self._revision(earlier)
+            if earlier is None or self._replaces:
+                await self._account_for_earlier_effects()
+            if earlier is None:
                 self._refer_to(self._own_id, self._new_info(None))
-            if self.ctx.keys_of:
+            else:
+                self._refer_to(earlier.name, earlier.child)
+            is_forked = False
+            if earlier and revision and revision.is_needed:
+                is_forked = await self._revise(earlier, revision)
+            if self.ctx.keys_of or is_forked:  # Shared or copied records are already paid for.
                 await execution.budget.find_child(self.spec.name)
             status: ChildStatus = await execution.request(StartChild(self.event("began")))
             if not status.is_taken:
-                return status, earlier
-            await execution.wait_for_others(scope, POLL_S, is_ours=False)
+                break
+            await execution.wait_for_others(self.scope, POLL_S, is_ours=False)
             await history.refresh()
+        if is_final:
+            return status, "resume"
+        # A fork shares its children with its origin.
+        return status, "retry" if status.was_started or is_forked or self.ctx.keys_of else "start"
 
-    def _identify(self) -> None:
-        """Find the child's records, which another version or a removed step may have made."""
+    async def _identify(self) -> CallRecorded | None:
+        """Find the latest record of the child, or of the child that it replaces.
+
+        Another version or a removed step may have made that record.
+        """
         history, path, ctx = self._history, self.scope.path, self.ctx
-        while not history.ids.reserve(own := child_record_id(self._own_id), path):
-            # An equal call with another version has taken over that child.
+        while True:
+            own = child_record_id(self._own_id)
+            if not await self._is_replaced(own) and history.ids.reserve(own, path):
+                break
+            # Another call has taken over that child.
             self._own_id = child_id(ctx.keys_of or ctx.run_id, own)
         self.id = own if own in history.known else history.ids.earlier(self._child.key, path) or own
+        if not history.ids.reserve(self.id, path):  # An earlier call has just replaced that child.
+            self.id = own
+        self._replaces = False
+        if self.id not in history.known and (
+            predecessor := await self._siblings.take_predecessor(self._child.info, self.scope)
+        ):
+            self.id, self._replaces = predecessor.id, True
+            self.execution.forget(history.known[self.id].path)
         history.note_request(self.id, path)
+        known = history.known.get(self.id)
+        return None if known is None else await self.execution.read(known.position)
+
+    async def _is_replaced(self, record_id: bytes) -> bool:
+        """Return True if the id now belongs to a child with another task or pipeline."""
+        known = self._history.known.get(record_id)
+        if known is None or known.key == self._child.key:
+            return False
+        child = (await self.execution.read(known.position)).child
+        return child is not None and child.predecessor is not None
+
+    async def _account_for_earlier_effects(self) -> None:
+        """Ask a human before a child with a new task could repeat an effect."""
+        history, scope = self._history, self.scope
+        name = f"a child run of {self._pipeline.name!r}"
+        if self._replaces:
+            # A loop reaches the other named children only after this child has ended.
+            if history.unrequested_ids(scope) <= await self._siblings.named_ids():
+                return
+        else:
+            for other in await self._siblings.taken_by_others(self._child.info):
+                if other.has_acted and other.key == self._child.key:
+                    risk = (
+                        f"Another child has replaced the child run {other.run}, and has its "
+                        f"effects. A new call with the same inputs may repeat them: {name}."
+                    )
+                    await self.execution.ask_to_continue(scope, (b"replaced", self.id), risk)
+        while await history.may_repeat(scope):
+            await history.account_for(scope, name)
 
     def _new_info(self, earlier: CallRecorded | None) -> ChildInfo:
+        info = replace(self._child.info, feedback=self._child.feedback(earlier).key)
+        if earlier is None:
+            return info
+        predecessor = earlier.child.predecessor if earlier.child else None
         return replace(
-            self._child.info,
-            feedback=self._child.feedback(earlier).key,
-            generation=earlier.generation + 1 if earlier else 0,
+            info,
+            generation=earlier.generation + 1,
+            predecessor=as_predecessor(earlier) if self._replaces else predecessor,
         )
 
     def _refer_to(self, run_id: str, info: ChildInfo | None, *, has_acted: bool = True) -> None:
@@ -166,28 +269,39 @@ class ChildCall(StepCall):
             self.details, child=info and replace(info, has_acted=has_acted)
         )
 
-    async def _revise(self, earlier: CallRecorded, status: ChildStatus) -> ChildStatus | None:
-        """Replace the child with a fork if it must run again, and return the fork's status.
+    async def _revise(self, earlier: CallRecorded, revision: Revision) -> bool:
+        """Replace the child with a fork, or return False if it keeps its result.
 
         The fork is created first, so that the parent's log always leads to the child's effects.
         """
-        if (revision := self._revision(earlier)) is None:
-            return None
         execution, ctx, info = self.execution, self.ctx, self._new_info(earlier)
-        run_id = child_id(ctx.keys_of or ctx.run_id, earlier.name.encode(), ascii(info).encode())
-        request = self._request(run_id, status, (), self._child.feedback(earlier).hint)
+        query = StartChild(self.event("began"), is_query=True)
+        status: ChildStatus = await execution.request(query)
+        if status.is_taken:
+            return False
+        hint = self._child.feedback(earlier).hint
+        if revision.keeps_hint and not hint and earlier.child:
+            info = replace(info, feedback=earlier.child.feedback)
+        parts = earlier.name.encode(), ascii(info).encode(), self._child.key
+        run_id = child_id(ctx.keys_of or ctx.run_id, *parts)
+        request = self._request(run_id, status, (), hint)
         try:
             with self._as_parent():
                 if not await execution.recorder.children.fork(request, revision):
-                    return None
-        except AgentRaftError as error:
-            if status.is_over or not isinstance(error, RunNotFound):
+                    return False
+        except (RunNotFound, RunExpired) as error:
+            if isinstance(error, RunNotFound) and not status.is_over:
+                # A crash has kept that run from being created.
+                run_id = run_id if self._replaces else earlier.name
+            elif earlier.has_acted or (earlier.details and earlier.details.accepted == BY_HUMAN):
+                # Without the log, a new run would lose those effects or decisions.
+                if not (revision.changed or revision.blame or revision.rerun >= Rerun.ALL):
+                    return False
                 await execution.abort_with(error)
-            run_id = earlier.name  # A crash has kept that run from being created.
+        except AgentRaftError as error:
+            await execution.abort_with(error)
         self._refer_to(run_id, info)
-        await execution.budget.find_child(run_id)  # The copied records are already paid for.
-        status = await execution.request(StartChild(self.event("began")))
-        return replace(status, was_started=True)
+        return True
 
     def _request(
         self, run_id: str, status: ChildStatus, replaced: tuple[str, ...], hint: str
@@ -212,6 +326,9 @@ class ChildCall(StepCall):
         """Return the child's result and report its cost, or suspend the step if the child waits."""
         execution, run_id = self.execution, self.spec.name
         replaced = await self._history.replaced_children(self.id, self._pipeline.name)
+        if self.details and self.details.child and not self.details.child.generation:
+            others = await self._siblings.taken_by_others(self._child.info)
+            replaced += tuple(other.run for other in others)
         request = self._request(run_id, status, replaced, self._child.hint or "")
         with self._as_parent():
             result = await execution.recorder.children.run(request, mode)
@@ -253,3 +370,7 @@ class ChildCall(StepCall):
         """Return an event of this child run."""
         outer = self.scope.enclosing_effect()
         return super().event(stage, outcome, key=self._child.key, outer=outer, **fields)
+
+
+def _is_exhausted(child: CallRecorded) -> bool:
+    return child.error is not None and child.error.fields.get("kind") == MaxRetriesExceeded.__name__

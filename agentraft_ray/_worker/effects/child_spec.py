@@ -9,11 +9,11 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from agentraft_ray._protocol.messages import Finding, Replay
-from agentraft_ray._protocol.records import CallRecorded, ChildInfo
+from agentraft_ray._protocol.messages import Finding, KnownEffect, Replay
+from agentraft_ray._protocol.records import CallRecorded, ChildInfo, Rerun
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._worker.child_runs import Revision, fingerprint_of_child
-from agentraft_ray._worker.versions import child_versions, short_digest
+from agentraft_ray._worker.versions import child_versions, runs_code, short_digest
 from agentraft_ray.pipeline import Pipeline, StepContext, Task
 from agentraft_ray.pipeline._operations import ChildInputs
 from agentraft_ray.pipeline._pipeline import reads_goal
@@ -26,12 +26,14 @@ class ChildDefinition(NamedTuple):
 
     Attributes:
         name: The pipeline's name. An unnamed pipeline is known by the names of its steps.
+        code_steps: The names of the steps that run the user's code.
     """
 
     name: str
     fingerprint: bytes
     versions: dict[str, tuple[str, str]]
     reads_goal: bool
+    code_steps: frozenset[str]
 
     def task(self, inputs: ChildInputs, parent: StepContext) -> Task:
         """Return a child's task. A judge would fail a part for missing the goal of the whole."""
@@ -51,8 +53,9 @@ def definition_of(pipeline: Pipeline) -> ChildDefinition:
     if (known := _definitions.get(pipeline)) is None:
         versions = child_versions(pipeline)
         name = ascii([*versions] if pipeline.name == "pipeline" else pipeline.name)
+        code_steps = frozenset(step.name for step in pipeline.block if runs_code(step))
         known = _definitions[pipeline] = ChildDefinition(
-            name, fingerprint_of_child(pipeline), versions, reads_goal(pipeline)
+            name, fingerprint_of_child(pipeline), versions, reads_goal(pipeline), code_steps
         )
     return known
 
@@ -74,6 +77,7 @@ class ChildSpec:
         info: The description of the child if it is new and has no hint.
         expected: The type given as `returns`.
         replay: The history of the calling step.
+        is_spared: Whether a blame names one child, which had not ended before this call.
     """
 
     pipeline: Pipeline
@@ -83,6 +87,7 @@ class ChildSpec:
     hint: str | None
     expected: OutputType | None
     replay: Replay
+    is_spared: bool
 
     def feedback(self, earlier: CallRecorded | None) -> Feedback:
         """Return the feedback for the child, given its latest record."""
@@ -98,10 +103,17 @@ class ChildSpec:
             return Feedback()
         return Feedback(hint, short_digest(hint, rejection and (self.task.parent, rejection)))
 
-    def revision(self, earlier: CallRecorded, *, in_fork: bool) -> Revision | None:
-        """Return the reason to replace the child with this latest record, if there is one."""
+    def revision(
+        self, earlier: CallRecorded, known: KnownEffect, *, in_fork: bool, replaces: bool = False
+    ) -> Revision:
+        """Return the reasons to fork the child with this latest record.
+
+        `replaces` means that the record belongs to a call with another task or pipeline.
+        """
         old, feedback = earlier.child, self.feedback(earlier)
         changed = self._changed_steps(old, in_fork=in_fork)
+        if replaces:
+            changed = frozenset(self.info.versions)
         # A fork starts its step without the feedback of its origin, and so does the step's child.
         has_feedback = feedback.key or self.replay.feedback or self.replay.blamed_child
         if old and old.feedback and old.parent != self.info.parent and not has_feedback:
@@ -111,7 +123,29 @@ class ChildSpec:
             and feedback.key not in ("", old and old.feedback)
             and (feedback.blame or not earlier.has_acted)
         )
-        return Revision(earlier.name, changed, feedback.blame) if changed or is_due else None
+        rerun = known.rerun
+        if rerun is Rerun.PLAIN_CODE and known.position < self.replay.reopened_position and changed:
+            rerun = Rerun.CODE  # The user's retry is not automatic, so refusals are asked again.
+        is_retry = rerun is Rerun.PLAIN_CODE or self.replay.blamed_child is not None
+        return Revision(
+            origin=earlier.name,
+            changed=changed,
+            outdated=self._outdated_steps(earlier, rerun),
+            rerun=rerun or Rerun.CODE,
+            blame=feedback.blame if is_due else None,
+            has_new_hint=bool(is_due and not feedback.blame),
+            keeps_hint=bool(is_retry and old and old.feedback and not changed),
+            may_skip_effects=known.may_be_skipped,
+        )
+
+    def _outdated_steps(self, earlier: CallRecorded, rerun: Rerun) -> frozenset[str]:
+        """Return the steps that may have read a world that has changed since."""
+        if rerun >= Rerun.ALL:
+            return frozenset(self.info.versions)
+        has_acted = earlier.stage != "began" and earlier.has_acted
+        if rerun is Rerun.NONE or self.is_spared or has_acted:
+            return frozenset()
+        return definition_of(self.pipeline).code_steps
 
     def _changed_steps(self, old: ChildInfo | None, *, in_fork: bool) -> frozenset[str]:
         """Return the edited steps. Edits elsewhere in their modules count only for a fork."""

@@ -281,6 +281,10 @@ class EffectHistory:
             if effect.is_held:
                 await execution.request(CallEvent(effect.id, "call", "dropped", _UNNAMED))
 
+    def unrequested_ids(self, scope: Scope) -> set[bytes]:
+        """Return the ids of the effects and child runs that `account_for` may ask about."""
+        return {effect.id for effect in self._unrequested(scope.path)}
+
     def has_effect_after(self, position: int) -> bool:
         """Return True if an effect in the step's journal may depend on an earlier outcome."""
         return any(it.path and it.position > position for it in self._of_earlier_attempts)

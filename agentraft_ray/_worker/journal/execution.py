@@ -399,9 +399,14 @@ class Execution:
 
     def discard(self, record: CallRecorded) -> None:
         """Remove an outcome that the step will not request. Runs on the host's event loop."""
-        if self._entries.pop(record.path, None) is not None:
-            self._order.exempt([record.path])
+        if self.is_recorded(record.path):
+            self.forget(record.path)
             self.write_later(_as_discarded(record))
+
+    def forget(self, path: bytes) -> None:
+        """Stop replaying an outcome that has left the journal. Runs on the host's event loop."""
+        if self._entries.pop(path, None) is not None:
+            self._order.exempt([path])
 
     async def read(self, position: int) -> CallRecorded:
         """Return the record at a log position. Runs on the host's event loop."""

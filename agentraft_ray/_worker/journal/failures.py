@@ -17,7 +17,13 @@ from agentraft_ray._util.import_paths import module_name
 from agentraft_ray._util.outages import FINAL_FAULTS, Outage, is_model_error, model_fault
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray.checkpoint._log.sanitize import plain_text
-from agentraft_ray.errors import NonRetryableError, OutputNotEncodable
+from agentraft_ray.errors import (
+    CallFailed,
+    MaxRetriesExceeded,
+    NonRetryableError,
+    OutputNotEncodable,
+    OutputRejected,
+)
 
 __all__ = [
     "cause_ids",
@@ -56,6 +62,16 @@ def is_final(error: BaseException) -> bool:
         or (is_model_error(cause) and model_fault(cause) in FINAL_FAULTS)
         for cause in explicit_causes(error)
     )
+
+
+def exhausted_child(error: BaseException) -> BaseException | None:
+    """Return the failure of a child run without retries left, if it has caused `error`."""
+    for cause in explicit_causes(error):
+        if isinstance(cause, OutputRejected):  # The step has turned the failure into feedback.
+            return None
+        if isinstance(cause, CallFailed) and isinstance(cause.__cause__, MaxRetriesExceeded):
+            return cause
+    return None
 
 
 def encode_failure(

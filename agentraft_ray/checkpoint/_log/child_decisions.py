@@ -28,15 +28,18 @@ async def decisions_for_child(
     If `replaced` includes the parent, the child also receives the parent's refused actions. `own`
     has the decisions that the child inherits as a fork.
     """
-    found = own + await _decisions_in(logs, [run for run in replaced if run != parent], plan)
+    others = await _decisions_in(logs, [run for run in replaced if run != parent], plan)
+    known = {item.id for item in own}
+    found = own + tuple(item for item in others if item.id not in known)
     if parent in replaced:
         known, state = {item.id for item in found}, await logs.fold(parent)
         refusals = (item for item in state.decisions.refusals("action") if item.id not in known)
         found += tuple(replace(item, step=plan.size - 1) for item in refusals)
-    for record, _ in await logs.records(parent) if found else ():
-        if isinstance(record, RunAdmitted | RunReopened) and "decisions" in record.discards:
-            later = [item for item in found if item.at > record.at]
-            found = (*discarded((item for item in found if item.at <= record.at), ()), *later)
+    for ancestor in await logs.ancestors(parent) if found else ():
+        for record, _ in await logs.records(ancestor.run):
+            if isinstance(record, RunAdmitted | RunReopened) and "decisions" in record.discards:
+                later = [item for item in found if item.at > record.at]
+                found = (*discarded((item for item in found if item.at <= record.at), ()), *later)
     return found
 
 

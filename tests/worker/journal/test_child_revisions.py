@@ -22,6 +22,7 @@ from agentraft_ray import (
 )
 from agentraft_ray.checkpoint._run_store import Answer, AppendEntry
 from agentraft_ray.client import Client
+from agentraft_ray.errors import NonRetryableError
 from tests.stores import InterceptedStore
 from tests.worker.helpers import TASK, Service, coordinator_for
 
@@ -100,15 +101,16 @@ def waiting_child(result: RunResult) -> str:
 @pytest.mark.slow
 @pytest.mark.parametrize("is_own_check", [False, True])
 @pytest.mark.parametrize("loops", [False, True])
-async def test_blaming_one_of_20_children_makes_one_more_call(
+async def test_blaming_one_of_20_children_spares_the_parallel_ones(
     is_own_check: bool, loops: bool
 ) -> None:
     pages, check = Pages(), positive("read/1") if is_own_check else None
     result = await run(
         mapping(pages.step(), 20, hints=True, loops=loops, verifier=check), total("read/1")
     )
-    assert (result.output, pages.hinted, len(pages.calls)) == ([1] * 20, [1], 21)
-    assert result.cost.tokens == 210
+    calls = 40 if loops and not is_own_check else 21  # A rejection repeats no model call.
+    assert (result.output, pages.hinted, len(pages.calls)) == ([1] * 20, [1], calls)
+    assert result.cost.tokens == 10 * calls
 
 
 @pytest.mark.parametrize("is_own_check", [False, True])
@@ -273,12 +275,12 @@ async def test_child_is_forked_once_despite_a_crash_before_any_append(blame: str
         assert (result.output, result.cost.tokens, len(store.table.runs)) == ([1], 20, 3)
 
 
-async def test_fork_of_the_parent_repeats_only_the_repaired_child() -> None:
+async def test_fork_of_the_parent_repeats_its_children_and_their_repair() -> None:
     pages, store = Pages(), InMemoryCheckpointStore()
     steps = mapping(pages.step()), total("read/1")
     await run(*steps, store=store)
     result = await forked(coordinator_for(*steps, store=store))
-    assert (result.output, len(pages.calls)) == ([1, 1, 1], 6)
+    assert (result.output, len(pages.calls)) == ([1, 1, 1], 8)
 
 
 async def test_edited_child_runs_from_its_edited_step() -> None:
@@ -286,12 +288,18 @@ async def test_edited_child_runs_from_its_edited_step() -> None:
 
     def version(factor: str) -> Step:
         scale = Step("scale", lambda ctx: ctx.outputs["page"] * int(factor))
-        return mapping(Pipeline([pages.step(), scale], "part"), 2, loops=True)
+        parts = mapping(Pipeline([pages.step(), scale], "part"), 2, loops=True)
+
+        async def read(ctx: StepContext) -> None:
+            raise NonRetryableError(str(await parts.fn(ctx)))
+
+        return Step("read", read)
 
     await run(version("2"), store=store)
     for factor in (3, 2):
-        result = await forked(coordinator_for(version(str(factor)), store=store))
-        assert (result.output, len(pages.calls)) == ([factor] * 2, 2)
+        async with coordinator_for(version(str(factor)), store=store) as coordinator:
+            assert str([factor] * 2) in str((await coordinator.retry(TASK.id)).error)
+        assert len(pages.calls) == 2
 
 
 async def test_rejection_in_an_edited_child_holds_for_every_fork_of_the_parent() -> None:

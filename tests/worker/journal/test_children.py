@@ -326,7 +326,8 @@ async def test_children_that_start_together_get_their_own_replies() -> None:
 
     child = Pipeline([Step("work", work, max_retries=0, max_errors=0)])
     async with coordinator_for(fan_out) as coordinator:
-        assert (await coordinator.run(TASK)).output == ["done", "flaky", "new"]
+        await coordinator.run(TASK)
+        assert (await coordinator.retry(TASK.id)).output == ["done", "flaky", "new"]
     assert sorted(ran) == ["done", "flaky", "flaky", "new"]
 
 
@@ -367,14 +368,14 @@ async def test_changed_child_keeps_its_effects(ending: str, name: str) -> None:
 
 
 @pytest.mark.parametrize(("answer", "refunds"), [("fail", 1), ("continue", 2)])
-async def test_retry_asks_before_a_child_with_another_task_repeats_an_effect(
+async def test_retry_asks_before_a_child_with_another_name_repeats_an_effect(
     answer: str, refunds: int
 ) -> None:
     service = Service()
     child = refunding(service)
 
     async def step(ctx: StepContext) -> str:
-        await ctx.run(child, Task(f"Refund. {ctx.hint}"))
+        await ctx.run(child, Task("Refund"), name=str(ctx.attempt))
         return "done" if ctx.hint else "draft"
 
     result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), answer)
@@ -397,14 +398,19 @@ async def test_fork_does_not_ask_when_replaced_child_had_no_effects() -> None:
 async def test_answer_to_child_of_original_run_wakes_the_fork(
     depth: int, is_origin_cancelled: bool
 ) -> None:
-    store, middle = InMemoryCheckpointStore(), Pipeline([furnish], "middle")
-    step = Step("furnish", furnish if depth == 1 else lambda ctx: ctx.run(middle, Task("Furnish")))
-    async with coordinator_for(step, store=store) as coordinator:
+    async def reserve_and_buy(ctx: StepContext) -> str:
+        await ctx.once("reserve", Service(), "desk")  # A fork shares a child that has an effect.
+        return await buy(ctx)
+
+    store, purchase = InMemoryCheckpointStore(), Pipeline([reserve_and_buy])
+    inner = Step("furnish", lambda ctx: ctx.run(purchase, Task("Which desk")))
+    step = inner if depth == 1 else Step("outer", lambda ctx: ctx.run(inner))
+    async with coordinator_for(Step("first", lambda _: "done"), step, store=store) as coordinator:
         await coordinator.run(TASK)
         child = await waiting_child(coordinator)
         if is_origin_cancelled:
             await coordinator.cancel(TASK.id)
-        fork = await coordinator.fork(TASK.id, "furnish")
+        fork = await coordinator.fork(TASK.id, "first")
         assert (await coordinator.resume(fork)).is_parked
         assert not await store.inbox(fork)
         await Client(store).answer(child, "oak")
@@ -495,5 +501,6 @@ async def test_retried_child_may_spend_the_rest_of_a_budget_in_dollars() -> None
         return await ctx.run(Pipeline([Step("search", search, max_retries=0)]), Task("Search"))
 
     async with coordinator_for(Step("research", research, max_retries=1)) as coordinator:
-        result = await coordinator.run(TASK, budget=Budget(usd=1.0))
+        await coordinator.run(TASK, budget=Budget(usd=1.0))
+        result = await coordinator.retry(TASK.id)
     assert (result.output, result.cost.usd) == ("found", pytest.approx(0.7)), result.error

@@ -1,0 +1,87 @@
+"""The children of one execution of a step, and the earlier children that they replace."""
+
+from __future__ import annotations
+
+import asyncio
+
+from agentraft_ray._protocol.records import ORPHANED, CallRecorded, ChildInfo, Predecessor
+from agentraft_ray._worker.effects.history import EffectHistory
+from agentraft_ray._worker.journal.execution import Execution
+from agentraft_ray._worker.journal.scopes import Scope
+
+__all__ = ["Siblings", "as_predecessor"]
+
+
+class Siblings:
+    """The calls of `ctx.run` in one execution. The coroutines run on the host's event loop.
+
+    Attributes:
+        keys: The `ChildSpec.key` of each call so far.
+        ended: The names of the children whose outcome the step has received.
+    """
+
+    def __init__(self, execution: Execution, history: EffectHistory) -> None:
+        self.keys: set[bytes] = set()
+        self.ended: set[str] = set()
+        self._execution, self._history = execution, history
+        self._reading = asyncio.Lock()
+        # Both are keyed by `name=`, or by "" for children without one.
+        self._earlier: dict[str, list[CallRecorded]] | None = None
+        self._replaced: dict[str, list[Predecessor]] = {}
+
+    async def take_predecessor(self, child: ChildInfo, scope: Scope) -> CallRecorded | None:
+        """Reserve the earlier child that a new child replaces, and return its latest record."""
+        earlier, name = await self._earlier_children(), _given_name(child)
+        candidates = earlier.get(name, [])
+        if len(candidates) != 1 or (not name and len(earlier) > 1):
+            return None
+        [record] = candidates
+        await self._execution.sleep(0)  # An equal call that starts in parallel has priority.
+        if (
+            record.key in self.keys
+            or record.outer != scope.enclosing_effect()
+            or not self._history.ids.reserve(record.id, scope.path)
+        ):
+            return None
+        self._replaced.setdefault(name, []).append(as_predecessor(record))
+        return record
+
+    async def taken_by_others(self, child: ChildInfo) -> list[Predecessor]:
+        """Return the children that a new child could have replaced, had it been requested first."""
+        await self._earlier_children()
+        return self._replaced.get(_given_name(child), [])
+
+    async def named_ids(self) -> set[bytes]:
+        """Return the ids of the earlier children that later calls can replace by name."""
+        earlier = await self._earlier_children()
+        return {found[0].id for name, found in earlier.items() if name and len(found) == 1}
+
+    async def _earlier_children(self) -> dict[str, list[CallRecorded]]:
+        async with self._reading:
+            if self._earlier is None:
+                self._earlier = await self._read()
+        return self._earlier
+
+    async def _read(self) -> dict[str, list[CallRecorded]]:
+        attempt, found = self._execution.host.ctx.attempt, dict[str, list[CallRecorded]]()
+        for known in [it for it in self._history.known.values() if it.is_child and it.is_own]:
+            record = await self._execution.read(known.position)
+            child, name = record.child, ""
+            if child is not None:
+                # Release 0.5 has not recorded `is_named`.
+                name = child.name if child.name != record.public_name else _given_name(child)
+                if child.predecessor is not None:
+                    self._replaced.setdefault(name, []).append(child.predecessor)
+            is_current = record.attempt == attempt and record.path and not known.rerun
+            if not is_current and record.lineage != ORPHANED:
+                found.setdefault(name, []).append(record)
+        return found
+
+
+def as_predecessor(record: CallRecorded) -> Predecessor:
+    """Return the description of a replaced child, given its latest record."""
+    return Predecessor(record.name, record.key, record.has_acted)
+
+
+def _given_name(child: ChildInfo) -> str:
+    return child.name if child.is_named else ""
