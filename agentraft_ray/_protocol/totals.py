@@ -40,7 +40,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         steps: How each step was accepted, "stopped", or "" if it has not ended. It is empty for a
             pipeline of one step.
         effect_decisions: The decisions on earlier effects, which also hold for the run's parent.
-        has_acted: Whether the run or a child run may have started an effect or used a key.
+        has_used_keys: Whether the run or a child run may have acted with a step's idempotency key.
     """
 
     log_index: int = 0
@@ -64,7 +64,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     retried_index: int = 0
     steps: dict[str, str] = {}
     effect_decisions: tuple[HumanDecision, ...] = ()
-    has_acted: bool = False
+    has_used_keys: bool = False
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -78,8 +78,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             versions=state.versions,
             refusals=tuple(decisions.refusals("action")),
             effect_decisions=decisions.on_effects,
-            has_acted=bool(state.key_reads)
-            or any(it.has_acted for it in (state.started_children | state.effects).values()),
+            has_used_keys=bool(state.key_reads)
+            or any(it.has_acted for it in state.started_children.values()),
             retried_index=state.reopened_position,
             estimated=state.estimated,
             edited_by="; ".join(

@@ -17,6 +17,7 @@ __all__ = [
     "check_new_run_id",
     "check_run_id",
     "check_run_ids",
+    "child_record_id",
     "digest",
     "digest_of_parts",
     "idempotency_key",
@@ -112,6 +113,11 @@ def digest_of_parts(*parts: bytes) -> bytes:
 def chain(head: bytes, stored: bytes) -> bytes:
     """Return the next hash of a log's hash chain, from the previous hash and a new record."""
     return sha256(head + stored).digest()
+
+
+def child_record_id(run_id: str) -> bytes:
+    """Return the id of a child run's records in the log of its parent."""
+    return digest_of_parts(b"run", run_id.encode())[:16]
 
 
 def idempotency_key(run_id: str, step: str, version: int, attempt: int | None = None) -> str:

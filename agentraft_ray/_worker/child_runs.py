@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal, Protocol, TypeVar
@@ -16,13 +17,15 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.budget import batch_stop
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.plan import BudgetSpec, Plan
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.records import HumanDecision, Rerun, TaskRecord
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.identity import CHILD_RUN_ID, digest_of_parts
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.lending import waits_for_run
 from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
 from agentraft_ray.checkpoint._log.commands import add_parent, budget_spec, cancel_if_abandoned
+from agentraft_ray.checkpoint._log.kept_children import is_kept
+from agentraft_ray.checkpoint._log.lineage import allow_effects
 from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.checkpoint._log.run_log import RunLogs, task_record
 from agentraft_ray.errors import AgentRaftError, RunNotFound
@@ -37,7 +40,6 @@ __all__ = [
     "ChildRuns",
     "Revision",
     "child_id",
-    "child_record_id",
     "family_of",
     "fingerprint_of_child",
 ]
@@ -58,7 +60,7 @@ ChildMode = Literal["start", "resume", "retry"]
 - "resume": The child may already exist.
 - "retry": The child may already exist, and is retried if it has failed.
 
-In the last two modes, a child that was cancelled together with its parent is retried.
+In the last two modes, a child that its parent has stopped or cancelled is retried.
 """
 
 
@@ -71,6 +73,8 @@ class ChildRequest:
         budget: The limits on further spending, if the child is started or retried.
         replaced: See `decisions_for_child`.
         hint: The feedback for a run that does not exist yet, or "".
+        position: The length of the parent's log before it has recorded this request.
+        follows_dropped: See `TaskRecord`.
     """
 
     pipeline: Pipeline
@@ -79,10 +83,14 @@ class ChildRequest:
     budget: BudgetSpec | None
     replaced: tuple[str, ...]
     hint: str
+    position: int
+    follows_dropped: bool
 
     def record(self, limits: Limits) -> TaskRecord:
         """Return the stored form of the task and the hint."""
-        return replace(task_record(self.task, limits), hint=self.hint)
+        return replace(
+            task_record(self.task, limits), hint=self.hint, follows_dropped=self.follows_dropped
+        )
 
     def limited(self, plan: Plan, spent: Cost) -> Plan:
         """Return a plan that allows the budget on top of the cost already `spent`."""
@@ -92,11 +100,32 @@ class ChildRequest:
 
 @dataclass(frozen=True, slots=True)
 class Revision:
-    """The reason why the child run `origin` runs again: edited steps, a blame, or else a hint."""
+    """The reasons why the child run `origin` runs again.
+
+    Attributes:
+        changed: The steps that were edited, or that have another task.
+        outdated: The steps that run again unless `rerun` excludes the child.
+        rerun: The rule for this child and its own children.
+        has_new_hint: Whether the finished child has not seen the hint of the request yet.
+        keeps_hint: Whether the feedback that has repaired `origin` still applies.
+        may_skip_effects: See `RunAdmitted`.
+        undone: The decisions that have undone effects which the child may have received.
+    """
 
     origin: str
     changed: frozenset[str]
+    outdated: frozenset[str]
+    rerun: Rerun
     blame: Finding | None
+    has_new_hint: bool
+    keeps_hint: bool
+    may_skip_effects: bool
+    undone: tuple[HumanDecision, ...] = ()
+
+    @property
+    def is_needed(self) -> bool:
+        """Whether there is any reason."""
+        return bool(self.changed or self.outdated or self.blame or self.has_new_hint or self.undone)
 
 
 _Fork = Callable[[RunLogs, CompiledPipeline, ChildRequest, Revision], Coroutine[Any, Any, bool]]
@@ -197,19 +226,32 @@ class ChildRuns:
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             logs, call = coordinator.client.logs, coordinator.connection.call
-            if revision.changed:  # Reviewers must not decide in a run that is replaced.
+            if revision.outdated and await call(is_kept(logs, revision.origin, revision.rerun)):
+                revision = dataclasses.replace(revision, outdated=frozenset())
+            if revision.undone:
+                revision = await call(_with_receivers(logs, revision))
+            if not revision.is_needed:
+                return False
+            # Reviewers must not decide in a run that is replaced.
+            if revision.changed or revision.outdated:
                 await coordinator.cancel(revision.origin, by_parent=True)
             return await call(self._fork(logs, coordinator.compiled, child, revision))
 
     async def run(self, child: ChildRequest, mode: ChildMode) -> RunResult:
         """Start or resume a child run, and return its result when it finishes or waits.
 
-        If this call is cancelled, the child continues unless its parent has ended.
+        If this call is cancelled, the child continues. See `stop_children`.
         """
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
-            if child.replaced or child.hint:
+            if child.replaced or child.hint or child.follows_dropped:
                 await coordinator.connection.call(_admit(coordinator, child))
+            if mode != "start":
+                await coordinator.connection.call(
+                    allow_effects(
+                        coordinator.client.logs, child.run_id, child.task.parent, child.position
+                    )
+                )
             result = await self._follow(wrapped, child, mode)
             if result.is_parked and await coordinator.connection.call(
                 add_parent(coordinator.client.logs, child.run_id, child.task.parent)
@@ -286,14 +328,26 @@ class ChildRuns:
             work.exception()
 
 
+async def _with_receivers(logs: RunLogs, revision: Revision) -> Revision:
+    """Add the steps that have received undone effects, unless the child knows of them already."""
+    origin = await logs.fold(revision.origin)
+    known = {ref.id for ref in origin.decisions.undone}
+    undone = tuple(it for it in revision.undone if it.effect and it.effect.effect.id not in known)
+    steps = origin.receivers_of(it.effect.effect for it in undone if it.effect)
+    if undone and not steps:
+        steps = [origin.plan.size - 1]
+    changed = revision.changed | {origin.plan.step(step).name for step in steps}
+    return dataclasses.replace(revision, changed=changed, undone=undone)
+
+
 async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
-    """Create a child that does not exist yet, if it starts with decisions or a hint."""
+    """Create a child that does not exist yet, if it starts with more than its task."""
     logs, compiled = coordinator.client.logs, coordinator.compiled
     if await logs.store.meta(child.run_id) is not None:
         return
     plan = child.limited(compiled.plan, FREE)
     decisions = await decisions_for_child(logs, child.task.parent, child.replaced, plan)
-    if decisions or child.hint:
+    if decisions or child.hint or child.follows_dropped:
         await logs.admit(child.run_id, child.record(compiled.limits), plan, decisions=decisions)
 
 
@@ -365,11 +419,6 @@ def fingerprint_of_child(pipeline: Pipeline) -> bytes:
         )
     ]
     return digest_of_parts(ascii((pipeline.name, pipeline.repeats, steps)).encode())
-
-
-def child_record_id(run_id: str) -> bytes:
-    """Return the id of a child run's records in the log of its parent."""
-    return digest_of_parts(b"run", run_id.encode())[:16]
 
 
 def family_of(run_id: str) -> str:

@@ -71,8 +71,7 @@ class EffectHistory:
         self._succeeded: set[bytes] = set()
         self._shown: set[bytes] = set()
         self.catalog = EffectCatalog(execution, replay.decided)
-        ctx = execution.host.ctx
-        self.follows_dropped = replay.follows_dropped or bool(ctx.task.parent and ctx.keys_of)
+        self.follows_dropped = replay.follows_dropped
         self.is_stale = self.has_stopped = False
         self._ledger: LedgerView | None = None
         self._refreshing = asyncio.Lock()
@@ -327,6 +326,10 @@ class EffectHistory:
         for effect in (*omitted, *(it for it in self.known.values() if it.id in unused)):
             if effect.is_held:
                 await self.execution.request(CallEvent(effect.id, "call", "dropped", _UNNAMED))
+
+    def unrequested_ids(self, scope: Scope) -> set[bytes]:
+        """Return the ids of the effects and child runs that a new call may be asked about."""
+        return {effect.id for effect in self.unrequested(scope.path)}
 
     def has_effect_after(self, position: int) -> bool:
         """Return True if an effect in the step's journal may depend on an earlier outcome."""
