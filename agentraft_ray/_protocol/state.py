@@ -1215,8 +1215,6 @@ class RunState:
             self._check_attempt(step, record.lineage, record.attempt)
         for payload in record.payloads:
             self._check_payload(payload, payload.digest)
-        if record.id and record.kind != "question":
-            self._note_receiver(record)
         if record.check is not None:
             self._checked(record, record.check)
         entry = entry_of(record, self.index)
@@ -1224,15 +1222,13 @@ class RunState:
         self.has_generated |= record.is_generated
         if record.id and record.kind != "question":
             self._note_holder(record)
+            self._note_receiver(record)
         if stage == "keyed":
             self._key_read(record)
         elif is_effect and stage != "reused":
             self._effect_called(record, entry, is_copied=is_copied)
-        elif record.question is not None:
-            self._open(step).questions[record.id] = record.question
-            self._open(step).opened[record.id] = self.index
-        elif record.kind == "question":  # a cancelled question needs no answer
-            self.of(step).questions.pop(record.id, None)
+        elif record.kind == "question":
+            self._question_called(record)
         if record.kind == "run" and record.is_inherited:
             self._outdate_inherited([record.id])
         elif record.kind == "run":  # The step has kept the child, or has started it again.
@@ -1247,6 +1243,13 @@ class RunState:
         self._charge_part(step, record.attempt, record.cost, sample)
         if not record.is_inherited:
             self._advance(record.at)
+
+    def _question_called(self, record: CallRecorded) -> None:
+        if record.question is not None:
+            self._open(record.step).questions[record.id] = record.question
+            self._open(record.step).opened[record.id] = self.index
+        else:  # a cancelled question needs no answer
+            self.of(record.step).questions.pop(record.id, None)
 
     def _note_receiver(self, record: CallRecorded) -> None:
         # A copy from another run has no path, and is not delivered.

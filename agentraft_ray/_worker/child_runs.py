@@ -226,7 +226,9 @@ class ChildRuns:
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             logs, call = coordinator.client.logs, coordinator.connection.call
-            if revision.outdated and await call(is_kept(logs, revision.origin, revision.rerun)):
+            if len(revision.outdated) > 0 and await call(
+                is_kept(logs, revision.origin, revision.rerun)
+            ):
                 revision = dataclasses.replace(revision, outdated=frozenset())
             if revision.undone:
                 revision = await call(_with_receivers(logs, revision))

@@ -15,8 +15,8 @@ import msgspec
 from agentraft_ray._engine.entities.table import Entity, EntityTable, Hold, tables_of
 from agentraft_ray._protocol.machine import RunMachine
 from agentraft_ray._protocol.messages import Call
+from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray._worker.child_runs import child_record_id
 from agentraft_ray._worker.effects.lease_messages import LeaseReply, LeaseRequest
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.stored_value import despite_outage

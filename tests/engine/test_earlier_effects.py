@@ -1,0 +1,370 @@
+"""Tests of the answers about an earlier effect, which end by checking the bank."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+
+from agentraft_ray import (
+    Guard,
+    InMemoryCheckpointStore,
+    NonRetryableError,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+)
+from agentraft_ray.client import Decision
+from agentraft_ray.errors import AgentRaftError, EffectNotPerformed, InvalidConfig
+from tests.engine.payable import ROUTES, Bank, answer, book, only_wait, read
+from tests.worker.helpers import TASK, coordinator_for, rejects_drafts
+
+pytestmark = pytest.mark.slow
+
+
+def fails_once(name: str = "end") -> Step:
+    errors = [NonRetryableError("sold out")]
+
+    def step(ctx: StepContext) -> str:
+        if errors:
+            raise errors.pop()
+        return ctx.outputs["pay"]
+
+    return Step(name, step)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(
+    ("choice", "output", "paid"),
+    [("same", "booked R-1", [1000]), ("undone", "booked R-2", [100]), ("fail", None, [1000])],
+)
+async def test_answer_holds_in_forks(route: str, choice: str, output: str, paid: list[int]) -> None:
+    bank = Bank()
+    async with coordinator_for(read, bank.step(route), book) as coordinator:
+        await coordinator.run(TASK)
+        await answer(coordinator, "yes")
+        wait = await only_wait(coordinator)
+        [earlier] = wait.effects
+        assert wait.options == ("same", "continue", "undone", "fail")
+        assert (earlier.arguments["amount"], wait.new_call.arguments["amount"]) == ("1000", "100")
+        assert earlier.differing == ("amount",)
+        if choice == "undone":
+            bank.reverse(wait)
+        result = await answer(coordinator, choice)
+        assert (result.status, result.output) == ("succeeded" if output else "failed", output)
+        if output:
+            assert (await coordinator.resume(await coordinator.fork("r", "pay"))).output == output
+    assert bank.paid == paid
+
+
+@pytest.mark.parametrize("route", ["declared", "repeatable", "once", "keyed", "child"])
+async def test_kept_effect_is_asked_about_once_and_named_in_the_row(route: str) -> None:
+    bank = Bank()
+
+    async def mail(ctx: StepContext) -> str:
+        return await ctx.once("mail", str, ctx.outputs["book"])
+
+    async with coordinator_for(read, bank.step(route), book, mail) as coordinator:
+        batch = coordinator.batch([{"invoice": 7}], name="june", goal="Pay").aio
+        for choice in ("yes", "continue"):
+            await batch.run()
+            await coordinator.answer((await batch.rows())[0].run_id, choice)
+        await batch.run()
+        await batch.fork("pay")
+        [row] = await batch.rows()
+    assert (row.output, bank.paid) == ("booked R-2", [1000, 100])
+    assert "amount: 1000)" in row.reason
+    assert [effect.is_kept for effect in row.effects] == [True, False, False]
+
+
+@pytest.mark.parametrize("route", [*ROUTES, "key"])
+@pytest.mark.parametrize("amount", [None, 100])
+async def test_rollback_accepts_an_effect_as_undone(route: str, amount: int | None) -> None:
+    bank = Bank()
+    async with coordinator_for(read, bank.step(route, amount), book) as coordinator:
+        await coordinator.run(TASK)
+        bank.payments.clear()
+        result = await answer(coordinator, "undone")
+    assert (result.output, bank.paid) == ("booked R-2", [100])
+    statuses = [effect.status for effect in result.effects]
+    assert statuses == ([] if route == "key" else ["undone", "succeeded"])
+
+
+@pytest.mark.parametrize("place", ["step", "thread", "child", "uncommitted", "fork"])
+async def test_key_survives_a_rollback_and_needs_a_human(place: str) -> None:
+    keys = []
+
+    async def in_step(ctx: StepContext) -> str:
+        return in_thread(ctx)
+
+    def in_thread(ctx: StepContext) -> str:
+        keys.append(ctx.idempotency_key)
+        return (
+            book(StepContext(TASK, {**ctx.outputs, "pay": ""})) if place == "uncommitted" else "R"
+        )
+
+    child = Step("transfer", in_step)
+    pay = {"thread": in_thread, "child": lambda ctx: ctx.run(child, dict(ctx.outputs))}
+    async with coordinator_for(read, Step("pay", pay.get(place, in_step)), book) as coordinator:
+        run_id = (await coordinator.run(TASK)).run_id
+        if place == "fork":
+            await coordinator.cancel(run_id)
+            await coordinator.resume(run_id := await coordinator.fork(run_id, "read"))
+        assert [it.kind for it in (await only_wait(coordinator, run_id)).effects] == ["key"]
+        assert (await answer(coordinator, "yes", run_id=run_id)).success
+    assert len(keys) > len(set(keys)) == 1
+
+
+async def test_key_that_an_undone_effect_may_have_captured_is_asked_about() -> None:
+    bank = Bank()
+
+    async def pay(ctx: StepContext) -> str:
+        key = ctx.idempotency_key
+
+        async def send(amount: Any) -> str:
+            return await bank.transfer(amount, key)
+
+        return await ctx.once("pay", send, ctx.outputs["read"])
+
+    async with coordinator_for(read, pay, book) as coordinator:
+        await coordinator.run(TASK)
+        bank.payments.clear()
+        await answer(coordinator, "yes", "undone")
+        assert [effect.kind for effect in (await only_wait(coordinator)).effects] == ["key"]
+        assert ((await answer(coordinator, "undone")).output, bank.paid) == ("booked R-2", [100])
+
+
+@pytest.mark.parametrize("route", [*ROUTES, "key"])
+@pytest.mark.parametrize("command", ["retry", "fork", "new keys"])
+async def test_committed_receiver_of_an_undone_effect_runs_again(route: str, command: str) -> None:
+    bank = Bank()
+    async with coordinator_for(read, bank.step(route, max_retries=0), fails_once()) as coordinator:
+        undone = [effect.id for effect in (await coordinator.run(TASK)).effects] or ["pay"]
+        bank.payments.clear()
+        if command == "retry":
+            result = await coordinator.retry("r", undone=undone)
+        else:
+            fork = await coordinator.fork("r", "end", undone=undone, new_keys=command != "fork")
+            result = await coordinator.resume(fork)
+        again = await coordinator.fork(result.run_id, "end", discard="decisions")
+        assert (result.output, (await coordinator.resume(again)).output) == ("R-2", "R-2")
+        assert not (await coordinator.client.audit(again)).problems
+    assert bank.paid == [1000]
+
+
+@pytest.mark.parametrize("route", ["declared", "keyed", "child"])
+async def test_fork_of_an_older_run_does_not_ship_an_undone_receipt(route: str) -> None:
+    bank, store = Bank(), InMemoryCheckpointStore()
+    end = Step("end", lambda ctx: ctx.outputs["pay"])
+    async with coordinator_for(bank.step(route, 1000), end, store=store) as coordinator:
+        await coordinator.run(TASK)
+    async with coordinator_for(bank.step(route, 100), end, store=store) as coordinator:
+        await coordinator.resume(fork := await coordinator.fork("r", "pay"))
+        bank.payments.clear()
+        await answer(coordinator, "undone", run_id=fork)
+        result = await coordinator.resume(await coordinator.fork("r", "end"))
+    assert (result.output, bank.paid) == ("R-2", [100])
+
+
+async def test_undone_effect_needs_its_guard_and_approval_again() -> None:
+    bank = Bank()
+    bank.guard.before(bank.declared, name="once")(lambda trace: not trace.results("pay"))
+    async with coordinator_for(
+        bank.step("declared", 5, approve_before=True), fails_once()
+    ) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.accept("r", "pay")
+        await coordinator.resume("r")
+        bank.payments.clear()
+        assert ((await coordinator.retry("r", undone=["pay"])).status, bank.paid) == ("waiting", [])
+        await coordinator.accept("r", "pay")
+        assert ((await coordinator.resume("r")).output, bank.paid) == ("R-2", [5])
+
+
+async def test_rule_against_a_second_payment_does_not_hide_the_question() -> None:
+    bank = Bank()
+    bank.guard.before(bank.declared, name="unpaid")(lambda: not bank.paid)
+    async with coordinator_for(read, bank.step("declared"), book) as coordinator:
+        await coordinator.run(TASK)
+        assert (await answer(coordinator, "yes", "same")).output == "booked R-1"
+
+
+async def test_effects_inside_an_undone_effect_are_undone_too() -> None:
+    bank = Bank()
+
+    @Guard().effect
+    async def settle() -> str:
+        return await bank.declared(7, 5)
+
+    async def pay(ctx: StepContext) -> str:
+        return await settle()
+
+    async with coordinator_for(pay, fails_once()) as coordinator:
+        await coordinator.run(TASK)
+        with pytest.raises(InvalidConfig, match=r"The effects are: \w+ \(settle\)"):
+            await coordinator.retry("r", undone=["pay"])
+        assert (await coordinator.retry("r", undone=["settle"])).output == "R-2"
+
+
+async def test_retry_after_a_handwritten_compensation() -> None:
+    bank, errors = Bank(), [EffectNotPerformed("sold out")]
+
+    def rent() -> str:
+        if errors:
+            raise errors.pop()
+        return "car"
+
+    async def trip(ctx: StepContext) -> str:
+        flight = await bank.pay(ctx, "keyed", 5)
+        try:
+            return f"{flight} {await ctx.once('car', rent)}"
+        except AgentRaftError as error:
+            await ctx.once("cancel", bank.payments.pop, flight)
+            raise NonRetryableError("no trip") from error
+
+    async with coordinator_for(trip) as coordinator:
+        await coordinator.run(TASK)
+        result = await coordinator.retry("r", undone=["pay", "cancel"])
+    assert (result.output, bank.payments) == ("R-2 car", {"R-2": 5})
+
+
+async def test_answer_about_several_effects_must_select_them() -> None:
+    bank = Bank()
+
+    async def pay(ctx: StepContext) -> str:
+        return await bank.declared(1, 5) + await bank.declared(2, ctx.outputs["read"])
+
+    async with coordinator_for(read, pay, book) as coordinator:
+        await coordinator.run(TASK)
+        wait = await only_wait(coordinator)
+        wrong = [wait.effects[1].id]
+        for text, options, problem in [
+            ("undone", {}, "must name the effects"),
+            ("undone", {"effects": ["pay"]}, "unique name"),
+            ("yes", {"effects": wrong}, "take effects"),
+            ("undone", {"effects": wrong, "is_bulk": True}, "singly"),
+        ]:
+            with pytest.raises(AgentRaftError, match=problem):
+                await coordinator.decide(Decision("r", wait.id, "answer", text, **options))
+        del bank.payments["R-2"]
+        await coordinator.answer("r", "undone", effects=wrong)
+        assert ((await coordinator.resume("r")).output, bank.paid) == ("booked R-1R-3", [5, 100])
+
+
+async def test_each_reworded_call_of_a_loop_is_compared_with_its_own_predecessor() -> None:
+    bank = Bank()
+
+    @Guard().effect
+    async def refund(amount: Any, reason: str) -> str:
+        return await bank.transfer(amount)
+
+    async def pay(ctx: StepContext) -> str:
+        amounts = (3, 2, 1) if ctx.hint else (1, 2, 3)
+        receipts = [await refund(amount, ctx.hint or "") for amount in amounts]
+        return " ".join(receipts) if ctx.hint else "draft"
+
+    async with coordinator_for(pay, verifier=rejects_drafts()) as coordinator:
+        await coordinator.run(TASK)
+        result = await answer(coordinator, "same", "same", "same")
+    assert (result.output, bank.paid) == ("R-3 R-2 R-1", [1, 2, 3])
+
+
+@pytest.mark.parametrize("route", ["declared", "once"])
+@pytest.mark.parametrize(
+    ("answers", "output"),
+    [(["no"], "R-2"), (["yes", "undone"], "R-2"), (["yes", "same", "R-1"], "R-1")],
+)
+async def test_unknown_outcome_is_resolved_first(
+    route: str, answers: list[str], output: str
+) -> None:
+    bank, store = Bank(), InMemoryCheckpointStore()
+    bank.errors.append(KeyError("the response"))
+    async with coordinator_for(bank.step(route, 1000), store=store) as coordinator:
+        await coordinator.run(TASK)
+        with pytest.raises(InvalidConfig, match="must be resolved first"):
+            await coordinator.retry("r", undone=["pay"])
+        with pytest.raises(AgentRaftError, match="outcome is unknown"):
+            await coordinator.correct("r", "R-1")
+    async with coordinator_for(bank.step(route, 100), store=store) as coordinator:
+        await coordinator.retry("r")
+        result = await answer(coordinator, *answers)
+        assert (await coordinator.run(Task("Pay", id="other"))).success  # The entity is free.
+    assert result.output == output
+    assert [effect.status for effect in result.effects].count("succeeded") == 1
+
+
+@dataclass
+class Receipt:
+    number: int
+
+
+@pytest.mark.parametrize(
+    ("returns", "answers", "output"),
+    [
+        (str, ["R-9"], "'R-9'"),
+        (Receipt, ["nine", '{"number": 9}'], "Receipt(number=9)"),
+        (Receipt | None, [], "None"),
+        (None, [], "None"),
+        (Any, [], "None"),
+    ],
+)
+async def test_confirmed_effect_needs_a_result_of_its_type(
+    returns: Any, answers: list[str], output: str
+) -> None:
+    def refund() -> Any:
+        raise KeyError("the response")
+
+    refund.__annotations__["return"] = returns
+    step = Step("pay", lambda ctx: [repr(ctx.once("refund", refund)), "sent"])
+    async with coordinator_for(step) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.retry("r")
+        assert (await answer(coordinator, "yes", *answers)).output == [output, "sent"]
+
+
+@pytest.mark.parametrize("route", ["declared", "child"])
+async def test_failed_step_with_known_effects_can_be_completed(route: str) -> None:
+    bank = Bank()
+
+    async def pay(ctx: StepContext) -> str:
+        raise NonRetryableError(await bank.pay(ctx, route, 5))
+
+    mail = Step("mail", lambda ctx: ctx.once("mail", str, ctx.outputs["pay"]))
+    async with coordinator_for(pay, mail) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.correct("r", "R-1", by="ann")
+        assert ((await coordinator.resume("r")).output, bank.paid) == ("R-1", [5])
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [("named", "keyed"), ("named", "child"), ("keyed", "child"), ("once", "changed")],
+)
+@pytest.mark.parametrize("choice", ["same", "undone"])
+async def test_permission_to_skip_effects_never_repeats_one(
+    before: str, after: str, choice: str
+) -> None:
+    bank = Bank()
+
+    def pipeline(route: str) -> Pipeline:
+        async def pay(ctx: StepContext) -> str:
+            if route == "named":
+                return await ctx.run(bank.child, {"amount": 5}, name="first")
+            return await bank.pay(ctx, *(("once", 6) if route == "changed" else (route, 5)))
+
+        return Pipeline([Step("pay", pay, version=route)], "journal")
+
+    async with coordinator_for(*pipeline(before).steps) as coordinator:
+        batch = coordinator.batch([{"invoice": 7}], name="june", goal="Pay").aio
+        await batch.run()
+        await batch.retry(stale=True, pipeline=pipeline(after), allow="changed_effects")
+        wait = await only_wait(coordinator, (await batch.rows())[0].run_id)
+        if choice == "undone":
+            bank.reverse(wait)
+        await coordinator.answer(wait.run_id, choice)
+        await batch.run()
+        await batch.fork("pay")
+        [row] = await batch.rows()
+    assert (row.status, [row.output], row.reason) == ("succeeded", list(bank.payments), "")
