@@ -805,6 +805,8 @@ class CallDetails(_Value, frozen=True):
         accepted: The `Impact.accepted` of a child run that has succeeded, or "".
         child: The description of a child run. Release 0.4 has recorded none.
         extra: The `Impact.extra` of a child run that has ended, or None.
+        blocked_before: For an effect, the digests of the arguments of the calls that its step has
+            seen blocked before it.
     """
 
     kind: TraceKind
@@ -821,6 +823,7 @@ class CallDetails(_Value, frozen=True):
     accepted: str = ""
     child: ChildInfo | None = None
     extra: Cost | None = None
+    blocked_before: tuple[bytes, ...] = ()
 
 
 class GuardVerdict(_Value, frozen=True):

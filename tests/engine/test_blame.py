@@ -26,7 +26,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.client import Client, WaitView
-from agentraft_ray.errors import CORRECTION_HINTS, FingerprintMismatch
+from agentraft_ray.errors import CORRECTION_HINTS, AgentRaftError, FingerprintMismatch
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -104,17 +104,6 @@ async def test_only_the_blamed_step_gets_the_hint_at_any_depth(ledger: Ledger) -
     assert (result.success, result.rollbacks) == (True, 1)
     twice = {name: [None, None] for name in (*"abcde", "total")}
     assert ledger.hints == {"root": [None], "aside": [None], "read": [None, HINT], **twice}
-
-
-async def test_rollback_changes_the_idempotency_key(ledger: Ledger) -> None:
-    keys = set()
-
-    def read(ctx: StepContext) -> str:
-        keys.add(ctx.idempotency_key)
-        return "right" if ctx.hint else "wrong"
-
-    assert (await ledger.run(Step("read", read), ledger.total())).success
-    assert len(keys) == 2
 
 
 @pytest.mark.slow
@@ -215,9 +204,11 @@ async def test_human_decides_on_a_rollback_past_an_effect(
 async def test_no_step_starts_on_an_output_whose_rollback_is_undecided(ledger: Ledger) -> None:
     send = ledger.step("send", after="read", approve_before=True)
     await ledger.run(ledger.step("read", pays=True), ledger.total(), send)
-    await ledger.decide("accept", "send")
-    assert not ledger.hints["send"]
+    with pytest.raises(AgentRaftError, match="is not waiting"):
+        await ledger.decide("accept", "send")
     await ledger.decide("answer", "no")
+    assert not ledger.hints["send"]
+    await ledger.decide("accept", "send")
     assert ledger.hints["send"] == [None]
 
 

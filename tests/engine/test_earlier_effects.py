@@ -11,7 +11,6 @@ from agentraft_ray import (
     Guard,
     InMemoryCheckpointStore,
     NonRetryableError,
-    Pipeline,
     Step,
     StepContext,
     Task,
@@ -348,18 +347,20 @@ async def test_permission_to_skip_effects_never_repeats_one(
 ) -> None:
     bank = Bank()
 
-    def pipeline(route: str) -> Pipeline:
+    def step(route: str) -> Step:
         async def pay(ctx: StepContext) -> str:
             if route == "named":
                 return await ctx.run(bank.child, {"amount": 5}, name="first")
             return await bank.pay(ctx, *(("once", 6) if route == "changed" else (route, 5)))
 
-        return Pipeline([Step("pay", pay, version=route)], "journal")
+        return Step("pay", pay, version=route)
 
-    async with coordinator_for(*pipeline(before).steps) as coordinator:
-        batch = coordinator.batch([{"invoice": 7}], name="june", goal="Pay").aio
-        await batch.run()
-        await batch.retry(stale=True, pipeline=pipeline(after), allow="changed_effects")
+    store = InMemoryCheckpointStore()
+    async with coordinator_for(step(before), store=store) as coordinator:
+        await coordinator.batch([{"invoice": 7}], name="june", goal="Pay").aio.run()
+    async with coordinator_for(step(after), store=store) as coordinator:
+        batch = coordinator.batch(name="june").aio
+        await batch.retry(stale=True, allow="changed_effects")
         wait = await only_wait(coordinator, (await batch.rows())[0].run_id)
         if choice == "undone":
             bank.reverse(wait)

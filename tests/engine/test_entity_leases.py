@@ -209,7 +209,7 @@ async def test_own_unknown_effect_needs_an_answer() -> None:
     async with shop.open(twice) as coordinator:
         [wait] = (await coordinator.run(ticket("first"))).waits
         assert (wait.kind, shop.paid) == ("answer", {"B": 5})
-        await coordinator.answer("first", "continue")
+        await coordinator.answer("first", "no")
         assert (await coordinator.resume("first")).output == "paid"
 
 
@@ -484,6 +484,9 @@ async def test_keyed_effect_that_raised_is_not_reported_as_blocked(
         assert "Has it happened?" in str(result.waiting_for)
         await coordinator.answer("a", answer)
         result = await coordinator.resume("a")
+        if answer == "yes":
+            await coordinator.answer("a", "R-1")
+            result = await coordinator.resume("a")
     assert (result.success, [effect.status for effect in result.effects]) == (True, [status])
 
 

@@ -179,10 +179,10 @@ async def test_entered_output_overrides_a_refusal_only_with_a_reason(is_child: b
 
 
 @pytest.mark.parametrize("is_child", [False, True])
-async def test_output_cannot_be_entered_after_an_effect(is_child: bool) -> None:
+async def test_output_can_be_entered_after_a_known_effect(is_child: bool) -> None:
     await (shop := Shop([("bob", 5), ("ann", 500)], is_child=is_child)).refuse()
-    with pytest.raises(AgentRaftError, match="has started an effect"):
-        await shop.coordinator.correct("r", "Declined.", note="No refund is due.")
+    await shop.coordinator.correct("r", "Paid in part.", note="Only one refund is due.")
+    assert ((await shop.coordinator.resume("r")).output, len(shop.paid)) == ("Paid in part.", 1)
 
 
 @pytest.mark.slow

@@ -15,6 +15,7 @@ from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
+from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.entity_lease import EntityLease
 from agentraft_ray._worker.effects.history import EffectHistory
@@ -166,12 +167,12 @@ BUGS = {
     ),
     "shown_effect_is_reworded": Mutant(
         "reworded",
-        planted((EffectHistory, "similar", returns_later([]))),
+        planted((Accounting, "similar", returns_later([]))),
         chain(start(paying(20, route="pydantic_ai/tool")), call("reword")),
     ),
     "replayed_effect_is_reworded": Mutant(
         "reworded",
-        planted((EffectHistory, "similar", returns_later([]))),
+        planted((Accounting, "similar", returns_later([]))),
         start(Code("recorded/tool", Agent((Refund(17, 20),), rewords=True)), rejections=1),
     ),
     "renamed_step_forgets": Mutant(
@@ -303,7 +304,7 @@ BUGS |= {
     ),
     "moved_effect_runs_again": in_batch(
         "twice",
-        (EffectHistory, "_describe", returns_later({})),
+        (Accounting, "_undecided", returns_later([])),
         PAID,
         call("edit_code", "payer", None),
         call("retry_batch", {"stale": True}),

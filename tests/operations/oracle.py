@@ -47,6 +47,7 @@ _QUESTIONS = {
     "may contradict them": "omission",
     "An earlier attempt has started": "similar call",
     "No step has requested": "divergence",
+    "The step requests a new effect": "divergence",
     "could not decide": "abstention",
     "May the agent call": "consent",
     "Do you consent": "consent",
@@ -140,7 +141,7 @@ def kind_of(wait: WaitView) -> str:
 
 def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
     """Check a new question. `before` is the bank as it was before the operation."""
-    ticket, code, named = run.ticket, run.code, refunds_in(wait.question.partition("A new call")[0])
+    ticket, code, named = run.ticket, run.code, refunds_in(wait.question.partition("\nNew: ")[0])
     match kind_of(wait):
         case "approval":
             is_needed = code.needs_approval
@@ -156,30 +157,39 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
         case "unknown effect":
             # A key resolves the doubt, unless a rule has come to forbid the repeat.
             is_resolvable = code.is_keyed and not _is_forbidden(run, named[0], bank)
-            is_needed = ticket.in_doubt[named[0]] and not is_resolvable
+            # The outcome is also resolved before any other question about the effect.
+            is_passed = _follows_unknown(run) or _may_skip(run, named[0], bank, before)
+            is_passed |= code.steps == "moved"
+            is_needed = ticket.in_doubt[named[0]] and (is_passed or not is_resolvable)
         case "unknown outer effect":
             is_needed = ticket.unfinished[named[0]] or ticket.was_interrupted
         case "after an unknown effect":
-            is_needed = any(
-                other.order_id == unknown.order_id
-                for unknown in +ticket.in_doubt
-                for other in (
-                    *(code.intended - Counter([unknown])),
-                    *[code.agent.refunds[0].reworded] * code.agent.rewords,
-                )
-            )
-        case "divergence":
-            is_needed = any(_may_skip(run, refund, bank, before) for refund in named)
+            is_needed = _follows_unknown(run)
         case "omission":
             # A step without the agent returns before the agent's step can request its effects.
             is_needed = code.steps == "moved" or any(_is_dropped(run, item) for item in named)
-        case "similar call":
+        case "similar call" | "divergence":
             has_failed = any(fault != "none" for _, fault in ticket.executions)
             runs_again = ticket.runs[1:] or ticket.was_retried or ticket.was_rejected or has_failed
-            is_needed = runs_again and len({it.order_id for it in refunds_in(wait.question)}) == 1
+            is_similar = runs_again and len({it.order_id for it in refunds_in(wait.question)}) == 1
+            is_equal = named == refunds_in(wait.question.partition("\nNew: ")[2])
+            is_needed = (is_similar and not is_equal) or any(
+                _may_skip(run, refund, bank, before) for refund in named
+            )
         case _:
             is_needed = False
     require(is_needed, "question", f"{run.id} asks: {wait.question or wait.about}")
+
+
+def _follows_unknown(run: Run) -> bool:
+    """Return True if the agent may request another refund of an order whose state is in doubt."""
+    code = run.code
+    reworded = [code.agent.refunds[0].reworded] if code.agent.rewords else []
+    return any(
+        other.order_id == unknown.order_id
+        for unknown in +run.ticket.in_doubt
+        for other in (*(code.intended - Counter([unknown])), *reworded)
+    )
 
 
 def _is_dropped(run: Run, earlier: Refund) -> bool:

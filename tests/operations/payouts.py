@@ -241,8 +241,10 @@ class Payouts:
                     if wait.about == "question":
                         known = "yes" if row.id in self._paid else "no"
                         answer = "continue" if "continue" in wait.options else known
-                        if row.id in self._paid and "No step has requested" in wait.question:
+                        if row.id in self._paid and wait.effects:
                             answer = "fail"
+                        elif wait.form:  # the lost result
+                            answer = "paid"
                         await self.client.answer(row.run_id, answer, question=wait.id)
                     elif wait.about == "output":
                         output = (

@@ -353,7 +353,7 @@ async def test_interrupted_effect_repeats_if_idempotent_or_asks_human() -> None:
     async def agent(ctx: StepContext) -> str:
         return f"result: {await ctx.once('pay', pay, 5, keyed=ctx.task.inputs['keyed'])}"
 
-    paid, unknown = "result: paid 5", "result: None"
+    paid, unknown = "result: paid 5", "result: R-1"
     for keyed, answer, output, calls in (
         (True, "", paid, 2),
         (False, "yes", unknown, 1),
@@ -373,6 +373,9 @@ async def test_interrupted_effect_repeats_if_idempotent_or_asks_human() -> None:
         if answer:
             assert "Has it happened?" in result.waiting_for[0]
             await coordinator.answer("r", answer)
+            result = await coordinator.resume("r")
+        if answer == "yes":
+            await coordinator.answer("r", "R-1")
             result = await coordinator.resume("r")
         assert (result.output, len(keys), len(set(keys))) == (output, calls, 1)
         assert ("none" in keys) is not keyed

@@ -109,12 +109,18 @@ class Accounting:
         return False
 
     async def has_counterpart(self) -> bool:
-        """Return True if the call may be a changed form of an effect that nothing accounts for."""
+        """Return True if the call may be a changed form of an effect that nothing accounts for.
+
+        That is not so if the step has made the same call before that effect, and was blocked.
+        """
         call, unaccounted = self._call, await self._unaccounted()
         assert call is not None
         ids = {effect.ref.id for effects in unaccounted.values() for effect in effects}
         return any(
             call.resembles(effect)
+            and not (
+                effect.record.details and call.arguments in effect.record.details.blocked_before
+            )
             and (
                 effect.ref.id in ids
                 or effect.ref.lineage != self._catalog.lineage

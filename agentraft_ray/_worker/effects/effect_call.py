@@ -98,8 +98,9 @@ class EffectCall(StepCall):
 
     async def produce(self) -> CallOutcome:
         """Perform this effect, or deliver its outcome if any run of the lineage has one."""
-        if self._lease.entities and self.details is not None:
-            self.details = replace(self.details, entities=self._lease.entities)
+        entities, blocked = self._lease.entities, self._gate.blocked
+        if (entities or blocked) and self.details is not None:
+            self.details = replace(self.details, entities=entities, blocked_before=blocked)
         return await self.bridge.on_host(self._perform())
 
     async def _perform(self) -> CallOutcome:
@@ -551,6 +552,8 @@ class EffectCall(StepCall):
         return outcome._replace(error=replace(outcome.error, message=str(error)))
 
     def _unwrap(self, outcome: CallOutcome) -> Any:
+        if outcome.error is not None and outcome.error.kind == ActionBlocked.__name__:
+            self._gate.blocked += (self.spec.arguments,)
         if not outcome.is_repeat:
             return super()._unwrap(outcome)
         name = self.public_name

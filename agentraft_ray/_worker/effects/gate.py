@@ -27,6 +27,7 @@ class Gate:
         asked: The ids of the step's questions that are open or answered.
         approved: The ids of the questions with which a human has approved a call.
         approved_tools: The scope and the effect of each tool call that a human has approved.
+        blocked: The digests of the arguments of the blocked calls that the step has received.
         refusals: See `Replay`.
         lease_numbers: The source of `LeaseRequest.number`.
     """
@@ -35,6 +36,7 @@ class Gate:
         self.asked = set(replay.questions)
         self.approved: set[bytes] = set()
         self.approved_tools: set[tuple[Scope, str]] = set()
+        self.blocked: tuple[bytes, ...] = ()
         self.refusals = replay.refusals
         self.lease_numbers = count()
         self._execution = execution

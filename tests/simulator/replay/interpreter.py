@@ -167,7 +167,7 @@ class Interpreter:
     async def _effect(self, node: Node, frame: _Frame, seen: str) -> str:
         key, is_keyed = frame.next_key(node.name), int(node.name[-1]) % 3 == 0
 
-        async def function(idempotency_key: str | None = None) -> str:
+        async def function(idempotency_key: str | None = None) -> str | None:
             return await self.world.services.perform(self, node.name, idempotency_key)
 
         effect = self._guard.effect(function, name=node.name) if self._guard else function

@@ -29,8 +29,8 @@ from agentraft_ray._protocol.state import _APPLY, RunState
 from agentraft_ray._worker import step_journal, step_runner
 from agentraft_ray._worker.child_runs import ChildRuns
 from agentraft_ray._worker.effects import effect_call as effects
+from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.gate import Gate
-from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray._worker.effects.rule_check import RuleCheck
 from agentraft_ray._worker.journal.bridges import Bridge
 from agentraft_ray._worker.journal.cancellation import DeferredCancellation
@@ -269,8 +269,8 @@ BUGS: dict[str, Bug] = {
         (Bridge, "shielded", lambda _: lambda self, work, may_leave: work)
     ),
     "effect_result_lost_with_its_attempt": planted((calls, "called_late", always(None))),
-    "skipped_effect_unnoticed": planted((EffectHistory, "may_repeat", lambda _: _nothing)),
-    "omitted_effect_unnoticed": planted((EffectHistory, "finish", lambda _: _nothing)),
+    "skipped_effect_unnoticed": planted((Accounting, "is_needed", lambda _: _nothing)),
+    "omitted_effect_unnoticed": planted((Accounting, "finish", lambda _: _nothing)),
     "ambiguous_failure_repeats_the_effect": planted((effects, "was_refused", always(True))),
     "refusal_hides_an_earlier_write": planted(
         (effects.EffectCall, "_may_have_written", lambda _: False)

@@ -25,7 +25,7 @@ _OUTAGES_S = (0.1, 2.0, 50.0)
 _LONG_OUTAGE_S = 100.0
 _HANG_S = 2 * STEP_TIMEOUT_S
 _DRAIN_GRACE_S = 4.0  # 80% of the scheduler's `drain_s`
-_CHANGED_EFFECTS = "No step has requested"
+_CHANGED_EFFECTS = "\ncontinue: "
 _UNKNOWN_OUTCOME = re.compile(r"The effect '(\w+)")
 
 
@@ -170,10 +170,11 @@ class Services:
         world, history = self.world, self.world.history(run)
         if _CHANGED_EFFECTS in text:
             world.seen["question about a skipped effect"] += 1
-            if "A new call" in text:
-                history.waived += text.partition("A new call")[0]
+            names = " ".join(map(repr, re.findall(r"^Earlier: (\S+)", text, re.MULTILINE)))
+            if "\nNew: " in text:
+                history.waived += names
             else:
-                history.omitted += text
+                history.omitted += names
             if not history.has_retried:
                 world.fail("replay takes the same course", text)
         elif found := _UNKNOWN_OUTCOME.match(text):

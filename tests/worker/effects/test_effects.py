@@ -127,7 +127,7 @@ async def test_unsent_effect_is_retried_without_restarting_step(error: Exception
 )
 @pytest.mark.parametrize(
     ("keyed", "answers", "output"),
-    [(True, (), "pay 2"), (False, ("no",), "pay 2"), (False, ("yes",), "None")],
+    [(True, (), "pay 2"), (False, ("no",), "pay 2"), (False, ("yes", "pay 1"), "pay 1")],
 )
 async def test_ambiguous_failure_repeats_idempotent_effect_or_asks_human(
     error: Exception, keyed: bool, answers: tuple[str, ...], output: str
@@ -178,7 +178,7 @@ async def test_run_asks_human_when_retry_omits_an_earlier_effect(answer: str) ->
         return await ctx.once("book Carlton", service, "Carlton")
 
     async with coordinator_for(step, verifier=rejects_drafts()) as coordinator:
-        assert "again: 'book Astoria'" in (await coordinator.run(TASK)).waiting_for[0]
+        assert "Earlier: book Astoria" in (await coordinator.run(TASK)).waiting_for[0]
         assert service.calls == ["Astoria"]
         await coordinator.answer(TASK.id, answer)
         result = await coordinator.resume(TASK.id)
@@ -217,7 +217,9 @@ async def test_parallel_requests_for_effect_share_one_confirmation() -> None:
             for result in await asyncio.gather(*(ctx.once("pay", service, "pay") for _ in range(2)))
         ]
 
-    assert (await run_with_answers(coordinator_for(step), "yes")).output == ["receipt None"] * 2
+    assert (await run_with_answers(coordinator_for(step), "yes", "R-1")).output == [
+        "receipt R-1"
+    ] * 2
     assert service.calls == ["pay"]
 
 

@@ -186,7 +186,8 @@ async def test_guard_waits_for_an_effect_that_outlives_its_caller(ending: str) -
         return await shop.request(ctx, 70)
 
     result = await run_with_answers(
-        coordinator_for(Step("step", step, timeout_s=60)), *["continue"] * (ending == "timeout")
+        coordinator_for(Step("step", step, timeout_s=60)),
+        *(["continue", "continue"] if ending == "timeout" else []),
     )
     assert (result.output, shop.paid) == (BLOCKED, [60])
 

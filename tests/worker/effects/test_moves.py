@@ -85,7 +85,10 @@ async def test_move_needs_an_answer(route: str, order: int, answer: str, paid: l
     bank = Bank()
     await bank.run(bank.step("a", 1, route))
     steps = [idle("a"), bank.step("b", 2, route)][::order]
-    assert (await bank.fork(steps[0].name, *steps, answer=answer), bank.paid) == (len(paid), paid)
+    # A comparison of the two calls settles the omission that follows it. A child adds its own.
+    questions = {("declared", -1): 1, ("child", 1): 3, ("child", -1): 3}.get((route, order), 2)
+    asked = await bank.fork(steps[0].name, *steps, answer=answer)
+    assert (asked, bank.paid) == (1 if answer == "fail" else questions, paid)
 
 
 async def test_move_before_a_fresh_retry() -> None:
@@ -178,7 +181,7 @@ async def test_step_that_drops_its_effect_makes_a_later_step_ask(route: str, eff
         await coordinator.retry(TASK.id)
         await coordinator.answer(TASK.id, "continue")
         [wait] = (await coordinator.resume(TASK.id)).waits
-        assert wait.detail.startswith("b: No step has requested")
+        assert (wait.step, "Earlier: pay" in wait.message) == ("b", True)
     assert (await bank.fork("b", *steps), bank.paid) == (1, [1])
 
 
@@ -222,7 +225,7 @@ class Shop:
         self.errors: list[Exception] = []
 
         @self.guard.effect(**options)
-        async def pay(order: int, amount: int) -> str:
+        async def pay(order: int, amount: int) -> str | None:
             self.paid.append(amount)
             await asyncio.sleep(0.02)  # A parallel step makes its call meanwhile.
             if self.errors:

@@ -102,7 +102,7 @@ async def test_outcome_depends_on_all_requests(
     [
         (EffectNotPerformed("closed"), (), ["failed", "succeeded"]),
         (KeyError("id"), ("no",), ["failed", "succeeded"]),
-        (KeyError("id"), ("yes",), ["succeeded"]),
+        (KeyError("id"), ("yes", "R-1"), ["succeeded"]),
         (KeyError("id"), (), ["unknown"]),
         (ExceptionGroup("both", [EffectNotPerformed(), KeyError()]), (), ["unknown"]),
     ],

@@ -43,13 +43,13 @@ async def test_only_the_same_entity_needs_an_answer(
         await asyncio.gather(first, call(order, 6))
         return "done"
 
-    answers = ["yes"] * (route == "replayed") + ["continue"] * (order == "a")
+    answers = ["yes"] * (route == "replayed") + ["yes", "continue"] * (order == "a")
     result = await run_with_answers(coordinator_for(step), *answers)
     assert (result.output, service.calls) == ("done", ["a", order])
 
 
-@pytest.mark.parametrize("answer", ["yes", "no"])
-async def test_resolved_effect_needs_no_further_answer(answer: str) -> None:
+@pytest.mark.parametrize("answers", [["yes", "R-1"], ["no"]])
+async def test_resolved_effect_needs_no_further_answer(answers: list[str]) -> None:
     refund = refunding(Service(a=[KeyError()]))
 
     async def step(ctx: StepContext) -> Any:
@@ -59,5 +59,7 @@ async def test_resolved_effect_needs_no_further_answer(answer: str) -> None:
     async with coordinator_for(step) as coordinator:
         await coordinator.run(TASK)
         await coordinator.retry(TASK.id)
-        await coordinator.answer(TASK.id, answer)
-        assert (await coordinator.resume(TASK.id)).success
+        for answer in answers:
+            await coordinator.answer(TASK.id, answer)
+            result = await coordinator.resume(TASK.id)
+        assert result.success

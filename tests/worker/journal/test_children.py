@@ -367,9 +367,12 @@ async def test_changed_child_keeps_its_effects(ending: str, name: str) -> None:
     assert service.calls == ["order"]
 
 
-@pytest.mark.parametrize(("answer", "refunds"), [("fail", 1), ("continue", 2)])
+@pytest.mark.parametrize(
+    ("answers", "refunds"),
+    [(["fail"], 1), (["continue", "same"], 1), (["continue", "continue"], 2)],
+)
 async def test_retry_asks_before_a_child_with_another_name_repeats_an_effect(
-    answer: str, refunds: int
+    answers: list[str], refunds: int
 ) -> None:
     service = Service()
     child = refunding(service)
@@ -378,8 +381,8 @@ async def test_retry_asks_before_a_child_with_another_name_repeats_an_effect(
         await ctx.run(child, Task("Refund"), name=str(ctx.attempt))
         return "done" if ctx.hint else "draft"
 
-    result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), answer)
-    assert (result.success, len(service.calls)) == (answer == "continue", refunds)
+    result = await run_with_answers(coordinator_for(step, verifier=rejects_drafts()), *answers)
+    assert (result.success, len(service.calls)) == ("fail" not in answers, refunds)
 
 
 async def test_fork_does_not_ask_when_replaced_child_had_no_effects() -> None:
