@@ -41,6 +41,7 @@ RULES = {
 }
 
 _QUESTIONS = {
+    "its result was lost": "lost result",
     "The effect 'around": "unknown outer effect",
     "Has it happened?": "unknown effect",
     "is unknown, and the step calls": "after an unknown effect",
@@ -161,6 +162,9 @@ def check_question(run: Run, wait: WaitView, bank: Bank, before: Bank) -> None:
             is_passed = _follows_unknown(run) or _may_skip(run, named[0], bank, before)
             is_passed |= code.steps == "moved"
             is_needed = ticket.in_doubt[named[0]] and (is_passed or not is_resolvable)
+        case "lost result":
+            is_adapted_tool = code.way == "tool" and not code.route.startswith("recorded")
+            is_needed = bank.paid(ticket.id)[named[0]] and not is_adapted_tool
         case "unknown outer effect":
             is_needed = ticket.unfinished[named[0]] or ticket.was_interrupted
         case "after an unknown effect":

@@ -233,6 +233,8 @@ class World:
             if kind == "unknown effect":
                 unlisted = self.bank.paid(ticket.id) - oracle.listed(run, "succeeded")
                 answer = "yes" if unlisted[refund] else "no"
+            elif kind == "lost result":
+                answer = "receipt"
             elif kind == "unknown outer effect":
                 answer = "no" if (run.code.intended - self.bank.paid(ticket.id))[refund] else "yes"
             elif "continue" in wait.options:
