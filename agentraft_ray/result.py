@@ -54,6 +54,7 @@ _MAX_RESULT_STEPS = 10_000  # The result of a longer pipeline reads its steps fr
 
 RunStatusName = Literal["succeeded", "failed", "cancelled", "waiting", "running"]
 
+EFFECTS_NOTE = " [Effects that "  # This starts the list of effects at the end of an error.
 _MAX_NAMED_EFFECTS = 3
 _MAX_HTML_ROWS = 20
 
@@ -489,7 +490,7 @@ def add_actions(result: RunResult, actions: Sequence[Action]) -> None:
             if any(effect.status == "unknown" for effect in result.effects)
             else "have happened"
         )
-        result.error = f"{result.error} [Effects that {verb} and are not undone: {names}{more}]"
+        result.error = f"{result.error}{EFFECTS_NOTE}{verb} and are not undone: {names}{more}]"
 
 
 def steps_of(state: RunState, outputs: ReadableOutputs, commits: Commits) -> Sequence[StepRun]:

@@ -72,7 +72,7 @@ async def fork_child(
                 recall=recall,
                 may_skip_effects=revision.may_skip_effects,
                 discard="samples" if revision.rerun is Rerun.REDRAW else (),
-                reruns=dict.fromkeys(map(plan.name, range(plan.width)), revision.rerun),
+                reruns=dict.fromkeys(map(plan.name, range(plan.width)), revision.inner_rerun),
             )
     await logs.admitted(child.run_id)  # The parent would wait forever for an incomplete copy.
     return True

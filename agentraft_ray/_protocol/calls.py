@@ -88,7 +88,6 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         tuple(_refusals(state, step)) if state.decisions.by_step else (),
         blamed_child=state.of(step).blamed_child,
         only_child=history.only_child,
-        reopened_position=state.reopened_position,
         context=state.inputs_digest(step)
         if run.plan.spec.repeats > 1
         else state.context_digest(step),
@@ -142,6 +141,7 @@ def known_effects(state: RunState, step: int) -> tuple[KnownEffect, ...]:
             is_from_earlier_attempt=journal.started.get(name) != attempt
             and journal.acknowledged.get(name) != "waived",
             rerun=state.reruns.get(name, Rerun.NONE),
+            is_retried=effect.position < state.reopened_position,
         )
         for name, effect in (state.started_children | state.effects).items()
         if state.holders.get(name, step) == step or name in paths

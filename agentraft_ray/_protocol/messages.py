@@ -557,6 +557,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
             effect of a removed step, so such an effect is due in the last step.
         is_from_earlier_attempt: Whether it precedes this attempt, and no human has waived it.
         rerun: See `RunState.reruns`.
+        is_retried: Whether the user has retried the run since its latest record.
     """
 
     id: bytes
@@ -575,6 +576,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_due: bool
     is_from_earlier_attempt: bool
     rerun: Rerun
+    is_retried: bool
 
 
 class RefusedAction(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -674,7 +676,6 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         blamed_child: The blame of one child run, which must run again with the hint.
         only_child: See `StepHistory`.
         context: A digest of the step's inputs. In a repeated block, it omits distant ancestors.
-        reopened_position: The log position of the user's latest retry of the run, or 0.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -694,7 +695,6 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blamed_child: Finding | None = None
     only_child: bytes = b""
     context: bytes = b""
-    reopened_position: int = 0
 
 
 class RunStep(_Event, frozen=True):

@@ -99,7 +99,8 @@ class Revision:
     Attributes:
         changed: The steps that were edited, or that have another task.
         outdated: The steps that run again unless `rerun` excludes the child.
-        rerun: The rule for this child and its own children.
+        rerun: The rule for this child.
+        inner_rerun: The rule for its own children, if it runs again.
         has_new_hint: Whether the finished child has not seen the hint of the request yet.
         keeps_hint: Whether the feedback that has repaired `origin` still applies.
         may_skip_effects: See `RunAdmitted`.
@@ -109,6 +110,7 @@ class Revision:
     changed: frozenset[str]
     outdated: frozenset[str]
     rerun: Rerun
+    inner_rerun: Rerun
     blame: Finding | None
     has_new_hint: bool
     keeps_hint: bool
@@ -218,7 +220,8 @@ class ChildRuns:
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             logs, call = coordinator.client.logs, coordinator.connection.call
-            if revision.outdated and await call(is_kept(logs, revision.origin, revision.rerun)):
+            is_outdated = bool(revision.outdated)
+            if is_outdated and await call(is_kept(logs, revision.origin, revision.rerun)):
                 revision = dataclasses.replace(revision, outdated=frozenset())
             if not revision.is_needed:
                 return False

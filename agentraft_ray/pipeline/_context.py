@@ -448,19 +448,21 @@ class StepContext(BaseContext):
         """Run a step or a pipeline as a child run, and return its verified output.
 
         Use this to branch, map and loop, and list the child in `Step.children`. A child is
-        identified by its name, its inputs and its order among equal calls. It keeps its result
-        until it is edited, blamed or given a hint. It then runs as a fork of the earlier child,
-        with that child's effects and decisions.
+        identified by its name, its inputs and its order among equal calls. It runs again if it is
+        edited, blamed or given a hint. A child that runs your code and has no effect or human's
+        value also runs again after a rollback or fork, and after a rejection unless it has called
+        a model. It then runs as a fork of the earlier child, with its effects and decisions.
 
-        A failed child is retried with its parent's step. While the child waits for a human, the
-        parent is suspended. The child uses the parent's verifier and remaining budget, and is
-        cancelled when the parent ends.
+        A child without retries left fails the run, unless the step handles the error. While the
+        child waits for a human, the parent is suspended. The child uses the parent's verifier and
+        remaining budget, and is cancelled when the parent ends.
 
         Args:
             child: The step or pipeline.
             inputs: The child's inputs. Pass a `Task` to give the child a goal of its own.
             name: The name with which a check blames this child, as in ``blame="read/3"``. Defaults
-                to the name of `child`.
+                to the name of `child`. If the step runs again, the child replaces the earlier child
+                with this name, even if its inputs have changed.
             hint: Feedback for the child's last step, usually `ctx.hint`. A finished child runs
                 again with it if it has a retry or stage left, no effect and no human's value. An
                 only child receives the step's feedback by default.

@@ -310,10 +310,12 @@ async def test_shared_child_is_cancelled_with_its_last_parent(cancelled: str) ->
         await ctx.run(child, Task("Refund"))
         return "done"
 
-    async with coordinator_of(Step("parent", parent)) as coordinator:
+    async with coordinator_of(
+        Step("first", lambda _: "done"), Step("parent", parent)
+    ) as coordinator:
         client = coordinator.client
         await coordinator.run(Task("Answer", id="origin"))
-        await client.fork("origin", "parent", new_id="fork")
+        await client.fork("origin", "first", new_id="fork")
         await coordinator.resume("fork")
         [wait] = (await client.view("fork")).child_waits
         if cancelled == "both at once":

@@ -158,6 +158,7 @@ async def test_row_pays_once_for_a_child_that_it_continues(is_fork: bool, budget
     is_fixed = False
 
     async def send(ctx: StepContext) -> str:
+        await ctx.once("reserve", lambda: "Reserved.")  # A fork continues a child with an effect.
         ctx.spend(tokens=10)
         if not is_fixed:
             raise ValueError("no address")
@@ -168,8 +169,8 @@ async def test_row_pays_once_for_a_child_that_it_continues(is_fork: bool, budget
         batch = batch_of(coordinator, tickets(1))
         assert (await batch.run()).cost.tokens == 412
         is_fixed = True
-        status = await (batch.fork("delegate", status="failed") if is_fork else batch.retry())
-    assert (status.succeeded, status.cost.tokens) == (1, 422)
+        status = await (batch.fork("plan", status="failed") if is_fork else batch.retry())
+    assert (status.succeeded, status.cost.tokens) == (1, 424 if is_fork else 422)
 
 
 async def test_waiting_child_uses_up_the_budget_of_its_siblings() -> None:

@@ -173,6 +173,21 @@ async def test_effect_that_replaces_a_child_needs_an_answer(cluster: Cluster) ->
         assert (await coordinator.resume(fork)).success
 
 
+async def test_children_run_again_and_are_replaced(cluster: Cluster, tmp_path: Path) -> None:
+    file = tmp_path / "draft"
+    read = Step("read", lambda _: file.read_text())
+    pay = Step("pay", lambda ctx: ctx.once("pay", lambda: f"paid for {file.read_text()}"))
+
+    async def edit(ctx: StepContext) -> list[str]:
+        file.write_text(f"draft {ctx.attempt}")
+        return [await ctx.run(read), await ctx.run(pay, {"attempt": ctx.attempt}, name="order")]
+
+    step = Step("edit", edit, verifier=lambda output: output[0] != "draft 0")
+    pipeline = Pipeline([step], "journal-reruns")
+    async with wrap(pipeline, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        assert (await coordinator.run(Task("Edit"))).output == ["draft 1", "paid for draft 0"]
+
+
 async def test_run_is_erased_on_a_live_cluster(cluster: Cluster) -> None:
     def is_stored() -> bool:
         return any(b"Erasable" in path.read_bytes() for path in directory.rglob("*.aof"))

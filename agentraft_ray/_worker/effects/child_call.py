@@ -43,7 +43,7 @@ from agentraft_ray.errors import (
     RunExpired,
     RunNotFound,
 )
-from agentraft_ray.result import RunResult
+from agentraft_ray.result import EFFECTS_NOTE, RunResult
 
 __all__ = ["ChildCall"]
 
@@ -97,6 +97,7 @@ class ChildCall(StepCall):
         run_id = self.spec.name
         child = run_id if name == error.fields.get("step") else f"{name!r} ({run_id})"
         reason = str(error).removeprefix(f"{MaxRetriesExceeded.__name__}: ")
+        reason = reason.rsplit(EFFECTS_NOTE, 1)[0]  # The error of the parent lists them too.
         message = f"child run {child}: {reason}"
         return outcome._replace(error=replace(outcome.error, message=message))
 
@@ -117,8 +118,7 @@ class ChildCall(StepCall):
     def _is_final(self, earlier: CallRecorded) -> bool:
         """Return True if the child is exhausted, and no `retry`, rollback or fork has followed."""
         known = self._history.known[earlier.id]
-        is_retried = known.position < self._child.replay.reopened_position
-        return _is_exhausted(earlier) and not is_retried and known.rerun < Rerun.CODE
+        return _is_exhausted(earlier) and not known.is_retried and known.rerun < Rerun.CODE
 
     def _is_resumed(self, earlier: CallRecorded) -> bool:
         """Return True if this attempt has created the child, which a deployment then continues."""
@@ -284,7 +284,11 @@ class ChildCall(StepCall):
             info = replace(info, feedback=earlier.child.feedback)
         parts = earlier.name.encode(), ascii(info).encode(), self._child.key
         run_id = child_id(ctx.keys_of or ctx.run_id, *parts)
-        request = self._request(run_id, status, (), hint)
+        # Other steps may not start the grandchildren in which humans have decided.
+        has_same_steps = earlier.child and earlier.child.versions.keys() == info.versions.keys()
+        is_same_pipeline = has_same_steps and earlier.public_name == self._pipeline.name
+        replaced = (earlier.name,) if self._replaces and not is_same_pipeline else ()
+        request = self._request(run_id, status, replaced, hint)
         try:
             with self._as_parent():
                 if not await execution.recorder.children.fork(request, revision):

@@ -124,14 +124,14 @@ class ChildSpec:
             and (feedback.blame or not earlier.has_acted)
         )
         rerun = known.rerun
-        if rerun is Rerun.PLAIN_CODE and known.position < self.replay.reopened_position and changed:
-            rerun = Rerun.CODE  # The user's retry is not automatic, so refusals are asked again.
         is_retry = rerun is Rerun.PLAIN_CODE or self.replay.blamed_child is not None
+        is_automatic = rerun is Rerun.PLAIN_CODE and not known.is_retried
         return Revision(
             origin=earlier.name,
             changed=changed,
             outdated=self._outdated_steps(earlier, rerun),
-            rerun=rerun or Rerun.CODE,
+            rerun=rerun,
+            inner_rerun=rerun if is_automatic else max(rerun, Rerun.CODE),
             blame=feedback.blame if is_due else None,
             has_new_hint=bool(is_due and not feedback.blame),
             keeps_hint=bool(is_retry and old and old.feedback and not changed),

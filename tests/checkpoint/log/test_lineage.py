@@ -99,7 +99,7 @@ async def test_child_that_a_fork_has_replaced_starts_no_effect() -> None:
     child = Pipeline([paying(service)], "child")
 
     async def step(ctx: StepContext) -> str:
-        return await ctx.run(child, Task(f"Pay for {ctx.run_id}"))
+        return await ctx.run(child, Task("Pay"), name=ctx.run_id)
 
     async with coordinator_for(step, max_retries=0) as coordinator:
         await coordinator.run(TASK)

@@ -287,7 +287,7 @@ class History:
 
     def _failed(self, record: AttemptFailed) -> None:
         previous, self._last_error = self._last_error, record.message
-        self._is_final = "final error" in record.message and "'run.1." not in record.message
+        self._is_final = "final error" in record.message and "run.1." not in record.message
         tokens = set(TOKEN.findall(record.message))
         last_request = max(self.trace.requested.values(), default=-1)
 

@@ -236,7 +236,7 @@ class Interpreter:
         if (
             outcome.startswith("error")
             and not TOKEN.search(outcome)
-            and "'run.1." not in outcome
+            and "run.1." not in outcome
             and "refused it" not in outcome
             and "EffectRepeated" not in outcome
         ):

@@ -515,7 +515,7 @@ async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: i
     shop, traces = Shop(), list[Any]()
 
     async def child(ctx: StepContext) -> str:
-        await shop.request(ctx, 150)
+        await shop.request(ctx, 150, "too much")
         await shop.request(ctx, 100)
         await ctx.once("mail", lambda: "x" * receipt_chars)
         return "Refunded."
@@ -544,7 +544,7 @@ async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: i
         ("mail", 1, "succeeded", None),
     ]
     assert traces[0] == traces[-1] == [("refunds", 0, "succeeded", None), *inner]
-    assert (fork.success, shop.paid, len(fork.effects)) == (True, [100], 2)
+    assert (fork.success, shop.paid, len(fork.effects)) == (True, [100], 2), fork.error
 
 
 async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() -> None:

@@ -329,7 +329,7 @@ async def test_one_refusal_suffices_in_a_child(depth: int, is_caught: bool) -> N
     guard = Guard()
     pay = refunding(paid, guard)
 
-    @guard.rule("refund")
+    @guard.before("refund")
     def is_allowed(amount: int) -> VerificationResult:
         return VerificationResult.abstain()
 
