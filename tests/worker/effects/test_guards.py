@@ -515,7 +515,7 @@ async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: i
     shop, traces = Shop(), list[Any]()
 
     async def child(ctx: StepContext) -> str:
-        await shop.request(ctx, 150, "too much")
+        await shop.request(ctx, 150)
         await shop.request(ctx, 100)
         await ctx.once("mail", lambda: "x" * receipt_chars)
         return "Refunded."
@@ -534,17 +534,17 @@ async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: i
         return len(traces) > 1
 
     async with coordinator_for(
-        Step("parent", parent, verifier=CallableVerifier(verify))
+        Step("first", lambda _: "Ready."), Step("parent", parent, verifier=CallableVerifier(verify))
     ) as coordinator:
         await coordinator.run(TASK)
-        fork = await coordinator.resume(await coordinator.fork(TASK.id, "parent"))
+        fork = await coordinator.resume(await coordinator.fork(TASK.id, "first"))
     inner = [
         ("refund", 1, "blocked", 150),
         ("refund", 1, "succeeded", 100),
         ("mail", 1, "succeeded", None),
     ]
     assert traces[0] == traces[-1] == [("refunds", 0, "succeeded", None), *inner]
-    assert (fork.success, shop.paid, len(fork.effects)) == (True, [100], 2), fork.error
+    assert (fork.success, shop.paid, len(fork.effects)) == (True, [100], 2)
 
 
 async def test_encryption_covers_verdicts_hints_and_the_actions_of_children() -> None:
