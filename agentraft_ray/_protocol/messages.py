@@ -572,6 +572,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         is_from_earlier_attempt: Whether it precedes this attempt.
         is_waived: Whether this step was allowed to start new effects without it.
         rerun: See `RunState.reruns`.
+        is_retried: Whether the user has retried the run since its latest record.
     """
 
     id: bytes
@@ -590,6 +591,7 @@ class KnownEffect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     is_due: bool
     is_from_earlier_attempt: bool
     rerun: Rerun
+    is_retried: bool
     is_waived: bool = False
 
 
@@ -713,7 +715,6 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         blamed_child: The blame of one child run, which must run again with the hint.
         only_child: See `StepHistory`.
         context: A digest of the step's inputs. In a repeated block, it omits distant ancestors.
-        reopened_position: The log position of the user's latest retry of the run, or 0.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -737,7 +738,6 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     blamed_child: Finding | None = None
     only_child: bytes = b""
     context: bytes = b""
-    reopened_position: int = 0
 
 
 class RunStep(_Event, frozen=True):

@@ -105,7 +105,8 @@ class Revision:
     Attributes:
         changed: The steps that were edited, or that have another task.
         outdated: The steps that run again unless `rerun` excludes the child.
-        rerun: The rule for this child and its own children.
+        rerun: The rule for this child.
+        inner_rerun: The rule for its own children, if it runs again.
         has_new_hint: Whether the finished child has not seen the hint of the request yet.
         keeps_hint: Whether the feedback that has repaired `origin` still applies.
         may_skip_effects: See `RunAdmitted`.
@@ -116,6 +117,7 @@ class Revision:
     changed: frozenset[str]
     outdated: frozenset[str]
     rerun: Rerun
+    inner_rerun: Rerun
     blame: Finding | None
     has_new_hint: bool
     keeps_hint: bool
@@ -226,9 +228,8 @@ class ChildRuns:
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
             logs, call = coordinator.client.logs, coordinator.connection.call
-            if len(revision.outdated) > 0 and await call(
-                is_kept(logs, revision.origin, revision.rerun)
-            ):
+            is_outdated = bool(revision.outdated)
+            if is_outdated and await call(is_kept(logs, revision.origin, revision.rerun)):
                 revision = dataclasses.replace(revision, outdated=frozenset())
             if revision.undone:
                 revision = await call(_with_receivers(logs, revision))

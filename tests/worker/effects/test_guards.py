@@ -535,10 +535,10 @@ async def test_parents_verifier_sees_the_actions_of_a_child_run(receipt_chars: i
         return len(traces) > 1
 
     async with coordinator_for(
-        Step("parent", parent, verifier=CallableVerifier(verify))
+        Step("first", lambda _: "Ready."), Step("parent", parent, verifier=CallableVerifier(verify))
     ) as coordinator:
         await coordinator.run(TASK)
-        fork = await coordinator.resume(await coordinator.fork(TASK.id, "parent"))
+        fork = await coordinator.resume(await coordinator.fork(TASK.id, "first"))
     inner = [
         ("refund", 1, "blocked", 150),
         ("refund", 1, "succeeded", 100),
