@@ -219,7 +219,7 @@ class InvalidFile(NonRetryableError):
 
 
 class OutputRejected(AgentRaftError):
-    """An output is unusable. Raise it in a step or a verifier function to reject the attempt.
+    """An output is unusable. Raise it in a step, a check or a guard's rule to reject the attempt.
 
     The retry receives the hint, and repeats the model calls after the step's last effect.
 

@@ -267,14 +267,16 @@ async def accept(client: Client, printer: Printer, **options: Any) -> list[str]:
 
 @review.command()
 @click.argument("item")
+@click.option("--blame", default="", metavar="STEP", help="Send the run back to this earlier step.")
 @_decision_options
 @_in_store
 async def reject(client: Client, printer: Printer, **options: Any) -> list[str]:
-    """Reject an item.
+    """Reject an item, or send its run back to an earlier step.
 
     \b
     Examples:
       agentraft review reject memo-17 --note "Name the quarter."
+      agentraft review reject ITEM --blame read --note "The total is 100.00."
     """  # noqa: D301
     return await _decide(client, printer, "reject", **options)
 
@@ -429,11 +431,14 @@ async def _decide(
     note: str,
     value: str | None = None,
     fields: dict[str, str] | None = None,
+    blame: str = "",
 ) -> list[str]:
-    named = await _item_named(client, item, step, choice)
+    named = await _item_named(client, item, step, None if blame else choice)
     found = await client.reviews.item(*wait_of(named))
-    await client.decide(replace(decision_of(found, choice, value, by, note), fields=fields))
-    printer.result({"decided": [named]}, f"Recorded: {choice}")
+    decision = decision_of(found, choice, value, by, note)
+    await client.decide(replace(decision, fields=fields, blame=blame))
+    recorded = f"send back to {blame}" if blame else choice
+    printer.result({"decided": [named]}, f"Recorded: {recorded}")
     return [named]
 
 
@@ -527,6 +532,8 @@ def _print_item(item: ReviewItem) -> None:
     _section("error" if wait.about == "failure" else "question", wait.question)
     _section("options", "\n".join(wait.options))
     _section("schema of the answer", as_json(wait.form) if wait.form else None)
+    names = ", ".join(step.name for step in item.earlier_steps)
+    _section("earlier steps (reject --blame STEP --note TEXT)", names)
 
 
 def _section(title: str, value: ShownValue | str | None) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._protocol import blame
 from agentraft_ray._protocol.messages import Finding
-from agentraft_ray._protocol.records import BLAME, HumanDecision, Rerun, StepCommitted
+from agentraft_ray._protocol.records import BLAME, HUMAN, HumanDecision, Rerun, StepCommitted
 from agentraft_ray._worker.child_runs import ChildRequest, Revision
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._log.child_decisions import decisions_for_child
@@ -29,16 +29,17 @@ async def fork_child(
     at, recall, changed = plan.size - 1, None, set[int]()
     # Only an equal task completes an interrupted copy, and a new task has a random id.
     task = replace(child.record(compiled.limits), id=origin.task.id, follows_dropped=True)
+    has_new_note = child.note not in ("", origin.task.note)  # It needs no retry.
     # A rollback of the last step keeps its stage and its used retries.
     is_revised = (
         revision.has_new_hint
         and not revision.changed
         and (not revision.outdated or revision.outdated == {plan.name(at)})
-        and blame.may_run_again(origin, at)
+        and (has_new_note or blame.may_run_again(origin, at))
     )
     if not is_revised and (names := revision.changed | revision.outdated):
         if revision.keeps_hint and not task.hint:
-            task = replace(task, hint=origin.history(origin.plan.size - 1).hint or "")
+            task = replace(task, hint=origin.task.hint, note=task.note or origin.task.note)
         done = {origin.plan.name(it) for it in range(origin.plan.size) if origin.is_committed(it)}
         changed = {
             step
@@ -53,7 +54,8 @@ async def fork_child(
             blame.recall, finding=revision.blame, output=commit.output, now=time.time()
         )
     elif is_revised:
-        finding = Finding(f"{BLAME}the parent run", ErrorType.INCOMPLETE.value, child.hint)
+        check = HUMAN if has_new_note else f"{BLAME}the parent run"
+        finding = Finding(check, ErrorType.INCOMPLETE.value, child.hint)
         recall = partial(blame.recall, finding=finding, output=None, now=time.time())
     else:
         return False

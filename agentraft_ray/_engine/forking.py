@@ -269,7 +269,7 @@ class Sharing:
             for name in ("step", "suspect", "accuser")
             if getattr(record, name, -1) >= 0
         }
-        if isinstance(record, AttemptRejected) and record.blame >= 0:
+        if isinstance(record, AttemptRejected | CommandTaken) and record.blame >= 0:
             changed["blame"] = new_indexes[record.blame]
         if isinstance(record, RolledBack):
             changed["removed"] = tuple(
@@ -321,7 +321,7 @@ def _accused_in(record: Record) -> Iterator[int]:
     A fork must copy the records of these steps together.
     """
     if isinstance(record, RolledBack | SuspectCleared) or (
-        isinstance(record, AttemptRejected) and record.blame >= 0
+        isinstance(record, AttemptRejected | CommandTaken) and record.blame >= 0
     ):
         yield from _steps_of(record)
 

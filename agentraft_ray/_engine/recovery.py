@@ -119,7 +119,11 @@ class Recovery:
         known = {decision.id for decision in fork.decisions.all()}
         machine = RunMachine(fork, encrypt=logs.cipher.encrypt, listening=False)
         for made in await lineage_decisions(logs, fork, fork.plan, fork.plan.size - 1):
-            if made.id not in known and made.run != run_id and made.kind in ("accept", "reject"):
+            if (
+                made.id not in known
+                and made.run != run_id
+                and made.kind not in ("lost", "discarded")
+            ):
                 decision = replace(made, output=machine.stored(made.output))
                 machine.persist(DecisionDeferred(made.step, decision, time.time()))
         if (ready := machine.take_ready()) is not None:

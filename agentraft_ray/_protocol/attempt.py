@@ -97,7 +97,6 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     spec: StepSpec
     lineage: int
     number: int
-    hint: str | None
     phase: Phase = Phase.PERMIT
     calls: dict[int, int] = {}
     due: float | None = None

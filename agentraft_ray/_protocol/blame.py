@@ -87,7 +87,7 @@ def _go_back(run: Run, attempt: Attempt, effects: tuple[ListedEffect, ...]) -> N
     if effects:
         question = rollback_question(_reason(state, step, finding), effects)
         _ask(run, attempt, _question_id(state, step, finding), question)
-    elif may_run_again(state, step, finding.child):
+    elif finding.is_human or may_run_again(state, step, finding.child):
         roll_back(run, step, attempt.step, finding, "retry")
     else:  # A human must see the blamed output.
         attempt.phase = Phase.READING
@@ -220,6 +220,8 @@ def _question_id(state: RunState, step: int, finding: Finding) -> bytes:
 
 def _reason(state: RunState, step: int, finding: Finding) -> str:
     blamed = "/".join(filter(None, [state.plan.name(step), finding.child]))
+    if finding.is_human:
+        return f"Step {blamed!r} is to run again, because {finding.text}"
     return f"A check blames step {blamed!r}: {finding.text}"
 
 

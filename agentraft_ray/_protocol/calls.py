@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase, RunningEffect
 from agentraft_ray._protocol.effect_answers import current_id, step_key_id
+from agentraft_ray._protocol.hints import note_for
 from agentraft_ray._protocol.journal import WHOLE_STEP, Journal
 from agentraft_ray._protocol.messages import (
     AskQuestion,
@@ -73,13 +74,14 @@ _NO_DECISIONS = EffectDecisions()
 
 
 def replay_for(run: Run, attempt: Attempt) -> Replay:
-    """Return the recorded calls, side effects and feedback for a step's next execution."""
+    """Return the recorded calls and side effects for a step's next execution."""
     state, step = run.state, attempt.step
     journal, history = state.of(step).journal, state.history(step)
+    noted = state.decisions.latest_note(step)
     return Replay(
         () if journal is None else journal.to_replay(),
         known_effects(state, step) if state.effects or state.started_children else (),
-        history.feedback,
+        None,  # The feedback depends on the voter.
         bool(attempt.outage_since),
         (*state.of(step).questions, *(() if journal is None else journal.answers)),
         state.of(step).blocks,
@@ -96,6 +98,9 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         blamed_child=state.of(step).blamed_child,
         only_child=history.only_child,
         reopened_position=state.reopened_position,
+        note=note_for(state, step),
+        noted_child=noted.only_child if noted else "",
+        has_child_answers=bool(state.decisions.child_answers(step)),
         context=state.inputs_digest(step)
         if run.plan.spec.repeats > 1
         else state.context_digest(step),

@@ -6,12 +6,13 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol import dispatch, verification
+from agentraft_ray._protocol import dispatch, send_back, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.messages import (
     CommandReceived,
 )
 from agentraft_ray._protocol.records import (
+    DEFAULT_ANSWER,
     HUMAN,
     CommandTaken,
     DecisionDeferred,
@@ -53,6 +54,8 @@ def take_command(run: Run, command: CommandReceived) -> None:
     elif command.kind == "amend":
         _take(run, command, True)
         _record(run, command.decisions)
+    elif command.kind == "back":
+        _take_send_back(run, command)
     elif (wait := find_wait(run.state, command.wait)) and not objection(run.state, wait, command):
         _decide(run, wait, command)
     else:
@@ -87,6 +90,24 @@ def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
             run.close(attempt, "released")
 
 
+def _take_send_back(run: Run, command: CommandReceived) -> None:
+    """Reject an earlier step's output, and let the waiting step blame that step."""
+    state, request = run.state, command.send_back
+    taken = _taken(state, command, None, run.now)
+    if request is None:
+        wait = find_wait(state, command.wait)
+        run.persist(replace(taken, step=wait.step, applied=True) if wait else taken)
+    elif command.is_deferred or not send_back.applies(state, command):
+        run.persist(taken)
+        _record(run, unapplied_decisions(state, command, state.decisions.all(), run.now))
+    else:
+        step, blamed = request.accuser, request.rejection.step
+        if step in run.attempts:  # The next attempt begins with `blame.resolve`.
+            run.abandon(run.attempts[step])
+        run.persist(replace(taken, step=step, lineage=request.lineage, blame=blamed, applied=True))
+        _record(run, [request.rejection])
+
+
 def _record(run: Run, decisions: Iterable[HumanDecision]) -> None:
     """Log decisions that end no wait. A settled value replaces the run's result."""
     for made in decisions:
@@ -104,6 +125,10 @@ def unapplied_decisions(
 
     Only the first valid command about a wait counts.
     """
+    if command.send_back is not None:
+        is_first = all(decision.id != command.wait for decision in known)
+        is_valid = is_first and send_back.applies(state, command)
+        return [command.send_back.rejection] if is_valid else []
     if (wait := find_wait(state, command.wait)) is None or objection(state, wait, command):
         return list(command.decisions)
     if command.problem or any(decision.id == wait.id for decision in known):
@@ -111,6 +136,8 @@ def unapplied_decisions(
     step, kind = wait.step, command.kind
     if kind in ("deny", "answer"):
         taken = _taken(state, command, wait, now)
+        if answer := state.answer_in(taken):
+            return [answer]
         return state.rejections_in(taken) + state.effect_decisions_in(taken)
     if not wait.takes_value:
         return []

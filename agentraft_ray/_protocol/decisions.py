@@ -1,6 +1,6 @@
 """The decisions of humans, and their effect when a step runs again.
 
-Acceptances, rejections, corrections, labels and refusals are all stored as `HumanDecision`.
+Acceptances, rejections, corrections, labels, refusals and answers are stored as `HumanDecision`.
 A run derives its own decisions from its log. It receives those of the other runs in its lineage
 when it is forked or retried. See decision record 0125.
 """
@@ -42,9 +42,13 @@ class Decisions(msgspec.Struct, gc=False):
         return [item for item in self.holding(step) if not item.is_refusal]
 
     def holding(self, step: int) -> list[HumanDecision]:
-        """Return the decisions that hold for a step, including refusals, oldest first."""
+        """Return the decisions that hold for a step, with refusals but without answers."""
         known = self.by_step.get(step, ())
-        return [item for item in known if item.kind != "discarded" and item.effect is None]
+        return [
+            item
+            for item in known
+            if item.kind not in ("discarded", "answer") and item.effect is None
+        ]
 
     @property
     def on_effects(self) -> tuple[HumanDecision, ...]:
@@ -55,6 +59,28 @@ class Decisions(msgspec.Struct, gc=False):
     def effect_answers(self) -> list[EffectAnswer]:
         """The answers in `on_effects`."""
         return [item.effect for item in self.on_effects if item.effect]
+
+    def latest_note(self, step: int) -> HumanDecision | None:
+        """Return the latest rejection of a step's output that has a note, or None."""
+        for item in reversed(self.of(step)) if step in self.by_step else ():
+            if item.kind == "reject" and item.note.strip():
+                return item
+        return None
+
+    def answers(self, step: int) -> list[HumanDecision]:
+        """Return the answers to a step's questions. A lost decision may have been an answer."""
+        return [item for item in self.by_step.get(step, ()) if item.kind in ("answer", "lost")]
+
+    def child_answers(self, step: int) -> list[HumanDecision]:
+        """Return the `answers` that may come from the step's earlier child runs."""
+        return [item for item in self.answers(step) if item.kind == "answer" and not item.inputs]
+
+    def withdraw(self, step: int, decision_id: str) -> None:
+        """Discard one decision."""
+        self.by_step[step] = [
+            msgspec.structs.replace(item, kind="discarded") if item.id == decision_id else item
+            for item in self.by_step.get(step, ())
+        ]
 
     def refusals(
         self, about: Literal["running", "action"], step: int | None = None
@@ -133,6 +159,8 @@ def describe(decision: HumanDecision, subject: tuple[str, bytes] | None = None) 
     author = decision.by or "a reviewer"
     if decision.kind == "lost":
         return "an earlier decision was lost with its run"
+    if decision.kind == "answer":
+        return f'Earlier, {author} answered "{decision.note}" to "{decision.question}"'
     if decision.is_refusal:
         what = f"call of {decision.action.name}" if decision.action else f"start of {decision.name}"
         return f"{author} has refused an earlier {what}" + (decision.note and f": {decision.note}")
@@ -149,4 +177,6 @@ def describe_objection(decision: HumanDecision) -> str:
     author = decision.by or "A reviewer"
     if decision.kind == "accept":
         return f"{author} has entered another value for the output of {decision.name!r}."
+    if decision.about != "label" and decision.note:
+        return f"{author} has rejected the output of {decision.name!r}."
     return f"{author} has labelled the output of {decision.name!r} as wrong."

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol import blame, budget, calls, outage, verification
+from agentraft_ray._protocol import blame, budget, calls, outage, send_back, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import target_of
+from agentraft_ray._protocol.hints import hint_for
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.messages import (
     AcquirePermit,
@@ -72,7 +73,9 @@ _FINAL_ERRORS = {
 def open_attempt(run: Run, step: int) -> None:
     """Open the next attempt of a ready step, and choose its first phase from the run's state."""
     state, attempt = run.state, run.open(step)
-    if state.of(step).blame:
+    if send_back.must_wait(state, step):
+        attempt.phase = Phase.BLAME
+    elif state.of(step).blame:
         blame.resolve(run, attempt)
     elif state.is_stopped(step):
         blame.hold(run, attempt)
@@ -217,7 +220,8 @@ def probe_denied(run: Run, attempt: Attempt, event: PermitDenied) -> None:
 
 def _dispatch(run: Run, attempt: Attempt) -> None:
     """Send the step to a worker: once, or several times if its output is chosen by a vote."""
-    run.announce("step_start", attempt.step, attempt.number, attempt.hint or "")
+    hint = hint_for(run.state, attempt.step)
+    run.announce("step_start", attempt.step, attempt.number, hint.text or "")
     attempt.outage = None
     if attempt.spec.votes:
         _count_votes(run, attempt)
@@ -235,14 +239,13 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
         None if timeout_s is None or run.policies.host_times_steps else run.now + timeout_s
     )
     attempt.phase = Phase.RUNNING
-    voter, hint, replay = "", attempt.hint, calls.replay_for(run, attempt)
-    if attempt.spec.voters:
-        stage = run.state.stage(attempt.step)
-        voter = stage.voters[sample]
-        # A verdict on another voter's output would make the voters depend on each other.
-        is_new = stage.number and voter not in attempt.spec.voters[stage.number - 1]
-        if is_new and not run.state.history(attempt.step).rejected_by.startswith(HUMAN):
-            hint, replay = None, replace(replay, feedback=None, rejection=None)
+    state, step = run.state, attempt.step
+    voter = state.stage(step).voters[sample] if attempt.spec.voters else None
+    hint, replay = hint_for(state, step, voter), calls.replay_for(run, attempt)
+    if hint.feedback:
+        replay = replace(replay, feedback=hint.feedback)
+    if state.is_new_voter(step, voter) and not state.history(step).rejected_by.startswith(HUMAN):
+        replay = replace(replay, rejection=None)
     run.command(
         RunStep(
             run.open_call(attempt, sample),
@@ -250,12 +253,12 @@ def _send(run: Run, attempt: Attempt, sample: int) -> None:
             attempt.lineage,
             attempt.number,
             sample,
-            hint,
+            hint.text,
             timeout_s,
             attempt.losses.get(sample, 0) > 1,
             run.state.keys_of,
             replay,
-            voter,
+            voter or "",
         )
     )
 

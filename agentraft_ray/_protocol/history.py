@@ -13,10 +13,14 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.trace import Trace
 from agentraft_ray._util.outages import Outage
 
-__all__ = ["STEP_VERIFIER", "StepHistory"]
+__all__ = ["REPEAT_NOTICE", "STEP_VERIFIER", "StepHistory"]
 
 STEP_VERIFIER = "step"
 """The verifier name for a model's reply that the step itself could not use."""
+REPEAT_NOTICE = "The same output was rejected before; return another one."
+"""The start of the hint for a repeated output. The earlier hint follows."""
+
+_MAX_FINDINGS = 3
 
 
 @dataclass(slots=True)
@@ -44,6 +48,9 @@ class StepHistory:
         entries: The number of decisions on the step while it had failed without an output.
         free_since: The time of the first rejection that used no retry, or 0. A rollback or
             manual retry resets it.
+        hint: The hint of the latest rejection or error. See `hint_for` for the step's whole hint.
+        findings: The latest distinct hints of checks, oldest first, each with the voters of the
+            stages that it is about.
         feedback: The attempt number and hint of the latest rejection.
         cause: The `FailureCause` of the last attempt, or "".
         message: The reason why the last attempt failed.
@@ -61,6 +68,7 @@ class StepHistory:
     final: bool = False
     hint: str | None = None
     feedback: tuple[int, str] | None = None
+    findings: dict[str, tuple[str, ...]] = field(default_factory=dict)
     cause: str = ""
     rejected_by: str = ""
     rejected_calls: tuple[int, ...] = ()
@@ -92,6 +100,14 @@ class StepHistory:
         """Reset the retries and the feedback of a step whose inputs are rolled back."""
         self.rejections = self.errors = 0
         self.hint = self.feedback = self.last_rejection = None
+        self.findings = {}
+
+    def add_finding(self, record: AttemptRejected | RolledBack, voters: tuple[str, ...]) -> None:
+        """Keep a check's hint for the later attempts. A reviewer's note is kept as a decision."""
+        hint, is_human = record.hint, record.certificate.verifier.startswith(HUMAN)
+        if hint and not is_human and not hint.startswith(REPEAT_NOTICE):
+            self.findings[hint] = tuple(dict.fromkeys((*self.findings.pop(hint, ()), *voters)))
+            self.findings = dict(list(self.findings.items())[-_MAX_FINDINGS:])
 
     def add_rejection(
         self, record: AttemptRejected | RolledBack, trace: Trace, children: list[bytes]

@@ -15,8 +15,16 @@ from typing import NamedTuple
 from agentraft_ray._protocol.messages import ReplayEntry
 from agentraft_ray._protocol.records import CallRecorded, CallStage
 from agentraft_ray._protocol.trace import TraceEntry, entries_from
+from agentraft_ray._util.identity import digest_of_parts
 
-__all__ = ["CLARIFICATION", "SEGMENT_BYTES", "WHOLE_STEP", "Journal", "enclosing_paths"]
+__all__ = [
+    "CLARIFICATION",
+    "SEGMENT_BYTES",
+    "WHOLE_STEP",
+    "Journal",
+    "enclosing_paths",
+    "repeat_id",
+]
 
 CLARIFICATION = b"means:"
 """The prefix of the id of a question that asks whether an earlier answer meant yes or no."""
@@ -32,6 +40,11 @@ If the causes of a failure include this path, the retry repeats all calls after 
 def enclosing_paths(path: bytes) -> Iterator[bytes]:
     """Yield the paths of all entries and scopes that enclose `path`, outermost first."""
     return (path[:end] for end in range(SEGMENT_BYTES, len(path), SEGMENT_BYTES))
+
+
+def repeat_id(question: bytes, answer: str) -> bytes:
+    """Return the id under which a question is asked again after an invalid answer."""
+    return digest_of_parts(question, answer.encode())[:16]
 
 
 class _Outcome(NamedTuple):
@@ -55,6 +68,8 @@ class Journal:
             a call's path, which identifies the call within the step.
         effects: The finished and unfinished effects and child runs of the step, by path.
         answers: The answers that have not been delivered to the step yet, by question id.
+        answered: The question's id and the log position of each answer by a human since the last
+            `rewind`, by the id of its decision.
         started: The attempt that has started each effect, by id.
         acknowledged: The earlier effects that the step need not request again, by id. Each was
             "shown" to its model, or "waived" by a human.
@@ -66,6 +81,7 @@ class Journal:
     outcomes: dict[bytes, _Outcome] = field(default_factory=dict)
     effects: dict[bytes, _EffectUse] = field(default_factory=dict)
     answers: dict[bytes, str] = field(default_factory=dict)
+    answered: dict[str, tuple[bytes, int]] = field(default_factory=dict)
     started: dict[bytes, int] = field(default_factory=dict)
     acknowledged: dict[bytes, CallStage] = field(default_factory=dict)
     retried_at: int = -1
@@ -132,7 +148,7 @@ class Journal:
             if outcome.position > last and not (ends and outcome.is_pinned)
         ]
         self.forget(later, position)
-        self.answers = self.clarifications()
+        self.answers, self.answered = self.clarifications(), {}
 
     def followed_by_effect(self, children: Container[bytes]) -> set[bytes]:
         """Return the ids that precede the step's last effect, which is none of its `children`."""

@@ -13,6 +13,7 @@ import msgspec
 
 from agentraft_ray._protocol.plan import BudgetSpec, Stage
 from agentraft_ray._protocol.records import (
+    HUMAN,
     CallDetails,
     CallKind,
     CallRecorded,
@@ -484,6 +485,22 @@ class PermitDenied(_Event, frozen=True):
     is_tried: bool = False
 
 
+class SendBack(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A reviewer's request to run an earlier step again.
+
+    Attributes:
+        rejection: The decision on that step's output. Its `run` receives the request.
+        accuser: The step of that run that is waiting.
+        lineage: The accuser's rollback count when the reviewer decided.
+        is_from_child: Whether the reviewed item belongs to a descendant of that run.
+    """
+
+    rejection: HumanDecision
+    accuser: int
+    lineage: int
+    is_from_child: bool
+
+
 class CommandReceived(_Event, frozen=True):
     """An external command: a decision (see `CommandKind`), wake or cancel.
 
@@ -499,6 +516,8 @@ class CommandReceived(_Event, frozen=True):
         is_deferred: Whether a decision only holds for later outputs, because the run is ending.
         decisions: For "amend", the decisions on outputs that no longer wait.
         effects: The ids or names of the effects that the answer "same" or "undone" is about.
+        send_back: For "back", the request. Without it, the command only ends the wait of a child
+            run whose ancestor has received the request.
     """
 
     id: str
@@ -516,6 +535,7 @@ class CommandReceived(_Event, frozen=True):
     is_deferred: bool = False
     decisions: tuple[HumanDecision, ...] = ()
     effects: tuple[str, ...] = ()
+    send_back: SendBack | None = None
 
 
 class Tick(_Event, frozen=True):
@@ -647,9 +667,10 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The reason why a step or one of its child runs is blamed.
 
     Attributes:
-        check: `BLAME`, followed by the accusing step and its verifier.
+        check: `BLAME`, followed by the accusing step and its verifier, or `HUMAN` and a reviewer.
         child: The name of the blamed child run, or "".
         position: The log position of the blame, which tells equal findings apart.
+        decision: The id of the `HumanDecision` behind a reviewer's blame, or "".
     """
 
     check: str
@@ -658,6 +679,12 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reasoning: str = ""
     child: str = ""
     position: int = 0
+    decision: str = ""
+
+    @property
+    def is_human(self) -> bool:
+        """Whether a reviewer has sent the step back, which uses no retry and has no limit."""
+        return self.check.startswith(HUMAN)
 
     @property
     def text(self) -> str:
@@ -697,8 +724,8 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
             the first `step_key_id`.
         key_number: See `StepHistory`.
         follows_dropped: See `TaskRecord`.
-        feedback: The attempt number and hint of the step's latest rejection. Errors and timeouts do
-            not change it.
+        feedback: The attempt number of the step's latest rejection or -1, and the note and
+            findings. Errors and timeouts do not change it.
         is_probing: Whether this execution checks if an outage is over.
         questions: The ids of the step's questions that are open or answered.
         blocks: The number of calls that count toward the step's limit of blocked calls.
@@ -714,6 +741,9 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         only_child: See `StepHistory`.
         context: A digest of the step's inputs. In a repeated block, it omits distant ancestors.
         reopened_position: The log position of the user's latest retry of the run, or 0.
+        note: The reviewer's note in `feedback`, or "".
+        noted_child: See `HumanDecision.only_child`.
+        has_child_answers: Whether the step keeps answers that its new child runs must inherit.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -738,6 +768,9 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     only_child: bytes = b""
     context: bytes = b""
     reopened_position: int = 0
+    note: str = ""
+    noted_child: str = ""
+    has_child_answers: bool = False
 
 
 class RunStep(_Event, frozen=True):

@@ -27,6 +27,7 @@ from agentraft_ray.trace import TraceKind
 
 __all__ = [
     "BLAME",
+    "DEFAULT_ANSWER",
     "EFFECT_END_STAGES",
     "HUMAN",
     "NO_COST",
@@ -274,8 +275,8 @@ class EffectAnswer(_Value, frozen=True):
     is_compared: bool = False
 
 
-DecisionSubject = Literal["output", "failure", "label", "running", "action", "effect"]
-"""A step's output, the missing output of a failed step, an audited output, a start or an action."""
+DecisionSubject = Literal["output", "failure", "label", "running", "action", "effect", "question"]
+"""An output, a failed step's output, an audited output, a start, a call or a question."""
 
 
 class HumanDecision(_Value, frozen=True):
@@ -283,7 +284,8 @@ class HumanDecision(_Value, frozen=True):
 
     Attributes:
         id: The id of the decided wait, or of the audited item.
-        kind: "lost" and "discarded" are placeholders without a value.
+        kind: "lost" and "discarded" are placeholders without a value. An "answer" has its text
+            in `note`.
         step: The step that the decision applies to in this run.
         name: The name of the decided step.
         inputs: The `RunState.context_digest` of that step.
@@ -297,10 +299,13 @@ class HumanDecision(_Value, frozen=True):
         attempt: The number of the step's attempt in `run`.
         overruled_blame: The `Finding.check` whose blame the human has overruled, or "".
         effect: The answer about an earlier effect.
+        question: The text of the answered question.
+        only_child: The name of the only child run behind a rejected output, which receives the
+            note, or "".
     """
 
     id: str
-    kind: Literal["accept", "reject", "lost", "discarded"]
+    kind: Literal["accept", "reject", "lost", "discarded", "answer"]
     step: int
     name: str
     inputs: bytes
@@ -320,6 +325,8 @@ class HumanDecision(_Value, frozen=True):
     attempt: int = 0
     overruled_blame: str = ""
     effect: EffectAnswer | None = None
+    question: str = ""
+    only_child: str = ""
 
     @property
     def is_refusal(self) -> bool:
@@ -332,7 +339,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
 
     If `is_graded` is set, the first reply of the last step is stored even if it is rejected.
     If the inputs refer to files, `identity` is a digest of the inputs without their `locations`.
-    `hint` is a parent's feedback for the first attempt of the last step.
+    `hint` is a parent's feedback for the last step, and `note` is a reviewer's part of it.
     `follows_dropped` is set for a child run whose ancestors may have given up earlier effects.
     """
 
@@ -345,6 +352,7 @@ class TaskRecord(_Value, frozen=True, omit_defaults=True):
     identity: bytes = b""
     hint: str = ""
     follows_dropped: bool = False
+    note: str = ""
 
 
 class ErrorInfo(_Value, frozen=True):
@@ -1066,13 +1074,17 @@ class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
     at: float
 
 
+DEFAULT_ANSWER = "late-"
+"""The prefix of `CommandTaken.id` for a question's default answer."""
+
+
 class CommandTaken(_Record, frozen=True, tag="command.1"):
     """The record of an external command that was removed from the inbox.
 
     `applied` is True if the command had an effect. For an answer, `output` is the id of the
     question and `note` is the answer. For a pick or an edit, `output` is the new output's digest.
-    `draft` is the text of an edit with a `problem`, or the comment on an answer. See
-    `CommandReceived` for the other fields.
+    `draft` is the text of an edit with a `problem`, or the comment on an answer. `blame` is the
+    step to which a reviewer sends this run back, or -1. See `CommandReceived` for the other fields.
     """
 
     id: str
@@ -1090,6 +1102,12 @@ class CommandTaken(_Record, frozen=True, tag="command.1"):
     problem: str = ""
     draft: str = ""
     effects: tuple[str, ...] = ()
+    blame: int = -1
+
+    @property
+    def is_default(self) -> bool:
+        """True if this is the default answer to a question that no human has answered in time."""
+        return self.id.startswith(DEFAULT_ANSWER) and not self.by
 
 
 WaitKind = Literal[

@@ -13,6 +13,7 @@ from typing import Any
 
 from agentraft_ray._protocol.announce import announcements
 from agentraft_ray._protocol.attempt import PERMIT_PHASES, Attempt, Phase, RunningEffect
+from agentraft_ray._protocol.hints import note_for
 from agentraft_ray._protocol.messages import (
     Announce,
     AnyCommand,
@@ -31,7 +32,7 @@ from agentraft_ray._protocol.records import (
     encode_record,
 )
 from agentraft_ray._protocol.state import RunState
-from agentraft_ray._util.identity import OwnerToken
+from agentraft_ray._util.identity import OwnerToken, digest_of_parts
 from agentraft_ray.taxonomy import FREE, Cost
 
 __all__ = ["EFFECT_GRACE_S", "Encrypt", "Run"]
@@ -267,7 +268,7 @@ class Run:
         """Begin the next attempt of a ready step."""
         history = self.state.history(step)
         attempt = self.attempts[step] = Attempt(
-            step, self.plan.step(step), history.lineage, history.attempt, history.hint
+            step, self.plan.step(step), history.lineage, history.attempt
         )
         attempt.cost = attempt.booked = self.state.of(step).booked
         return attempt
@@ -312,8 +313,10 @@ class Run:
         return f"{self.state.run_id}/{step}/{lineage}/{number}"
 
     def source(self, step: int) -> str:
-        """Return the digest of the settings and code behind a step's samples."""
-        return self.sources[step % self.plan.width] if self.sources else ""
+        """Return the digest of the settings, code and reviewer's note behind a step's samples."""
+        source = self.sources[step % self.plan.width] if self.sources else ""
+        note = note_for(self.state, step)
+        return digest_of_parts(source.encode(), note.encode()).hex()[:16] if note else source
 
     def jitter(self, attempt: Attempt) -> float:
         """Return a number between 0 and 1 that is derived from a hash of the attempt's id."""

@@ -24,7 +24,7 @@ from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.effect_answers import answers_to, as_decision
 from agentraft_ray._protocol.history import StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, Impact
-from agentraft_ray._protocol.journal import Journal
+from agentraft_ray._protocol.journal import CLARIFICATION, Journal, repeat_id
 from agentraft_ray._protocol.legacy_text import asked_action
 from agentraft_ray._protocol.messages import CommandReceived, Finding
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
@@ -32,6 +32,7 @@ from agentraft_ray._protocol.progress import StepProgress
 from agentraft_ray._protocol.records import (
     BLAME,
     EFFECT_END_STAGES,
+    HUMAN,
     NO_COST,
     ORPHANED,
     ActionKey,
@@ -73,6 +74,7 @@ from agentraft_ray._protocol.records import (
     SuspectCleared,
     TaskRecord,
     Wait,
+    abbreviated,
     decode_record,
     verdict_in,
 )
@@ -123,6 +125,7 @@ T = TypeVar("T")
 
 _COMMITTED = 1
 _MAX_CONTEXT_STEPS = 256  # The nearest ancestors that count as the input of a step.
+_MAX_KEPT_ANSWER_CHARS = 2_000  # The first record of each fork copies all decisions.
 _DIGEST = struct.Struct("32s")  # Slicing a bytearray takes more than twice as long.
 REOPENED = (Wait("drained"),)
 """The waits of a run that has just been retried and has no owner yet."""
@@ -586,6 +589,7 @@ class RunState:
             proposal.certificate if proposal and proposal.output.digest == output.digest else None
         )
         is_entered = self.of(step).unfilled or (chosen is not None and chosen.about == "failure")
+        children = self._held_children(step) if command.kind == "deny" else []
         return HumanDecision(
             id=command.wait or command.id,
             kind="reject" if command.kind == "deny" else "accept",
@@ -603,7 +607,49 @@ class RunState:
             about="failure" if is_entered else "output",
             attempt=self.history(step).attempt,
             overruled_blame=shown.verifier if shown and shown.is_blame else "",
+            only_child=self.started_children[children[0]].name if len(children) == 1 else "",
         )
+
+    def answer_in(self, command: CommandTaken) -> HumanDecision | None:
+        """Return the decision of a human who answers a step's own question, or else None."""
+        progress = self.of(command.step)
+        if command.kind != "answer" or command.is_default:
+            return None
+        if not self.is_own_question(command.step, command.output):
+            return None
+        return replace(
+            self.decision_of(command, command.step, _NO_OUTPUT, command.at),
+            kind="answer",
+            about="question",
+            note=abbreviated(command.note, _MAX_KEPT_ANSWER_CHARS),
+            question=abbreviated(progress.questions[command.output].text, _MAX_KEPT_ANSWER_CHARS),
+        )
+
+    def is_own_question(self, step: int, key: bytes) -> bool:
+        """Return True if an open question comes from the step's code, and not from the runtime."""
+        question = self.of(step).questions[key]
+        if self.of(step).blame or key.startswith(CLARIFICATION):
+            return False
+        return question.cause == "question" and not (question.action or _legacy_action(question))
+
+    def earlier_answers(self, step: int, key: bytes) -> list[HumanDecision]:
+        """Return the answers that a step received before it ran again and asked question `key`."""
+        progress, attempt = self.of(step), self.history(step).attempt
+        journal = Journal() if progress.journal is None else progress.journal
+
+        def is_earlier(answer: HumanDecision) -> bool:
+            if answer.id not in journal.answered or answer.attempt != attempt:
+                return True
+            # A replay that words its question differently never collects the answer.
+            asked, position = journal.answered[answer.id]
+            return (
+                position < progress.opened[key]
+                and asked in journal.answers
+                and repeat_id(asked, journal.answers[asked]) not in progress.opened
+            )
+
+        answers = self.decisions.answers(step) if self.is_own_question(step, key) else []
+        return list(filter(is_earlier, answers))
 
     def rejections_in(self, command: CommandTaken) -> list[HumanDecision]:
         """Return the decisions of a command that rejects outputs, a start or an action."""
@@ -723,6 +769,14 @@ class RunState:
     def stage(self, step: int) -> Stage:
         """Return the stage of a voting step's open attempt."""
         return self.plan.step(step).stage(self.history(step).rejections)
+
+    def is_new_voter(self, step: int, voter: str | None) -> bool:
+        """Return True if a voter has had no part in the previous stage.
+
+        A verdict on another voter's output would make the voters depend on each other.
+        """
+        number = 0 if voter is None else self.stage(step).number
+        return number > 0 and voter not in self.plan.step(step).voters[number - 1]
 
     def tally(self, step: int, output: bytes) -> StageTally | None:
         """Return the open attempt's votes on an output, or None if the step has no samples."""
@@ -905,6 +959,8 @@ class RunState:
     def _inherit(self, record: RunAdmitted | RunReopened) -> None:
         if record.decisions is not None:
             self.decisions.reset(record.decisions)
+            for step in self.progress:
+                self._drop_defaults(step)
         if "samples" in record.discards:
             self.kept_samples.clear()
         self.has_discarded |= bool(record.discards)
@@ -930,6 +986,14 @@ class RunState:
 
     def _deferred(self, record: DecisionDeferred) -> None:
         self._add_decision(record.decision)
+        self._drop_defaults(record.step)
+
+    def _drop_defaults(self, step: int) -> None:
+        """Let open questions wait without a deadline if a default could override a human."""
+        questions = self.of(step).questions
+        for key, question in questions.items():
+            if question.until and self.earlier_answers(step, key):
+                questions[key] = replace(question, default="", until=0.0)
 
     def _applied(self, record: DecisionApplied) -> None:
         step = record.step
@@ -1108,6 +1172,7 @@ class RunState:
         history.add_rejection(
             record, self.trace_of(step, record.certificate.sample), self._held_children(step)
         )
+        history.add_finding(record, self.stage(step).voters)
         self._note_finding(record.certificate, finding)
         self._open(step).blamed_child = None
         journal = self.of(step).journal
@@ -1229,6 +1294,7 @@ class RunState:
             self._effect_called(record, entry, is_copied=is_copied)
         elif record.kind == "question":
             self._question_called(record)
+            self._drop_defaults(step)
         if record.kind == "run" and record.is_inherited:
             self._outdate_inherited([record.id])
         elif record.kind == "run":  # The step has kept the child, or has started it again.
@@ -1437,7 +1503,10 @@ class RunState:
             self._note_accusation(blamed, finding)
         if not record.child and record.then != "redo":
             history.add_rejection(record, self.trace_of(blamed), self._held_children(blamed))
-            history.rejections += record.then in ("retry", "revise")
+            if record.then != "revise":  # The task of a child run has its parent's hint.
+                history.add_finding(record, self.stage(blamed).voters)
+            if record.then in ("retry", "revise") and not finding.is_human:
+                history.rejections += 1
             if record.then != "revise":
                 history.blamed[self.context_digest(blamed), self.output_digest(blamed)] = finding
         if len(self.blamed_steps) > 1:  # This rollback may remove the other blames.
@@ -1460,6 +1529,8 @@ class RunState:
         self._binding_cache.clear()
         self.reservations = {key: it for key, it in self.reservations.items() if key[0] not in cone}
         self.ready.add(blamed)
+        if finding.is_human and record.then == "retry":
+            self._request_retry(blamed)
         self.progress[blamed] = StepProgress(
             opened={b"": self.index},
             blamed_child=finding if record.child else None,
@@ -1480,7 +1551,8 @@ class RunState:
         if record.certificate.kind != "reject" or record.certificate.step != blamed:
             self._reject_record("the rollback has no verdict that rejects the blamed step")
         self._check_binding(record.certificate, self.output_digest(blamed))
-        is_limited = record.then not in ("review", "redo")
+        is_human = record.certificate.verifier.startswith(HUMAN)
+        is_limited = record.then not in ("review", "redo") and not is_human
         if is_limited and self.rollbacks >= self.plan.policies.max_rollbacks:
             self._reject_record("the run has no rollbacks left")
 
@@ -1509,6 +1581,8 @@ class RunState:
             return
         if record.kind == "answer":
             self._answered(record)
+        elif record.kind == "back":
+            self._sent_back(record)
         elif record.step >= 0:
             self._decided(record)
         self._advance(record.at)
@@ -1520,14 +1594,47 @@ class RunState:
             self._add_decision(refusal)
         for decision in self.effect_decisions_in(record):
             self._add_decision(decision)
+        if answer := self.answer_in(record):
+            self._add_decision(answer)
+            self._journal(record.step).answered[answer.id] = record.output, self.index
         progress = self._open(record.step)
         del progress.questions[record.output]
         if progress.blame and record.note == "no":  # The human keeps the blamed output.
             self._note_accusation(*progress.blame)
+            if progress.blame[1].is_human:
+                self.decisions.withdraw(progress.blame[0], progress.blame[1].decision)
             progress.blame = None
             self.revived_position = self.index
         else:
             self._journal(record.step).answers[record.output] = record.note
+
+    def _sent_back(self, record: CommandTaken) -> None:
+        """End a step's waits undecided. They return under new ids if the rollback is declined."""
+        step, progress = record.step, self._open(record.step)
+        progress.opened |= dict.fromkeys((b"", *progress.questions), self.index)
+        if progress.unfilled:
+            self.histories.setdefault(step, StepHistory()).entries += 1
+            progress.unfilled = self.index
+        if record.blame < 0:  # The blamed step belongs to an ancestor of this run.
+            return
+        if step not in self.ready or not self.plan.depends_on(step, record.blame):
+            self._reject_record("the blamed step is not an ancestor")
+        finding = Finding(
+            check=HUMAN + record.by,
+            error_type=ErrorType.GOAL_DRIFT.value,
+            hint=record.note,
+            reasoning=f"{record.by or 'a reviewer'} sent it back: {record.note}",
+            position=self.index,
+            decision=record.wait,
+        )
+        progress.blame, progress.questions = (record.blame, finding), {}
+
+    def _request_retry(self, step: int) -> None:
+        """Note that a reviewer has requested another output, which no error bound covers."""
+        self.decisions.hinted |= {step}
+        # A child run does not know whether a bound covers its parent.
+        if step in self.plan.covered or self.task.parent:
+            self.impact.repeated |= {step}
 
     def _decided(self, record: CommandTaken) -> None:
         step = record.step
@@ -1537,8 +1644,8 @@ class RunState:
         elif record.kind == "deny":
             for rejection in self.rejections_in(record):
                 self._add_decision(rejection)
-            self.decisions.hinted |= {step} if record.output else set()
-            self.impact.repeated |= self.plan.covered & self.decisions.hinted
+            if record.output:
+                self._request_retry(step)
         elif record.output:
             self._accepted(record)
         else:

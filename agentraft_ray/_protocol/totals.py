@@ -87,7 +87,11 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 for step, chosen in decisions.chosen.items()
                 if chosen.edited_by is not None
             ),
-            decided=tuple(map(state.plan.name, filter(decisions.holding, decisions.by_step))),
+            decided=tuple(
+                state.plan.name(step)
+                for step in decisions.by_step
+                if decisions.holding(step) or decisions.answers(step)
+            ),
             is_undecided_again=bool(state.proposed)
             and all(_is_undecided_again(state, step) for step in state.proposed),
             may_have_decisions=bool(

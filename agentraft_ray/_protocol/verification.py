@@ -8,6 +8,7 @@ from agentraft_ray._protocol import budget, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
 from agentraft_ray._protocol.blame_targets import target_of
 from agentraft_ray._protocol.decisions import describe
+from agentraft_ray._protocol.history import REPEAT_NOTICE
 from agentraft_ray._protocol.messages import (
     ComputeKeys,
     KeysReturned,
@@ -443,7 +444,7 @@ def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResu
     before = verdict.hint or CORRECTION_HINTS.get(verdict.error_type, "")
     return VerificationResult.fail(
         verdict.error_type,
-        hint=f"The same output was rejected before; return another one. {before}".rstrip(),
+        hint=f"{REPEAT_NOTICE} {before}".rstrip(),
         reasoning=f"the same output was rejected before: {verdict.reasoning or before}",
         verifier=_MEMORY,
         evidence=verdict.evidence,

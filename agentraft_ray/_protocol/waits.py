@@ -15,13 +15,14 @@ from agentraft_ray._protocol.records import HumanDecision, Question, WaitCause
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import digest_of_parts
 
-CommandKind = Literal["approve", "deny", "pick", "edit", "answer", "release", "amend"]
+CommandKind = Literal["approve", "deny", "pick", "edit", "answer", "release", "amend", "back"]
 DecisionKind = Literal["accept", "reject", "answer", "release"]
 DECISION_OF: dict[str, DecisionKind] = {
     "approve": "accept",
     "pick": "accept",
     "edit": "accept",
     "deny": "reject",
+    "back": "reject",
     "answer": "answer",
     "release": "release",
 }
@@ -115,7 +116,7 @@ def _failure(state: RunState, step: int) -> OpenWait:
 
 
 def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
-    if state.of(step).unfilled:
+    if state.of(step).unfilled and not state.of(step).blame:
         yield _failure(state, step)
         return
     name = partial(_wait_id, state, step)
@@ -125,6 +126,8 @@ def _waits_of_step(state: RunState, step: int) -> Iterator[OpenWait]:
         kinds = ("approve", "deny", "answer") if asked.cause == "approval" else ("answer",)
         wait_id = name(at, key, asked.text, asked.options)
         yield OpenWait(wait_id, asked.cause, "question", step, at, kinds, key, asked)
+    if state.of(step).blame:  # Only the question about the rollback is open.
+        return
     proposal = state.of(step).proposal
     if proposal is not None and (verdict := proposal.certificate) is not None:
         at = state.of(step).opened[b""]

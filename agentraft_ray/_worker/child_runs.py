@@ -75,6 +75,7 @@ class ChildRequest:
         hint: The feedback for a run that does not exist yet, or "".
         position: The length of the parent's log before it has recorded this request.
         follows_dropped: See `TaskRecord`.
+        note: The reviewer's note for such a run, or "".
     """
 
     pipeline: Pipeline
@@ -85,11 +86,15 @@ class ChildRequest:
     hint: str
     position: int
     follows_dropped: bool
+    note: str
 
     def record(self, limits: Limits) -> TaskRecord:
         """Return the stored form of the task and the hint."""
         return replace(
-            task_record(self.task, limits), hint=self.hint, follows_dropped=self.follows_dropped
+            task_record(self.task, limits),
+            hint=self.hint,
+            note=self.note,
+            follows_dropped=self.follows_dropped,
         )
 
     def limited(self, plan: Plan, spent: Cost) -> Plan:
@@ -246,7 +251,7 @@ class ChildRuns:
         """
         with self._wrapped(child.pipeline).in_use() as wrapped:
             coordinator = await asyncio.shield(wrapped.coordinator)
-            if child.replaced or child.hint or child.follows_dropped:
+            if child.replaced or child.hint or child.note or child.follows_dropped:
                 await coordinator.connection.call(_admit(coordinator, child))
             if mode != "start":
                 await coordinator.connection.call(
@@ -349,7 +354,7 @@ async def _admit(coordinator: _Coordinator, child: ChildRequest) -> None:
         return
     plan = child.limited(compiled.plan, FREE)
     decisions = await decisions_for_child(logs, child.task.parent, child.replaced, plan)
-    if decisions or child.hint or child.follows_dropped:
+    if decisions or child.hint or child.note or child.follows_dropped:
         await logs.admit(child.run_id, child.record(compiled.limits), plan, decisions=decisions)
 
 

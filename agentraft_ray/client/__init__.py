@@ -10,6 +10,7 @@ from agentraft_ray.client._review_inbox import ReviewFilter, ReviewInbox, Review
 from agentraft_ray.client._review_items import (
     CandidateView,
     EarlierDecision,
+    EarlierStep,
     ReviewEntry,
     ReviewItem,
     ShownValue,
@@ -45,6 +46,7 @@ __all__ = [
     "Dispute",
     "EarlierDecision",
     "EarlierEffectView",
+    "EarlierStep",
     "EntryView",
     "EraseReport",
     "FeedUpdate",

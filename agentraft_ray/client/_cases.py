@@ -247,9 +247,12 @@ class _Reader:
         for step, position in record.removed:
             key = self._positions.get(position)
             self._outputs.pop(step, None)
-            if key is None or self._origin(key) in _ACCEPTED:
+            is_denied = step == record.suspect and record.certificate.verifier.startswith(HUMAN)
+            if key is None or (self._origin(key) in _ACCEPTED and not is_denied):
                 continue
-            if step == record.suspect and record.then != "redo":
+            if is_denied:
+                self._labels[key] = _DENIED
+            elif step == record.suspect and record.then != "redo":
                 self._labels[key] = (ErrorType(record.certificate.error_type), "log:rolled-back")
             else:  # Only its inputs were wrong, so its quality is unknown.
                 self._labels.pop(key, None)

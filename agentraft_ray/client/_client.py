@@ -530,6 +530,27 @@ class Client(DecisionVerbs):
             step=step,
         )
 
+    async def wait_under(self, run_id: str, step: str, wait_id: str = "") -> WaitView:
+        """Return the first wait of any kind in a step or in the child runs that it waits for.
+
+        Args:
+            run_id: The id of the run.
+            step: The name of the step.
+            wait_id: The id that the wait must have, or "" for any wait.
+
+        Raises:
+            WaitEnded: The wait `wait_id` has ended.
+            AgentRaftError: The step is not waiting.
+        """
+        places = {(run_id, step)}
+        for parked in (await self._state(run_id)).parked or ():
+            if parked.step == step:
+                places.update(parked.children)
+        for wait in await self.waits(run_id):
+            if (wait.run_id, wait.step) in places and wait_id in ("", wait.id):
+                return wait
+        return await self.wait_at(run_id, step, wait_id)
+
     async def question(self, run_id: str, question: str = "") -> WaitView:
         """Return an open question from a run or, if it has none, from one of its descendants.
 

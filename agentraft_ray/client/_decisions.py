@@ -17,8 +17,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._engine.entities.table import release_unknown
+from agentraft_ray._protocol import send_back
 from agentraft_ray._protocol.decisions import describe, describe_objection
-from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.messages import CommandReceived, SendBack
 from agentraft_ray._protocol.records import CommandTaken
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._protocol.waits import (
@@ -48,6 +49,7 @@ from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import is_replaced
 from agentraft_ray.client._corrections import checked_edit, correction, refusals_of_failed_step
 from agentraft_ray.client._held import Held, HeldDecisions
+from agentraft_ray.client._send_back import sending_back
 from agentraft_ray.client._subscriptions import ENDORSE, FoldCache, RunFold
 from agentraft_ray.errors import AgentRaftError, InvalidConfig, LogCorrupted, StoreError, WaitEnded
 
@@ -72,6 +74,8 @@ class Decision:
             are about. They are required if the question lists several effects.
         by: The reviewer's name, for the log.
         note: The reason for accepting against a finding, or the hint for the retry.
+        blame: For "reject", an earlier step that runs again with the note. This also applies to
+            a question. See `ReviewItem.earlier_steps`.
         is_bulk: Whether many waits are decided at once. Such a decision never becomes a label.
         needs_approval: Whether an edit that passes verification must still be approved.
         undo_s: The seconds after which the stored decision takes effect, and during which
@@ -88,6 +92,7 @@ class Decision:
     effects: Sequence[str] = ()
     by: str = ""
     note: str = ""
+    blame: str = ""
     is_bulk: bool = False
     needs_approval: bool = False
     undo_s: float = 0.0
@@ -145,8 +150,20 @@ class RunDecisions:
         return [
             wait
             for wait in open_waits(self.state)
-            if not self.about(wait.id) and not (wait.about == "entity" and self._is_pending("wake"))
+            if not self.about(wait.id)
+            and not self.is_sent_back(wait.step)
+            and not (wait.about == "entity" and self._is_pending("wake"))
         ]
+
+    def is_sent_back(self, step: int) -> bool:
+        """Return True if a pending command sends the run back to an ancestor of a step."""
+        return any(
+            item.send_back is not None
+            and item.id not in self.state.commands
+            and send_back.applies(self.state, item)
+            and self.state.plan.depends_on(step, item.send_back.rejection.step)
+            for item in self._pending
+        )
 
     @property
     def is_idle(self) -> bool:
@@ -168,6 +185,8 @@ class RunDecisions:
         """Return a wait that can be decided, or raise WaitEnded."""
         wait = find_wait(self.state, wait_id, with_stopped=False)
         if wait is None or self.about(wait_id) or self._obsolete_reason():
+            raise self.ended(wait_id)
+        if self.is_sent_back(wait.step):
             raise self.ended(wait_id)
         return wait
 
@@ -224,6 +243,8 @@ class RunDecisions:
             needs_approval=decision.needs_approval,
             effects=_effect_names(decision),
         )
+        if decision.blame:
+            return await sending_back(self._logs, self.state, wait, decision.blame, command)
         if decision.kind == "accept" and _has_value(decision):
             offer = await Offer.read(self._logs, self.state, wait)
             command = _accepting(offer, decision, command)
@@ -262,7 +283,11 @@ def _has_value(decision: Decision) -> bool:
 def _misfit(decision: Decision, wait: OpenWait) -> str:
     """Return the reason why the kind or the arguments of a decision do not fit a wait, or ""."""
     kind, value = decision.kind, decision.value
-    if kind not in wait.offered:
+    if decision.blame and kind != "reject":
+        return f"a decision with blame must be reject, got {kind!r:.100}."
+    if decision.blame and not decision.note.strip():
+        return "sending a run back needs a note, which tells the earlier step what is wrong."
+    if kind not in wait.offered and not decision.blame:
         return f"the decision must be one of {', '.join(wait.offered)}, got {kind!r:.100}."
     if value is not ... and (decision.fields or decision.candidate):
         return "a value cannot be combined with fields or a candidate."
@@ -353,6 +378,13 @@ async def deliver(
         await release_unknown(logs, wait.lease, command.by)
         return 0
 
+    if command.send_back is not None and command.send_back.is_from_child:
+        await _send_to_ancestor(logs, folds, command.send_back, command)
+        # The item leaves the inbox now, even if no process is running the ancestor.
+        ending = stored_command(replace(command, send_back=None))
+        await push(logs, run_id, ending, wakes_parent=False)
+        return 0
+
     # Queue the command. The first one that names the wait is the one that applies.
     await push(logs, run_id, stored_command(command))
     run = await RunDecisions.read(logs, run_id, folds)
@@ -364,6 +396,19 @@ async def deliver(
         entries.add(wait.entry(run.state))
         await logs.store.unlist_waits(index_entries(logs.cipher, run_id, entries, all_keys=True))
     return 0
+
+
+async def _send_to_ancestor(
+    logs: RunLogs, folds: FoldCache, request: SendBack, command: CommandReceived
+) -> None:
+    """Queue the command that sends back the ancestor of a waiting child, or raise WaitEnded."""
+    run_id = request.rejection.run
+    run = await RunDecisions.read(logs, run_id, folds)
+    if send_back.applies(run.state, command) and not run.is_sent_back(request.accuser):
+        await push(logs, run_id, stored_command(command))
+        run = await RunDecisions.read(logs, run_id, folds)
+    if not run.has(command.id):
+        raise run.ended(command.wait)
 
 
 async def send_held(logs: RunLogs, within: str = "", *, waits: bool = True) -> list[str]:
@@ -391,7 +436,9 @@ async def defer_held(logs: RunLogs, run_id: str) -> None:
         is_inside = any(first.run == run_id for first in await logs.ancestors(held.run_id))
         if is_inside and held.command.kind != "release" and (final := await store.finalize(held)):
             command = stored_command(replace(final.command, is_deferred=True))
-            if await push(logs, held.run_id, command, wakes_parent=False):
+            request = final.command.send_back
+            receiver = request.rejection.run if request else held.run_id
+            if await push(logs, receiver, command, wakes_parent=False):
                 await store.remove(final)
 
 

@@ -23,10 +23,12 @@ from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._batch_rows import located_task, row_ids
 from agentraft_ray.client._decisions import inherited_objections
 from agentraft_ray.client._outputs import display_text, highlights, payload_data
+from agentraft_ray.client._send_back import earlier_steps
 from agentraft_ray.client._views import MAX_SHOWN_ACTIONS, WaitView, shown_action, wait_view
 from agentraft_ray.trace import Action, BlockedAction
 
 _WORD = re.compile(r"\w+\s*|\W\s*")
+_MAX_PREVIEW_CHARS = 1_000
 _MAX_COMPARED_WORDS = 2_000  # The comparison takes at least quadratic time.
 
 
@@ -95,6 +97,21 @@ class EarlierDecision:
     run_id: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EarlierStep:
+    """A step to which a reviewer can send the run back.
+
+    Attributes:
+        name: The value for `Decision.blame`.
+        pipeline: The name of its pipeline, which may be that of a parent run.
+        output: The start of its output.
+    """
+
+    name: str
+    pipeline: str
+    output: ShownValue
+
+
 @dataclass(frozen=True, kw_only=True)
 class ReviewEntry:
     """A wait in the list of the review inbox.
@@ -138,6 +155,7 @@ class ReviewItem(ReviewEntry):
         decided: The earlier decisions that make the output wait, newest first.
         effects: The latest effects of the run; see `RunView.effects`.
         effects_total: The total number of effects.
+        earlier_steps: The steps to which the run can go back, nearest first, up to 20 of each run.
     """
 
     inputs: ShownValue
@@ -150,6 +168,7 @@ class ReviewItem(ReviewEntry):
     decided: tuple[EarlierDecision, ...]
     effects: tuple[Action, ...]
     effects_total: int
+    earlier_steps: tuple[EarlierStep, ...]
 
 
 async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> ReviewEntry:
@@ -161,6 +180,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
     count = state.disputed(wait.step) if wait.cause == "disagreement" else None
     if earlier := earlier_decisions(state, wait):
         findings.append(describe(earlier[-1], state.subject(wait.step)))
+    findings += view.earlier_answers
     findings += map(describe_objection, state.objections())
     return ReviewEntry(
         wait=view,
@@ -207,6 +227,10 @@ async def review_item(
     )
     earlier = [item for item in reversed(earlier_decisions(state, wait)) if item.kind != "lost"]
     decided = [(item, offer.decided[item.output.id]) for item in earlier if offer]
+    steps = [
+        (run.plan, step, await _committed_output(logs, run, step))
+        for run, step in (await earlier_steps(logs, state, wait)).values()
+    ]
 
     def formatted() -> ReviewItem:
         compared = _compared([data for _, data, _ in votes], max_chars)
@@ -245,9 +269,22 @@ async def review_item(
             ),
             effects=tuple(map(shown_action, effects[-MAX_SHOWN_ACTIONS:])),
             effects_total=len(effects),
+            earlier_steps=tuple(
+                EarlierStep(
+                    name=plan.name(step),
+                    pipeline=plan.spec.name,
+                    output=_shown(data, _MAX_PREVIEW_CHARS),
+                )
+                for plan, step, data in steps
+            ),
         )
 
     return await runtime_threads.run(formatted)
+
+
+async def _committed_output(logs: RunLogs, state: RunState, step: int) -> bytes:
+    outputs = RunOutputs(state, types_in_log(state, []), logs.store, logs.cipher)
+    return (await outputs.fetch([step]))[step]
 
 
 def _shown(data: bytes, max_chars: int | None, verdict: Certificate | None = None) -> ShownValue:

@@ -18,6 +18,7 @@ __all__ = ["DecisionVerbs", "Send"]
 class _Client(Protocol):
     async def waits(self, run_id: str) -> list[WaitView]: ...
     async def wait_at(self, run_id: str, step: str, wait_id: str = "") -> WaitView: ...
+    async def wait_under(self, run_id: str, step: str, wait_id: str = "") -> WaitView: ...
     async def question(self, run_id: str, question: str = "") -> WaitView: ...
     async def decide(self, decision: Decision) -> int: ...
 
@@ -35,8 +36,9 @@ class DecisionVerbs(ABC):
 
     async def _decide_step(self, step: str, decision: Decision) -> None:
         async def send(client: _Client) -> None:
-            wait = await client.wait_at(decision.run_id, step, decision.wait_id)
-            await client.decide(replace(decision, wait_id=wait.id))
+            find = client.wait_under if decision.blame else client.wait_at
+            wait = await find(decision.run_id, step, decision.wait_id)
+            await client.decide(replace(decision, run_id=wait.run_id, wait_id=wait.id))
 
         await self._send(decision.run_id, send)
 
@@ -74,24 +76,41 @@ class DecisionVerbs(ABC):
         await self._decide_step(step, decision)
 
     async def reject(
-        self, run_id: str, step: str, *, by: str = "", note: str = "", wait_id: str = ""
+        self,
+        run_id: str,
+        step: str,
+        *,
+        by: str = "",
+        note: str = "",
+        blame: str = "",
+        wait_id: str = "",
     ) -> None:
         """Reject the output, or the start, of a step that is waiting for review.
 
         A rejected output is discarded and the step is retried. Rejecting the start of a step ends
         the run.
 
+        With `blame`, the run goes back to an earlier step instead, and the waiting item is not
+        refused. The item may then also be a question or an action, or wait in a child run::
+
+            await coordinator.reject("r1", "pay", blame="read", note="The total is 100.00.")
+
         Args:
             run_id: The id of the run.
             step: The name of the step.
             by: The reviewer's name, for the log.
-            note: The reason, which the retry receives as its hint.
+            note: The reason, which every later attempt receives in its hint.
+            blame: The earlier step whose output is wrong. It runs again with the note, which is
+                then required, and uses no retry. It may belong to a parent of the waiting run.
             wait_id: The `WaitView.id` of the wait that was reviewed, or "" for the current wait.
 
         Raises:
-            AgentRaftError: The step is not waiting for approval, or the wait has ended.
+            AgentRaftError: The step is not waiting, the wait has ended, or `blame` is not an
+                earlier step.
         """
-        await self._decide_step(step, Decision(run_id, wait_id, "reject", by=by, note=note))
+        await self._decide_step(
+            step, Decision(run_id, wait_id, "reject", by=by, note=note, blame=blame)
+        )
 
     async def answer(
         self,

@@ -363,6 +363,8 @@ class WaitView:
             and its other lines repeat these three attributes as text.
         new_call: The call that may repeat one of those effects.
         meanings: The meaning of each option, if the question is about effects.
+        earlier_answers: Descriptions of the latest 20 answers that the step received before it ran
+            again, oldest first. If there are any, the question has no default.
     """
 
     id: str
@@ -382,6 +384,7 @@ class WaitView:
     effects: tuple[EarlierEffectView, ...] = ()
     new_call: NewCallView | None = None
     meanings: dict[str, str] = field(default_factory=dict, hash=False)
+    earlier_answers: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -530,6 +533,7 @@ MAX_SHOWN_STEPS = 500
 MAX_SHOWN_CHILD_RUNS = 25
 MAX_SHOWN_ACTIONS = 200
 _MAX_ACTION_VALUE_CHARS = 4_000
+_MAX_SHOWN_ANSWERS = 20
 _MAX_INPUTS_BYTES = 64 * 1024
 # In order of precedence, when one node stands for several repetitions of a step.
 _STATUS_PRECEDENCE: tuple[StepStatus, ...] = ("failed", "waiting", "running")
@@ -622,6 +626,7 @@ def wait_view(state: RunState, wait: OpenWait) -> WaitView:
     """Convert a wait to its view."""
     proposal = state.proposed[wait.step] if wait.about == "output" else None
     asked, edit = wait.question, state.of(wait.step).invalid_edit
+    answers = state.earlier_answers(wait.step, wait.subject) if wait.about == "question" else []
     return WaitView(
         id=wait.id,
         cause=wait.cause,
@@ -637,6 +642,7 @@ def wait_view(state: RunState, wait: OpenWait) -> WaitView:
         form=msgspec.json.decode(asked.form) if asked.form else None,
         edited_by=_editor(state, wait.step),
         invalid_edit=InvalidEdit(edit.by, edit.draft, edit.problem) if edit else None,
+        earlier_answers=tuple(map(describe, answers[-_MAX_SHOWN_ANSWERS:])),
         effects=tuple(_earlier_effect(effect, asked.call) for effect in asked.effects),
         new_call=_new_call(asked.call) if asked.call else None,
         meanings=meanings(asked.options, len(asked.effects)) if asked.effects else {},
@@ -885,7 +891,7 @@ def _sample_kept(_: Plan, record: SampleKept) -> dict[str, Any]:
 
 def _decided(_: Plan, record: DecisionApplied | DecisionDeferred) -> dict[str, Any]:
     made = record.decision
-    if made.is_refusal:
+    if made.is_refusal or made.kind == "answer":
         return {"detail": describe(made)}
     if made.kind == "discarded":
         return {"detail": f"{made.by or 'a reviewer'} has withdrawn a label"}
@@ -991,7 +997,7 @@ def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
     }
 
 
-def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
+def _command(plan: Plan, record: CommandTaken) -> dict[str, Any]:
     if record.kind == "wake":
         return {"detail": "a child run received a command"}
     author = f" by {record.by}" if record.by else ""
@@ -999,6 +1005,8 @@ def _command(_: Plan, record: CommandTaken) -> dict[str, Any]:
     remark = record.draft if record.kind == "answer" else record.problem
     note += " (in bulk)" * record.is_bulk + (f" ({remark})" if remark else "")
     kind = DECISION_OF.get(record.kind, record.kind)
+    if record.kind == "back":
+        kind = f"sent back to {plan.name(record.blame)}" if record.blame >= 0 else "sent back"
     author += {"pick": " (picked)", "edit": " (edited)"}.get(record.kind, "")
     return {"detail": kind + author + note + ("" if record.applied else " (no effect)")}
 

@@ -16,7 +16,7 @@ from agentraft_ray._util.outages import Outage, outage_of
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray._util.tracebacks import brief, without_secrets
 from agentraft_ray._values.annotations import is_routine
-from agentraft_ray.errors import ActionBlocked, InvalidConfig
+from agentraft_ray.errors import ActionBlocked, InvalidConfig, OutputRejected
 from agentraft_ray.guard._context import GuardTrace, ReadLog
 from agentraft_ray.guard._effects import gated
 from agentraft_ray.guard._entities import EntityNames, checked_entity, entity_keys
@@ -61,6 +61,7 @@ class RuleVerdict:
         error: The exception of the rule, if it raised one.
         outage: The unavailable service, if that is the outcome.
         cost: The tokens and money that a verifier used.
+        blame: The earlier step that a blocking rule names as the cause, or None.
     """
 
     rule: str
@@ -69,6 +70,7 @@ class RuleVerdict:
     error: Exception | None = None
     outage: Outage | None = None
     cost: Cost = FREE
+    blame: str | None = None
 
     @property
     def passed(self) -> bool:
@@ -110,6 +112,8 @@ class _Precondition:
             )
             answer = await answer if answer is not True and inspect.isawaitable(answer) else answer
         except Exception as error:  # noqa: BLE001 - a user's rule may raise anything
+            if isinstance(error, OutputRejected) and reads.outage is None:
+                return replace(self._verdict(error.hint), blame=error.blame)
             return self._failed(reads.outage or error)
         if reads.outage is not None:
             return self._failed(reads.outage)
@@ -187,7 +191,7 @@ def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
         result.failure,
     )
     if result.kind is VerdictKind.REJECT:
-        return verdict
+        return replace(verdict, blame=result.blame)
     if failure is not None and (failure.is_outage or failure.kind in _NEEDS_OPERATOR):
         return replace(
             verdict,

@@ -152,7 +152,7 @@ class StepContext(BaseContext):
         outputs: Copies of the outputs of all committed ancestors, by step name. Reading an output
             that is not in `after=` may block while it is loaded from the store.
         attempt: The number of this attempt, starting at 0.
-        hint: The feedback on the previous attempt, or None.
+        hint: A reviewer's note and the three latest distinct findings, one per line, or None.
         run_id: The id of the run.
         step_name: The name of the step.
         lineage: How often a rollback has discarded this step's work, starting at 0.
@@ -399,7 +399,9 @@ class StepContext(BaseContext):
 
         The step is suspended when its other calls have finished, and holds no worker while it
         waits. Answer with `Coordinator.answer`, `agentraft review`, the HTTP API or the monitor.
-        After a rejection the question is asked again, unless an effect followed it.
+        After a rejection the question is asked again, unless an effect followed it. Once a human
+        has answered and the step runs again, its questions show the earlier answers and have no
+        default.
 
         Args:
             question: The text. It is shown in full, and the answer applies to exactly this text.

@@ -227,7 +227,11 @@ async def authorized(
     state, needed = run.state, 1
     check_pipeline_access(principal, state.plan.spec.name)
     decision = replace(decision, by=principal.name)
-    if not run.has(command_id) and (command := await run.command(decision)).kind != "deny":
+    command = None if run.has(command_id) else await run.command(decision)
+    if command is not None and command.send_back is not None:
+        blamed = await client.logs.first_record(command.send_back.rejection.run)
+        check_pipeline_access(principal, blamed.plan.name)
+    elif command is not None and command.kind != "deny":
         wait, output = run.wait(decision.wait_id), None
         if wait.about == "result":
             check_may_correct(approvers, principal)

@@ -92,6 +92,9 @@ class WaitDecision(FormAnswers):
     value: Any = Field(None, description="The answer, or the whole accepted value.")
     candidate: str = Field("", max_length=64, description="The id of a vote's candidate.")
     note: str = Field("", max_length=2_000)
+    blame: str = Field(
+        "", max_length=500, description="For reject: an earlier step that runs again with the note."
+    )
     undoable: bool = Field(False, description="Whether to wait for the server's `undo_s`.")
 
 
@@ -138,7 +141,7 @@ async def claim_next_wait(
         after=posted.after,
         max_chars=_TEXT_CHARS,
     )
-    return ClaimedItem(await _with_form(services.client.logs, item) if item else None)
+    return ClaimedItem(await _with_form(services.client.logs, item, principal) if item else None)
 
 
 @review_router.get("/{run_id}/{wait_id}", response_model=FormItem)
@@ -155,7 +158,7 @@ async def get_wait(
         run_id, wait_id, max_chars=None if full else _TEXT_CHARS
     )
     check_pipeline_access(principal, item.pipeline)
-    return await _with_form(services.client.logs, item)
+    return await _with_form(services.client.logs, item, principal)
 
 
 @review_router.post("/{run_id}/{wait_id}/claim", response_model=ClaimState)
@@ -191,6 +194,7 @@ async def decide_wait(
         fields=posted.answers,
         candidate=posted.candidate,
         note=posted.note,
+        blame=posted.blame,
         undo_s=services.settings.undo_s * posted.undoable,
     )
     command_id = key_id(principal, idempotency_key, ascii(decision))
@@ -206,7 +210,9 @@ async def undo_decision(
     return Done(run_id=run_id)
 
 
-async def _with_form(logs: RunLogs, item: ReviewItem) -> FormItem:
+async def _with_form(logs: RunLogs, item: ReviewItem, principal: Principal) -> FormItem:
+    allowed = tuple(step for step in item.earlier_steps if principal.may_use(step.pipeline))
+    item = replace(item, earlier_steps=allowed)
     decided = tuple(field_of(Draft(one.value, ())) for one in item.decided)
     return FormItem(**vars(_as_json(item)), form=await _form(logs, item), decided_fields=decided)
 

@@ -50,6 +50,7 @@ from agentraft_ray.serve._schemas import (
     Retrying,
     RunId,
     StepDecision,
+    StepRejection,
     Submission,
     Whoami,
     problem_of,
@@ -430,7 +431,7 @@ async def accept_step(
 )
 async def reject_step(
     run_id: RunPath,
-    posted: StepDecision,
+    posted: StepRejection,
     services: Serving,
     principal: Decider,
     idempotency_key: IdempotencyKey = None,
@@ -438,7 +439,7 @@ async def reject_step(
     """Reject the output, or the start, of a step that is waiting for review.
 
     A rejected output is discarded, and the step runs again if it has retries left. Rejecting the
-    start of a step ends the run.
+    start of a step ends the run. With `blame`, the run goes back to that earlier step instead.
     """
     return await _decide_step(services, principal, run_id, "reject", posted, idempotency_key)
 
@@ -454,8 +455,10 @@ async def _decide_step(
     command_id = key_id(principal, key, kind, run_id)
     if await _is_repeated(services, run_id, command_id):
         return Done(run_id=run_id)
-    wait = await services.client.wait_at(run_id, posted.step, posted.digest or "")
-    decision = Decision(run_id, wait.id, kind, note=posted.note)
+    blame = posted.blame if isinstance(posted, StepRejection) else ""
+    find = services.client.wait_under if blame else services.client.wait_at
+    wait = await find(run_id, posted.step, posted.digest or "")
+    decision = Decision(wait.run_id, wait.id, kind, note=posted.note, blame=blame)
     return await deliver(services, principal, decision, command_id)
 
 

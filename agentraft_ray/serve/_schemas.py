@@ -190,6 +190,14 @@ class StepDecision(_Body):
     )
 
 
+class StepRejection(StepDecision):
+    """A rejection of a step's output or start, or of the output of an earlier step."""
+
+    blame: str = Field(
+        "", max_length=500, description="An earlier step that runs again with the note."
+    )
+
+
 class PlaceQuery(_Body):
     """A field of a form, as the texts of its inputs."""
 

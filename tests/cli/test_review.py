@@ -226,3 +226,24 @@ def test_review_runs_no_step_or_judge(
     assert ("takes effect" in notes) == (outcome == "stored")
     agentraft(*(run if is_batch else ("resume", name)), code=3 if decision == "reject" else 0)
     assert bool(calls) == (outcome != "committed")
+
+
+PAYABLES = """
+from agentraft_ray import Pipeline, Step
+
+async def pay(ctx):
+    return await ctx.ask(f"Pay {ctx.outputs['read']}?")
+
+pipeline = Pipeline([Step("read", lambda ctx: ctx.hint or "1000"), pay])
+"""
+
+
+def test_question_is_sent_back(agentraft: Agentraft, project: Path) -> None:
+    run_id = f"r{uuid.uuid4().hex}"
+    (project / "payables.py").write_text(PAYABLES)
+    agentraft("run", "payables:pipeline", "--goal", "Pay", "--id", run_id, code=3)
+    assert "--blame STEP --note TEXT)\n  | read" in agentraft("review", run_id).out
+    agentraft("review", run_id, "reject", "--blame", "read", "--note", "100")
+    agentraft("resume", run_id, code=3)
+    assert "Pay 100?" in agentraft("review", run_id).out
+    agentraft("cancel", run_id)

@@ -119,11 +119,11 @@ def test_ambiguous_failure_uses_retries_with_long_delays() -> None:
 
 def test_rejection_hint_survives_outage() -> None:
     run = ScriptedRun(only=None).returns("one?").rejects()
-    hint = run.machine.attempts[0].hint
+    hint = run.machine.state.history(0).hint
     hit_outage(run, AMBIGUOUS)
     wait_for_retry(run)
     assert hint
-    assert run.machine.attempts[0].hint == hint
+    assert run.open[-1].hint == hint
 
 
 def test_only_one_run_probes_an_unavailable_service() -> None:

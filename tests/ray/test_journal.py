@@ -96,6 +96,28 @@ async def test_waiting_child_suspends_its_parent(cluster: Cluster) -> None:
         assert (await handle.result()).output == "oak and brass"
 
 
+async def test_item_of_a_child_sends_its_parent_back(cluster: Cluster, tmp_path: Path) -> None:
+    bank = tmp_path / "bank"
+
+    async def transfer(ctx: StepContext) -> Any:
+        return await ctx.once("transfer", note, str(bank), ctx.task.inputs["amount"])
+
+    child = Step("transfer", transfer, approve_before=True)
+
+    async def settle(ctx: StepContext) -> Any:
+        return await ctx.run(child, {"amount": ctx.outputs["read"]})
+
+    pipeline = Pipeline([Step("read", lambda ctx: ctx.hint or "1000"), settle])
+    async with wrap(pipeline, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        task = Task("Pay")
+        await coordinator.run(task)
+        await coordinator.reject(task.id, "settle", blame="read", note="100")
+        [wait] = (await coordinator.resume(task.id)).waits
+        await coordinator.accept(*wait.children[0])
+        assert (await coordinator.resume(task.id)).success
+    assert bank.read_text() == "100\n"
+
+
 async def test_effect_is_retried_within_step_and_finishes_after_timeout(
     cluster: Cluster, tmp_path: Path
 ) -> None:

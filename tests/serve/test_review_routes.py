@@ -12,6 +12,7 @@ from agentraft_ray._providers import pages
 from agentraft_ray.serve._auth import new_token
 from agentraft_ray.verifier import CallableVerifier
 from tests.browser.receipts import read, write_receipts
+from tests.engine.payables import NOTE, Payables, nested
 from tests.serve.batches import reviewed, run_orders
 from tests.serve.served import HERE, Served, served
 
@@ -185,3 +186,29 @@ async def test_labels_and_entered_outputs_have_the_permissions_of_the_inbox() ->
         assert (await post(failed, json=body, headers=bearer(bob))).json()["next_step"]
         assert (await batch.run()).succeeded == 4
         assert [row.output for row in await batch.rows()].count({"share": 9}) == 3
+
+
+DESK = Payables()
+payables = Pipeline([DESK.read(), nested(DESK.pay("question"), 1)], "payables")
+
+
+@pytest.mark.slow
+async def test_sending_a_parent_back_needs_access_to_its_pipeline() -> None:
+    (ann, first), (bob, second) = new_token("ann"), new_token("bob")
+    pipelines = {"payables": f"{__name__}:payables"}
+    async with served(pipelines=pipelines, tokens=f"{first};{second} level-1", token=ann) as server:
+        await server.submit("payables", run_id="r")
+        await server.until("r", lambda run: run["status"] == "waiting")
+        [wait] = await server.services.client.waits("r")
+        path, guest = f"/v1/review/{wait.run_id}/{wait.id}", {"Authorization": f"Bearer {bob}"}
+        assert (await server.client.get(path, headers=guest)).json()["earlier_steps"] == []
+        back = {"blame": "read", "note": NOTE}
+        denied = await server.client.post(path, json={"kind": "reject", **back}, headers=guest)
+        assert denied.status_code == 403
+        for _ in range(2):
+            sent = await server.client.post(
+                "/v1/runs/r/reject", json={"step": "pay", **back}, headers={"Idempotency-Key": "k"}
+            )
+            assert sent.status_code == 202
+            await server.until("r", lambda run: "Pay 100?" in str(run["waiting_for"]))
+        assert DESK.hints == [None, NOTE]

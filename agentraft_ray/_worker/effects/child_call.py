@@ -362,7 +362,8 @@ class ChildCall(StepCall):
     ) -> ChildRequest:
         interceptor = self.execution.interceptor
         pipeline = self._pipeline if interceptor is None else interceptor.child(self._pipeline)
-        if self._gate.refusals:  # They also hold for a new child.
+        # Refusals and answers also hold for a new child.
+        if self._gate.refusals or self._child.replay.has_child_answers:
             replaced += (self.ctx.run_id,)
         return ChildRequest(
             pipeline,
@@ -373,6 +374,7 @@ class ChildCall(StepCall):
             hint,
             status.index,
             self._history.has_dropped,
+            self._child.note(hint),
         )
 
     @contextmanager

@@ -103,6 +103,12 @@ class ChildSpec:
             return Feedback()
         return Feedback(hint, short_digest(hint, rejection and (self.task.parent, rejection)))
 
+    def note(self, hint: str) -> str:
+        """Return the reviewer's note on the calling step if it is meant for this child, or ""."""
+        note = self.replay.note
+        is_only_child = self.hint is None and self.info.name == self.replay.noted_child
+        return note if is_only_child or note in hint or note in (self.hint or "") else ""
+
     def revision(
         self, earlier: CallRecorded, known: KnownEffect, *, in_fork: bool, replaces: bool = False
     ) -> Revision:

@@ -391,6 +391,9 @@ class EffectCall(StepCall):
         event = self.event("ended", outcome, check=check)
         event = replace(event, id=b"", kind="call", name=check.tool)
         await self._gate.count_block(event)
+        if self._rules and (blame := self._rules.blame()):  # The step cannot repair its inputs.
+            await self.execution.request(event)
+            await self.execution.abort_with(blame)
         self.execution.pin_open_calls()
         await self.execution.deliver(self.scope, event)
         return outcome

@@ -34,7 +34,7 @@ from agentraft_ray._worker.journal.recording import (
 from agentraft_ray._worker.journal.scopes import current_scope
 from agentraft_ray.checkpoint._log.outputs import task_copy
 from agentraft_ray.checkpoint._log.sanitize import plain_text
-from agentraft_ray.errors import CallFailed, VerifierUnavailable
+from agentraft_ray.errors import CallFailed, OutputRejected, VerifierUnavailable
 from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
 from agentraft_ray.taxonomy import FREE, MAX_HINT_CHARS
 from agentraft_ray.trace import TracedCall
@@ -64,6 +64,7 @@ class RuleCheck:
         )
         self._backoff = Backoff()
         self._undecided: RuleVerdict | None = None  # The verdict that `wait` waits for.
+        self._blaming: list[RuleVerdict] = []
 
     async def check(
         self, position: int, resumed: CallRecorded | None, lease: LeaseReply, ledger: LedgerView
@@ -84,6 +85,9 @@ class RuleCheck:
             if interceptor is None
             else partial(interceptor.check, call, self._unchecked, run_rules)
         )
+        # A verifier sees the call as a step with the name of the tool.
+        own_names = (None, call.ctx.step_name, self._tool)
+        self._blaming = [verdict for verdict in verdicts if verdict.blame not in own_names]
         recorded, self._undecided = [], None
         for verdict in verdicts:
             recorded.append(own := self._recorded(verdict, position))
@@ -91,6 +95,10 @@ class RuleCheck:
             if own.outcome == "unavailable" or is_first_doubt:
                 self._undecided = verdict
         return replace(self._unchecked, verdicts=tuple(recorded))
+
+    def blame(self) -> OutputRejected | None:
+        """Return the error that ends the attempt if the latest check has blamed an earlier step."""
+        return next((OutputRejected(it.hint, blame=it.blame) for it in self._blaming), None)
 
     async def wait(self, position: int) -> None:
         """Wait for the service or the human that the latest check needs."""

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths
+from agentraft_ray._protocol.journal import WHOLE_STEP, enclosing_paths, repeat_id
 from agentraft_ray._protocol.messages import (
     AskQuestion,
     BudgetRequest,
@@ -803,7 +803,7 @@ class Execution:
             try:
                 return read(answer)
             except ValueError as error:
-                on_asked(question_id := digest_of_parts(question_id, answer.encode())[:16])
+                on_asked(question_id := repeat_id(question_id, answer))
                 problem = plain_text(f" ({answer!r:.100} is not valid: {error})")
                 asked = replace(question, text=question.text + problem)
 

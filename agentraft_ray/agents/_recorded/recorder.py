@@ -286,7 +286,10 @@ class StepRecorder:
             is_in_node = self._journal.scope is not agent.root
             return is_in_node or bool(prompt.tools) or prompt.texts("user")[:1] == self._task
         if self._takes_hint is None:
-            self._takes_hint = is_one_conversation(await rejected_openings(self._journal))
+            openings = await rejected_openings(self._journal)
+            # A fork has the reviewer's note, but not the rejected calls.
+            has_note = bool(self._journal.replay.note)
+            self._takes_hint = is_one_conversation(openings) if openings else has_note
         return self._takes_hint
 
     async def _invoke(

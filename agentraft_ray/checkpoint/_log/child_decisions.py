@@ -25,8 +25,9 @@ async def decisions_for_child(
 ) -> tuple[HumanDecision, ...]:
     """Return the decisions of the `replaced` children, for a new child of `parent`.
 
-    If `replaced` includes the parent, the child also receives the parent's refused actions. `own`
-    has the decisions that the child inherits as a fork.
+    If `replaced` includes the parent, the child also receives the parent's refused actions, and
+    the answers that the parent keeps for its children. `own` has the decisions that the child
+    inherits as a fork.
     """
     others = await _decisions_in(logs, [run for run in replaced if run != parent], plan)
     known = {item.id for item in own}
@@ -35,6 +36,13 @@ async def decisions_for_child(
         known, state = {item.id for item in found}, await logs.fold(parent)
         refusals = (item for item in state.decisions.refusals("action") if item.id not in known)
         found += tuple(replace(item, step=plan.size - 1) for item in refusals)
+        answers = {it.id: it for at in state.ready for it in state.decisions.child_answers(at)}
+        found += tuple(
+            replace(item, step=step)
+            for item in answers.values()
+            for step in range(plan.size)
+            if item.id not in known and plan.index_of(item.name) in (None, step)
+        )
     for ancestor in await logs.ancestors(parent) if found else ():
         for record, _ in await logs.records(ancestor.run):
             if isinstance(record, RunAdmitted | RunReopened) and "decisions" in record.discards:

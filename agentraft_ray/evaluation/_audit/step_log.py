@@ -213,6 +213,8 @@ class _Reader:
         covered = {self._step, *self._ancestors}
         steps = {step for step, how in state.impact.steps.items() if how in UNCOVERED}
         steps.update(state.decisions.hinted)  # A reviewer has rejected their outputs.
+        if state.forked_from is None or state.index > state.forked_from[1]:
+            steps.update(filter(state.decisions.latest_note, state.ready))
         if isinstance(record, RunReopened):
             steps.update(filter(state.has_started, record.steps))
         self._is_uncovered = not covered.isdisjoint(steps)

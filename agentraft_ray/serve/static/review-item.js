@@ -97,6 +97,7 @@ export class ItemCard {
     const { wait } = this;
     replace(this.buttons,
       keyButton("s", this.hasEnded || !session.may("operate") ? "Next" : "Skip", () => this.inbox.skip()),
+      session.may("operate") && !this.hasEnded && this.item.earlier_steps.length > 0 && keyButton("B", "Send back…", () => this.sendBack(), { class: "send-back" }),
       this.allows("reject") && keyButton("d", "Reject", () => this.decide("reject"), { class: "danger reject" }),
       this.allows("answer") && !this.allows("accept") && wait.options.map((value, index) => keyButton(digit(index), value, () => this.decide("answer", { value }), { class: "answer" })),
       this.allows("answer") && this.form && [keyButton("e", "Type", () => this.fields[0]?.focus()), keyButton("Ctrl+Enter", "Answer", () => this.decide("answer", { value: this.form.answer() }), { class: "main answer" })],
@@ -121,6 +122,21 @@ export class ItemCard {
       this.saveDraft();
     }
     this.decide("accept", this.record.answers());
+  }
+
+  async sendBack() {
+    const steps = this.item.earlier_steps;
+    const choice = ({ name, output }) => h("label", { class: "earlier-step" },
+      h("input", { type: "radio", name: "blame", value: name, required: true, checked: steps.length === 1 }),
+      h("div", {}, h("strong", {}, name), h("pre", {}, output.text, output.is_truncated && "…")));
+    const values = await ask("Send back to an earlier step", [
+      h("p", {}, "The step is done again with your note, and so are the steps after it. This item is neither approved nor refused. If one of these steps has already acted, you are asked first."),
+      h("fieldset", { class: "earlier-steps" }, h("legend", {}, "Which result is wrong?"), steps.map(choice)),
+      field("What is wrong with it?", h("input", { type: "text", name: "note", required: true, maxlength: 2000, value: this.note.value, autofocus: steps.length === 1 }))], { yes: "Send back" });
+    if (!values) return;
+    this.note.value = values.note;
+    this.saveDraft();
+    this.decide("reject", { blame: values.blame });
   }
 
   async release() {

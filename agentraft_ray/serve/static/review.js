@@ -15,7 +15,7 @@ const SKIPPED_SHOWN = 8;
 const ARROWS = { ArrowRight: "s", ArrowLeft: "p" };
 const DONE = { accept: "accepted", reject: "rejected", answer: "answered", release: "released" };
 
-export const REVIEW_KEYS = [["a", "accept"], ["d", "reject"], ["k", "keep the value that was accepted earlier"], ["u", "undo the last decision"], ...FORM_KEYS, ["Ctrl+Enter", "accept or answer while typing"],
+export const REVIEW_KEYS = [["a", "accept"], ["d", "reject"], ["Shift+B", "send back to an earlier step"], ["k", "keep the value that was accepted earlier"], ["u", "undo the last decision"], ...FORM_KEYS, ["Ctrl+Enter", "accept or answer while typing"],
   ["n", "add a note"], ["r", "release an entity"], ["s →", "skip"], ["p ←", "return to the last skipped item"]];
 
 // The holder of this tab's claims. It is stored only during a reload, so a duplicated tab gets its own.
@@ -246,7 +246,7 @@ class Inbox {
       drafts.put(wait.id, null);
       for (const [id, one] of submitted) if (one.returned === wait.id) submitted.put(id, null);
       if (kind === "accept" && card.record.isChanged) submitted.put(wait.id, { title, draft, text: card.item.output?.text, run_id: wait.run_id, step: wait.step, checkedAt: 0 });
-      const result = `${title}: ${DONE[kind]}.${done.missing ? ` It needs ${count(done.missing, "more reviewer")}.` : ""}`;
+      const result = `${title}: ${body.blame ? `sent back to ${body.blame}` : DONE[kind]}.${done.missing ? ` It needs ${count(done.missing, "more reviewer")}.` : ""}`;
       this.decided += 1;
       replace(this.status, h("span", {}, `${number(this.decided)} decided. `), h("a", { href: runLink(wait.run_id) }, result), done.undo_s > 0 && this.undoButton(card, draft, done.undo_s));
       notice(this.nextStep, done.next_step);

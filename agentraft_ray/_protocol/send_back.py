@@ -1,0 +1,44 @@
+"""Rules for a reviewer who sends a run back to an earlier step.
+
+The command makes the waiting step the accuser of an ordinary blame, which `blame` resolves. If the
+item waits in a child run, the accuser is the step that runs the child.
+"""
+
+from __future__ import annotations
+
+from agentraft_ray._protocol.messages import CommandReceived
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._protocol.waits import find_wait
+
+__all__ = ["applies", "may_accuse", "must_wait"]
+
+
+def may_accuse(state: RunState, step: int) -> bool:
+    """Return True if a step is unfinished, and takes no part in an unresolved blame."""
+    return step in state.ready and not state.of(step).blame and not state.is_stopped(step)
+
+
+def applies(state: RunState, command: CommandReceived) -> bool:
+    """Return True if the run is still at the point from which a command sends it back."""
+    request = command.send_back
+    if request is None or not may_accuse(state, request.accuser):
+        return False
+    # A rollback of any earlier step changes the accuser's lineage.
+    if state.history(request.accuser).lineage != request.lineage:
+        return False
+    return request.is_from_child or find_wait(state, command.wait) is not None
+
+
+def must_wait(state: RunState, accuser: int) -> bool:
+    """Return True if a step's blame would roll back the accuser of a reviewer's earlier blame.
+
+    A check repeats a blame that a rollback has removed, but a reviewer's blame would be lost.
+    """
+    own = state.of(accuser).blame
+    return own is not None and any(
+        other.blame is not None
+        and other.blame[1].is_human
+        and other.blame[1].position < own[1].position
+        and state.plan.depends_on(step, own[0])
+        for step, other in state.progress.items()
+    )
