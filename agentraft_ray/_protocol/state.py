@@ -1502,13 +1502,7 @@ class RunState:
         elif record.then not in ("revise", "redo"):
             self._note_accusation(blamed, finding)
         if not record.child and record.then != "redo":
-            history.add_rejection(record, self.trace_of(blamed), self._held_children(blamed))
-            if record.then != "revise":  # The task of a child run has its parent's hint.
-                history.add_finding(record, self.stage(blamed).voters)
-            if record.then in ("retry", "revise") and not finding.is_human:
-                history.rejections += 1
-            if record.then != "revise":
-                history.blamed[self.context_digest(blamed), self.output_digest(blamed)] = finding
+            self._reject_commit(record, finding)
         if len(self.blamed_steps) > 1:  # This rollback may remove the other blames.
             self.revived_position = self.index
         self.kept_samples.pop(blamed, None)  # The hint changes its prompt.
@@ -1537,6 +1531,16 @@ class RunState:
             is_recalled=is_review,
         )
         self._advance(record.at)
+
+    def _reject_commit(self, record: RolledBack, finding: Finding) -> None:
+        """Prepare the retry of a step whose committed output is blamed."""
+        step, history = record.suspect, self.histories[record.suspect]
+        history.add_rejection(record, self.trace_of(step), self._held_children(step))
+        if record.then != "revise":  # The task of a child run has its parent's hint.
+            history.add_finding(record, self.stage(step).voters)
+            history.blamed[self.context_digest(step), self.output_digest(step)] = finding
+        if record.then in ("retry", "revise") and not finding.is_human:
+            history.rejections += 1
 
     def _check_rollback(self, record: RolledBack) -> None:
         blamed, blame = record.suspect, self.of(record.accuser).blame

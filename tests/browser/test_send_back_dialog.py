@@ -13,7 +13,7 @@ from selenium.webdriver import Keys
 from agentraft_ray import Pipeline, Step
 from tests.browser.conftest import Page, Threaded
 from tests.browser.test_inbox import open_inbox, press, shown
-from tests.engine.payables import NOTE, Payables, nested
+from tests.engine.misread_invoice import NOTE, Payables, nested
 
 pytestmark = pytest.mark.slow
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray import OutputRejected, Step, StepContext, Vote
-from tests.engine.payables import NOTE, Payables, nested
+from tests.engine.misread_invoice import NOTE, Payables, nested
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 

@@ -20,7 +20,7 @@ from agentraft_ray import (
     wrap,
 )
 from agentraft_ray.errors import FingerprintMismatch, WaitEnded
-from tests.engine.payables import NOTE, Payables, nested
+from tests.engine.misread_invoice import NOTE, Payables, nested
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 

@@ -12,7 +12,7 @@ from agentraft_ray._providers import pages
 from agentraft_ray.serve._auth import new_token
 from agentraft_ray.verifier import CallableVerifier
 from tests.browser.receipts import read, write_receipts
-from tests.engine.payables import NOTE, Payables, nested
+from tests.engine.misread_invoice import NOTE, Payables, nested
 from tests.serve.batches import reviewed, run_orders
 from tests.serve.served import HERE, Served, served
 
