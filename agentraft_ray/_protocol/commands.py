@@ -25,10 +25,7 @@ from agentraft_ray._protocol.waits import OpenWait, find_wait, objection, open_w
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import VerificationResult
 
-__all__ = ["DEFAULT_ANSWER", "end_wait", "take_command", "unapplied_decisions"]
-
-DEFAULT_ANSWER = "late-"
-"""The prefix of the id of the command that applies the default answer of a question."""
+__all__ = ["end_wait", "take_command", "unapplied_decisions"]
 
 _PHASES = {"running": Phase.GATE, "failure": Phase.GATE, "output": Phase.APPROVAL}
 

@@ -212,6 +212,10 @@ class AgentRun:
         feedback = self.journal.feedback
         if feedback is None or await rejected_openings(self.journal):
             return prompt
+        # Before a fork's first rejection, the kind of model is unknown. The note is added to its
+        # requests instead, because guards would not count an extended prompt as the user's text.
+        if feedback[0] < 0 and not (self.journal.replay.rejected_calls or self.ctx.task.parent):
+            return prompt
         effects = await self.journal.host.run(self.journal.history.show_earlier(is_replayed=False))
         hint = describe_rejection(feedback[1])
         hint = f"{describe_effects(effects)}\n\n{hint}" if effects else hint

@@ -112,6 +112,19 @@ async def test_retry_continues_after_the_last_effect_with_the_hint(framework: st
     assert result.cost.tokens == 5 * TOKENS
 
 
+async def test_note_reaches_the_agent_of_a_fork(framework: str) -> None:
+    kit = ScriptedKit("look_up")
+    async with coordinator(framework, kit, needs_approval=True) as runs:
+        step = (await runs.run(Task("otters", id="r"))).steps[0].name
+        await runs.reject("r", step, note="Name the river.")
+        await runs.resume(fork := await runs.fork("r", step))
+        await runs.accept(fork, step)
+        assert (await runs.resume(fork)).output.endswith("at the river")
+        calls = await runs.client.trace(fork, step)
+    assert kit.requests[-2].count("Name the river.") == 1
+    assert "'content': 'otters', 'origin': 'task'" in str(calls)
+
+
 async def test_invalid_request_is_sent_once_per_attempt(framework: str) -> None:
     kit = ScriptedKit("look_up")
     kit.status = 400

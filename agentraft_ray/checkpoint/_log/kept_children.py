@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from agentraft_ray._protocol.commands import DEFAULT_ANSWER
 from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
@@ -45,9 +44,7 @@ async def is_kept(logs: RunLogs, run_id: str, rerun: Rerun) -> bool:
 async def _has_human_value(logs: RunLogs, state: RunState, records: list[Record]) -> bool:
     """Return True if a human has accepted an output or answered, even if the run still waits."""
     taken = (it for it in records if isinstance(it, CommandTaken) and it.applied)
-    if state.decisions.chosen or any(
-        it.kind == "answer" and not it.id.startswith(DEFAULT_ANSWER) for it in taken
-    ):
+    if state.decisions.chosen or any(it.kind == "answer" and not it.is_default for it in taken):
         return True
     pending = await logs.store.inbox(state.run_id) if state.finished is None else ()
     kinds = {untyped_event(state.run_id, command, logs.cipher).kind for command in pending}
