@@ -146,6 +146,7 @@ class VerifierActor(RequestActor):
                 command.previous,
                 checked,
                 limits=limits,
+                only=command.only,
             )
 
     async def _permit(

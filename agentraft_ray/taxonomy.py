@@ -360,6 +360,12 @@ class VerifierFault(msgspec.Struct, frozen=True, gc=False):
         """Whether the fault is transient, so that a later retry may succeed."""
         return self.kind in _OUTAGES
 
+    @property
+    def is_about_output(self) -> bool:
+        """Whether the fault is neither an outage nor a configuration error."""
+        is_temporary = self.is_outage or self.retry_after_s is not None
+        return not is_temporary and self.kind.advice is not Advice.FIX
+
 
 @dataclass(frozen=True, slots=True)
 class VerificationResult:
@@ -388,6 +394,9 @@ class VerificationResult:
             repeats an output after any other rejection, a human reviews it and may approve it.
         score: How suspect the output is, from 0 to 1, for calibration. By default it is
             ``1 - confidence`` for a pass, and `confidence` otherwise.
+        is_judged: For internal use: whether a model took part in a verdict that did not pass.
+        findings: For internal use: an id for the finding of each verifier that did not pass.
+        skipped: For internal use: the ids of the verifiers that must still run before a review.
     """
 
     passed: bool
@@ -409,6 +418,9 @@ class VerificationResult:
     approval: str = field(default="", repr=False)
     is_fact: bool = False
     score: float | None = field(default=None, repr=False)
+    is_judged: bool = field(default=False, repr=False, compare=False)
+    findings: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    skipped: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if self.kind is None:

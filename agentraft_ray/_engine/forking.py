@@ -396,7 +396,10 @@ async def fork(
     discards = checked_discard(discard)
     decisions = await lineage_decisions(logs, origin, plan, index)
     if new_keys:  # An approval does not cover a repetition of the effects that follow it.
-        decisions = tuple(replace(decision, is_approved=False) for decision in decisions)
+        decisions = tuple(
+            replace(it, is_approved=False, seen_outputs=() if it.effects else it.seen_outputs)
+            for it in decisions
+        )
     # A refused action may move to the parent or to another child. With new keys, the fork's
     # children will not even know the children that they replace.
     inner, known = await decisions_of_children(logs, origin, plan), {it.id for it in decisions}

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from agentraft_ray._protocol.messages import VerdictReturned, Verify
+from agentraft_ray._protocol.messages import Members, VerdictReturned, Verify
 from agentraft_ray._protocol.records import waits_only_for_humans
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._providers.hooks.exchange import current_meter
@@ -18,6 +18,7 @@ from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.prices import pipeline_prices
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._util.verdicts import merged
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline, HostedPipeline
 from agentraft_ray._worker.step_runner import is_cancellation_or_exit
 from agentraft_ray.checkpoint._log.outputs import History, RunOutputs, task_copy
@@ -33,7 +34,17 @@ from agentraft_ray.taxonomy import (
     Cost,
     VerificationResult,
 )
-from agentraft_ray.verifier.base import RequestPermit, Spending, VerifyInput, billed, fault
+from agentraft_ray.verifier._combined import checks_of, members_with
+from agentraft_ray.verifier.base import (
+    RequestPermit,
+    Spending,
+    Verifier,
+    VerifyInput,
+    attributed,
+    billed,
+    fault,
+)
+from agentraft_ray.verifier.composite import ask_all
 
 __all__ = ["RunningVerdict", "judge", "verify_output", "waits_long"]
 
@@ -80,6 +91,7 @@ async def verify_output(
     checked: Callable[[object], VerificationResult],
     *,
     limits: LimitScope | None,
+    only: Members | None = None,
 ) -> VerificationResult | None:
     """Verify an output with the pipeline's and the step's verifiers, and apply `checked`.
 
@@ -87,7 +99,7 @@ async def verify_output(
     the step's `needs_approval` function.
 
     If `previous` names a verifier, the verdict must come from a different verifier. If there is no
-    other verifier, return None.
+    other verifier, return None. With `only`, return the findings of these members, or None.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
@@ -99,6 +111,9 @@ async def verify_output(
             return checked(type_mismatch_verdict(error))
         spending = verify_input.spending
         result: object
+        if only is not None:
+            found = await _findings_of(verifier, only, verify_input)
+            return found and checked(found)
         if not previous:
             result = await verifier.verify(verify_input)
         elif (result := await verifier.second_opinion(verify_input, previous)) is None:
@@ -106,7 +121,8 @@ async def verify_output(
     except BaseException as error:
         if is_cancellation_or_exit(error):
             raise
-        return checked(fault(error, described(error), verifier.name, spending))
+        verdict = checked(fault(error, described(error), verifier.name, spending))
+        return attributed(verdict, verifier)
     finally:
         # An abandoned coroutine is closed in another context, where the reset fails.
         with suppress(ValueError):
@@ -115,7 +131,20 @@ async def verify_output(
             current_meter.reset(metered)
     verdict = checked(result)
     verdict = verdict if verdict.cost is not FREE else billed(verdict, spending)
+    verdict = attributed(verdict, verifier)
     return await with_approval(verdict, verify_input.step, lambda: request().output)
+
+
+async def _findings_of(
+    verifier: Verifier, only: Members, request: VerifyInput
+) -> VerificationResult | None:
+    members = (
+        checks_of(verifier, request.step.criticality)
+        if only == "checks"
+        else members_with(only, verifier)
+    )
+    verdicts = await ask_all(list(members), request, is_concurrent=True)
+    return merged(list(verdicts.values())) if verdicts else None
 
 
 class RunningVerdict:
@@ -201,6 +230,7 @@ async def judge(
         command.previous,
         hosted.checked,
         limits=limits,
+        only=command.only,
     )
 
 

@@ -74,7 +74,7 @@ from agentraft_ray.result import Commits
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import Spending, VerifyInput, fault
+from agentraft_ray.verifier.base import Spending, VerifyInput, attributed, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost"]
 
@@ -335,7 +335,7 @@ class _UnreadTrace(Sequence[TracedCall]):
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
     """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
     # A large output may be in the store only.
-    if command.output.data is None or command.previous:
+    if command.output.data is None or command.previous or command.only:
         return None
     hosted, step, data = run.hosted, command.step, command.output.data
     known = hosted.block[step % hosted.width]
@@ -363,7 +363,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
         return None
     except Exception as error:  # noqa: BLE001 - user-defined rules may raise anything
         verdict = fault(error, described(error), verifier.name, Spending())
-    return None if verdict is None else hosted.checked(verdict)
+    return None if verdict is None else attributed(hosted.checked(verdict), verifier)
 
 
 # A larger output costs the scheduler more to verify than to pass to the executor.

@@ -5,6 +5,7 @@ This state is lost in a crash. The next owner restarts the attempt from the log.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from enum import Enum
 
 import msgspec
@@ -13,7 +14,7 @@ from agentraft_ray._protocol.messages import CallAcknowledged
 from agentraft_ray._protocol.plan import StepSpec
 from agentraft_ray._protocol.records import Certificate, Payload, SampleKept, Wait
 from agentraft_ray._util.outages import Outage
-from agentraft_ray.taxonomy import FREE, Cost
+from agentraft_ray.taxonomy import FREE, Cost, VerificationResult
 
 __all__ = ["EXTERNAL_WAIT_PHASES", "PERMIT_PHASES", "Attempt", "Phase", "RunningEffect"]
 
@@ -37,6 +38,7 @@ class Phase(Enum):
     REUSING = "the keys of stored samples"
     COMPARING = "the comparison of an output with earlier decisions"
     VERIFYING = "a verifier"
+    COLLECTING = "further findings on an output that has not passed"
     FAULTED = "the delay before retrying the verifier"
     READING = "the blamed output, from the log"
     BLAME = "the decision whether to roll back an earlier step"
@@ -112,6 +114,9 @@ class Attempt(msgspec.Struct, gc=False, eq=False):
     reused: tuple[tuple[int, SampleKept], ...] = ()  # the samples that wait for keys, by number
     is_held: bool | None = None  # see `Certificate`; None until the output has been compared
     opinion: str = ""  # the verifier that a second opinion must differ from
+    rejection: VerificationResult | None = None  # the verdict that a second opinion may overrule
+    # The rule that receives the run, the attempt and the findings in the phase COLLECTING.
+    on_findings: Callable[..., None] | None = None
     permit: object = None
     waits_for: Wait | None = None  # the external condition that the attempt waits for
     outage: Outage | None = None  # the unavailable service that the attempt waits for

@@ -67,9 +67,12 @@ def commit_read(run: Run, attempt: Attempt, event: CommitRead) -> None:
 def may_run_again(state: RunState, step: int, child: str = "") -> bool:
     """Return True if a committed step has a retry left and no human's value.
 
-    A blamed child run uses its own retries instead of the step's.
+    A blamed child run uses its own retries instead of the step's. An output that is blamed for a
+    second time goes to a human, unless other voters follow.
     """
     if step in state.decisions.chosen or state.rollbacks >= state.plan.policies.max_rollbacks:
+        return False
+    if not child and state.repeats_blamed_output(step) and not state.plan.step(step).voters:
         return False
     return bool(child) or not state.is_last_attempt(step)
 
@@ -104,6 +107,8 @@ def roll_back(
     If `then` is the step's output, that output goes to a human with the finding.
     """
     state, verdict = run.state, finding.verdict
+    # To test a repeated output again, the later steps would act on it again.
+    has_acted = any(it.step != step for it in started_effects(state, step).values())
     run.release_held_steps()
     for dependent in state.cone(step):
         if dependent in run.attempts:
@@ -119,6 +124,7 @@ def roll_back(
             at=run.now,
             then="review" if isinstance(then, Payload) else then,
             child=finding.child,
+            recheck="never" if has_acted else finding.recheck,
         )
     )
     if isinstance(then, Payload):

@@ -58,6 +58,8 @@ def take_command(run: Run, command: CommandReceived) -> None:
 
 def _decide(run: Run, wait: OpenWait, command: CommandReceived) -> None:
     attempt = run.attempts.get(wait.step)
+    if attempt is not None and wait.about == "output":
+        verification.stop_retrying_verifier(run, attempt)
     if command.kind == "answer" and not command.is_deferred:
         _take(run, command, True, wait)
         if attempt is not None:
@@ -136,7 +138,7 @@ def _take_edit(run: Run, attempt: Attempt, wait: OpenWait, command: CommandRecei
 
 
 def _take_wake(run: Run, command: CommandReceived) -> None:
-    """Handle a wake command by resuming each step that may be waiting for a child run."""
+    """Handle a wake command by resuming each step that may wait for a child run or verifier."""
     attempts = [
         candidate
         for candidate in run.attempts.values()
@@ -147,6 +149,8 @@ def _take_wake(run: Run, command: CommandReceived) -> None:
         # Resuming an earlier attempt may have exhausted the budget.
         if attempt.step in run.attempts:
             dispatch.wake(run, attempt)
+    for attempt in run.attempts.values():
+        verification.retry_verifier(run, attempt)
 
 
 def end_wait(run: Run, attempt: Attempt) -> None:

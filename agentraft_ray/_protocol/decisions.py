@@ -7,7 +7,7 @@ when it is forked or retried. See decision record 0125.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from typing import Literal
 
 import msgspec
@@ -83,6 +83,31 @@ class Decisions(msgspec.Struct, gc=False):
             is_final = decision.is_settled or (decision.kind, decision.about) == ("accept", "label")
             if (decision.name, decision.inputs) == subject and (is_same or is_final):
                 return None if is_same and decision.kind == "accept" else decision
+        return None
+
+    def covering(
+        self,
+        step: int,
+        subject: tuple[str, bytes],
+        effects: bytes,
+        outputs: Set[bytes],
+        keys: Mapping[bytes, OutputKey],
+    ) -> HumanDecision | None:
+        """Return the acceptance by a human who saw all of a step's new outputs, or None.
+
+        `effects` is the step's `RunState.effects_digest`. See `outcome` for the other arguments.
+        """
+        rejected = set[bytes]()
+        for decision in reversed(self.of(step)):
+            decided = decision.output.digest
+            if decision.kind == "reject":
+                rejected |= {decided, keys[decided].key or decided}
+            elif (decision.name, decision.inputs) == subject:
+                is_seen = outputs <= {*decision.seen_outputs, decided}
+                is_rejected = not rejected.isdisjoint({decided, keys[decided].key, *outputs})
+                is_usable = keys[decided].data and not (is_rejected or decision.needs_approval)
+                has_record = decision.seen_outputs and decision.effects == effects
+                return decision if has_record and is_seen and is_usable else None
         return None
 
     def outcome(

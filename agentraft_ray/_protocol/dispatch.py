@@ -138,7 +138,7 @@ def _start_backoff(run: Run, attempt: Attempt, history: StepHistory) -> bool:
 
 def request_permit(run: Run, attempt: Attempt) -> None:
     """Request a permit from the step's breaker, or dispatch immediately if there is no breaker."""
-    if blame.is_held(run.state, attempt.step):
+    if blame.is_held(run.state, attempt.step) or run.state.awaits_recheck(attempt.step):
         run.release_probe(attempt, "released")
         attempt.phase, attempt.due, attempt.waits_for = Phase.BLAME, None, None
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from agentraft_ray._protocol.messages import Finding, LastRejection
 from agentraft_ray._protocol.records import (
@@ -13,10 +14,18 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.trace import Trace
 from agentraft_ray._util.outages import Outage
 
-__all__ = ["STEP_VERIFIER", "StepHistory"]
+__all__ = ["STEP_VERIFIER", "BlamedOutput", "StepHistory"]
 
 STEP_VERIFIER = "step"
 """The verifier name for a model's reply that the step itself could not use."""
+
+
+class BlamedOutput(NamedTuple):
+    """The finding on an output that was rolled back, its `Trace.evidence` and its accuser."""
+
+    finding: Finding
+    evidence: bytes
+    accuser: int
 
 
 @dataclass(slots=True)
@@ -33,7 +42,8 @@ class StepHistory:
         blamed: The finding on each output that was rolled back, by `RunState.context_digest` and
             output digest.
         accusations: The checks that have blamed an output; see `RunState.has_kept`.
-        rejected: The records that rejected an output, keyed by (inputs digest, output digest,
+        open_accusations: Those that are tested again if the output is repeated.
+        rejected: The records that rejected an output, keyed by (context digest, output digest,
             `Trace.evidence`). The evidence is None for a human's rejection.
         rejected_by: The verifier of the latest rejection.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
@@ -74,8 +84,9 @@ class StepHistory:
     rejected: dict[tuple[bytes, bytes, bytes | None], tuple[AttemptRejected, ...]] = field(
         default_factory=dict
     )
-    blamed: dict[tuple[bytes, bytes], Finding] = field(default_factory=dict)
+    blamed: dict[tuple[bytes, bytes], BlamedOutput] = field(default_factory=dict)
     accusations: frozenset[tuple[str, bytes]] = frozenset()
+    open_accusations: frozenset[tuple[str, bytes]] = frozenset()
 
     def start_lineage(self) -> None:
         """Increment the rollback count `lineage`, and begin a new attempt."""
@@ -91,7 +102,11 @@ class StepHistory:
         self.hint = self.feedback = self.last_rejection = None
 
     def add_rejection(
-        self, record: AttemptRejected | RolledBack, trace: Trace, children: list[bytes]
+        self,
+        record: AttemptRejected | RolledBack,
+        trace: Trace,
+        children: list[bytes],
+        context: bytes,
     ) -> None:
         """Remember a rejected output, so that it is recognized if the step returns it again.
 
@@ -116,7 +131,7 @@ class StepHistory:
         if not is_finding or isinstance(record, RolledBack):
             return
         key = (
-            certificate.inputs,
+            context,
             certificate.output,
             None if certificate.verifier.startswith(HUMAN) else trace.evidence,
         )
@@ -132,3 +147,4 @@ class StepHistory:
         self.final = False
         self.outage, self.free_since = None, 0.0
         self.rejected, self.blamed, self.accusations, self.cause = {}, {}, frozenset(), ""
+        self.open_accusations = frozenset()

@@ -24,6 +24,7 @@ from agentraft_ray._protocol.records import (
     HumanDecision,
     Payload,
     Question,
+    Recheck,
     Record,
     RunCost,
     SampleRecorded,
@@ -609,6 +610,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
         check: `BLAME`, followed by the accusing step and its verifier.
         child: The name of the blamed child run, or "".
         position: The log position of the blame, which tells equal findings apart.
+        recheck: See `Recheck`.
     """
 
     check: str
@@ -617,6 +619,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reasoning: str = ""
     child: str = ""
     position: int = 0
+    recheck: Recheck = "never"
 
     @property
     def text(self) -> str:
@@ -716,6 +719,10 @@ class RunStep(_Event, frozen=True):
         return self.replay.is_batch
 
 
+Members = Literal["checks"] | tuple[str, ...]
+"""The members of a verifier that are no judges, or the members in `VerificationResult.skipped`."""
+
+
 class Verify(_Event, frozen=True):
     """The command to verify an output.
 
@@ -724,6 +731,7 @@ class Verify(_Event, frozen=True):
         allowance: The most that the verdict may cost, or None if the run has no such budget.
         trace: The log positions of the step's recorded calls, which the verifier receives.
         is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
+        only: The members whose findings are requested, instead of a verdict that can commit.
     """
 
     call: Call
@@ -735,6 +743,7 @@ class Verify(_Event, frozen=True):
     allowance: Allowance | None = None
     trace: tuple[int, ...] = ()
     is_batch: bool = False
+    only: Members | None = None
 
 
 class CountFields(_Event, frozen=True):

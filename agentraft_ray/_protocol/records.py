@@ -59,6 +59,7 @@ __all__ = [
     "OwnerCode",
     "Payload",
     "Question",
+    "Recheck",
     "Record",
     "Remarks",
     "RolledBack",
@@ -154,6 +155,7 @@ class Certificate(_Value, frozen=True):
             voters did not agree.
         tally: The votes on the output, if the step votes.
         is_held: Whether the output needs a human because of an earlier decision.
+        findings: See `VerificationResult`.
     """
 
     run: str
@@ -179,6 +181,12 @@ class Certificate(_Value, frozen=True):
     sample: int = 0
     tally: StageTally | None = None
     is_held: bool = False
+    findings: tuple[str, ...] = ()
+
+    @property
+    def has_fault(self) -> bool:
+        """Whether one of the output's verifiers could not run."""
+        return not self.passed and any(item.startswith("fault:") for item in self.findings)
 
     @property
     def is_disagreement(self) -> bool:
@@ -245,6 +253,9 @@ class HumanDecision(_Value, frozen=True):
         action: The refused call.
         attempt: The number of the step's attempt in `run`.
         overruled_blame: The `Finding.check` whose blame the human has overruled, or "".
+        seen_outputs: The digests of the step's outputs that the human saw.
+        seen_findings: The overruled `Certificate.findings`. Releases before 0.6 recorded none.
+        effects: The `RunState.effects_digest` of the step.
     """
 
     id: str
@@ -267,6 +278,9 @@ class HumanDecision(_Value, frozen=True):
     action: ActionKey | None = None
     attempt: int = 0
     overruled_blame: str = ""
+    seen_outputs: tuple[bytes, ...] = ()
+    seen_findings: tuple[str, ...] = ()
+    effects: bytes = b""
 
     @property
     def is_refusal(self) -> bool:
@@ -478,7 +492,8 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
     """The record of an output that cannot be committed yet.
 
     If `certificate` (the verdict) is None, the output is waiting for a verifier. Otherwise it is
-    waiting for a human's approval.
+    waiting for a human's approval. If a vote has no winner, `candidate_findings` has the digest and
+    the findings of each candidate that has failed a check.
     """
 
     step: int
@@ -490,6 +505,7 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
     cost: Cost
     at: float
     sample: int = 0  # see `Certificate`
+    candidate_findings: tuple[tuple[bytes, str], ...] = ()
 
 
 class StepCommitted(_Record, frozen=True, tag="committed.1"):
@@ -505,6 +521,14 @@ class StepCommitted(_Record, frozen=True, tag="committed.1"):
     at: float
 
 
+Recheck = Literal["always", "new_evidence", "never"]
+"""The condition under which a finding is tested again if the step repeats its output.
+
+A check "always" runs again, because it may read the world. A model runs again only if the step's
+calls have "new_evidence". A human's finding is "never" tested again.
+"""
+
+
 class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
     """The record of an output that was discarded after a rejection or an abstention.
 
@@ -515,6 +539,7 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
         causes: The paths of the calls whose response was incomplete. The retry replays other calls.
         child: The name of the blamed child run of that step, or "".
         goes_back: Whether the run acts on the blame, instead of retrying this step.
+        skipped: See `VerificationResult`.
     """
 
     certificate: Certificate
@@ -529,6 +554,8 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
     causes: tuple[bytes, ...] = ()
     child: str = ""
     goes_back: bool = False
+    recheck: Recheck = "never"
+    skipped: tuple[str, ...] = ()
 
 
 class AttemptFailed(_Record, frozen=True, tag="failed.1"):
@@ -892,6 +919,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
             a repeat. "review" passes the output to a human now. "restart" occurs only in logs of
             release 0.4, and resets the step's retries.
         child: The name of the step's only child run that receives the hint, or "".
+        recheck: When a repeated output is first committed, so that the accuser tests it again.
     """
 
     suspect: int
@@ -904,6 +932,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     is_fact: bool = False
     then: Literal["retry", "revise", "review", "restart"] = "restart"
     child: str = ""
+    recheck: Recheck = "never"
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
@@ -992,6 +1021,11 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def __str__(self) -> str:
         return (self.cause or self.kind) + (self.detail and f":{self.detail}")
+
+    @property
+    def is_unverified(self) -> bool:
+        """Whether an output waits for a human because its verifier could not run."""
+        return self.kind == "approval" and bool(self.error)
 
     @property
     def detail(self) -> str:

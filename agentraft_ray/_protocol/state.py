@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from agentraft_ray._protocol.decisions import Decisions
-from agentraft_ray._protocol.history import StepHistory
+from agentraft_ray._protocol.history import BlamedOutput, StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.legacy_text import asked_action
@@ -175,6 +175,7 @@ class Effect(NamedTuple):
     has_acted: bool
     result: bytes
     generation: int
+    is_reviewed: bool = False  # whether a human has decided on an output of the child run
 
 
 class RunState:
@@ -446,11 +447,11 @@ class RunState:
     def rejected_before(
         self, step: int, output: bytes, sample: int = 0
     ) -> tuple[AttemptRejected, ...]:
-        """Return the records that rejected this output for the same inputs and evidence."""
+        """Return the records that rejected this output for the same context and evidence."""
         history = self.histories.get(step)
         if history is None or not history.rejected:
             return ()
-        inputs, evidence = self.inputs_digest(step), self.trace_of(step, sample).evidence
+        inputs, evidence = self.context_digest(step), self.trace_of(step, sample).evidence
         return history.rejected.get((inputs, output, evidence), ()) + history.rejected.get(
             (inputs, output, None), ()
         )
@@ -496,7 +497,29 @@ class RunState:
             about="failure" if is_entered else "output",
             attempt=self.history(step).attempt,
             overruled_blame=shown.verifier if shown and shown.is_blame else "",
+            seen_outputs=() if command.is_bulk else self._seen_outputs(step),
+            effects=self.effects_digest(step),
         )
+
+    def _seen_outputs(self, step: int) -> tuple[bytes, ...]:
+        """Return the outputs in a step's review item, and in the items that have led to it."""
+        seen = set(self.poll(step).outputs)
+        if proposal := self.of(step).proposal:
+            seen.add(proposal.output.digest)
+        elif self.is_committed(step):
+            seen.add(self.output_digest(step))
+        if chosen := self.decisions.chosen.get(step):
+            seen.update(chosen.seen_outputs)
+        return tuple(sorted(seen))
+
+    def effects_digest(self, step: int) -> bytes:
+        """Return a digest of the effects of a step and its children, or b"" if there are none."""
+        effects = sorted(
+            repr((key, it.result, it.generation, key in self.holders)).encode()
+            for key, it in (self.started_children | self.effects).items()
+            if it.step == step and it.has_acted
+        )
+        return digest_of_parts(*effects) if effects else b""
 
     def rejections_in(self, command: CommandTaken) -> list[HumanDecision]:
         """Return the decisions of a command that rejects outputs, a start or an action."""
@@ -564,7 +587,9 @@ class RunState:
         chosen = self.decisions.choice(certificate.step, certificate.output)
         if chosen is None or not chosen.overruled:
             return False
-        return self._is_copied() or chosen.overruled == self._finding(certificate)
+        # A decision without `seen_findings` was made when an item showed only the first finding.
+        is_seen = {*certificate.findings} <= {*(chosen.seen_findings or certificate.findings[:1])}
+        return self._is_copied() or (is_seen and chosen.overruled == self._finding(certificate))
 
     def _finding(self, verdict: Certificate) -> bytes:
         evidence = self.trace_of(verdict.step, verdict.sample).evidence
@@ -681,20 +706,53 @@ class RunState:
         """Return the `Finding.check` of a step's verifier."""
         return f"{BLAME}{self.plan.name(accuser)} ({verifier})"
 
-    def blame_of(self, step: int, output: bytes) -> Finding | None:
-        """Return the finding if the step has repeated a blamed output that no human has chosen."""
+    def _blamed_before(self, step: int, output: bytes) -> BlamedOutput | None:
+        """Return the earlier blame of an output that no human has chosen since."""
         blamed = self.history(step).blamed
         if not blamed or self.decisions.choice(step, output):
             return None
         return blamed.get((self.context_digest(step), output))
 
-    def has_kept(self, step: int, child: str, check: str) -> bool:
-        """Return True if a check has blamed the current output of a step or its child before.
+    def blame_of(self, step: int, output: bytes, sample: int = 0) -> Finding | None:
+        """Return the finding on a repeated, blamed output, unless it must be tested again."""
+        blamed = self._blamed_before(step, output)
+        if blamed is None or blamed.finding.recheck == "always":
+            return None
+        is_same = blamed.evidence == self.trace_of(step, sample).evidence
+        return blamed.finding if is_same or blamed.finding.recheck == "never" else None
 
-        Only a human can have kept such an output, so the check cannot blame it again.
+    def repeats_blamed_output(self, step: int) -> bool:
+        """Return True if a step has committed a blamed output again, with the same evidence."""
+        blamed = self._blamed_before(step, self.output_digest(step))
+        return blamed is not None and blamed.evidence == self.trace_of(step).evidence
+
+    def awaits_recheck(self, step: int) -> bool:
+        """Return True if a step would use a blamed output before its accuser has tested it again.
+
+        Only the accusers and the steps that they need may run until then.
         """
-        if self._accusation(step, child, check) in self.history(step).accusations:
+        if not self.rollbacks or self.plan.is_chain:
+            return False
+        accusers = {
+            other: blamed.accuser
+            for other in filter(self.is_committed, self.histories)
+            if (blamed := self._blamed_before(other, self.output_digest(other)))
+            and blamed.accuser >= 0
+            and not self.is_committed(blamed.accuser)
+        }
+        is_needed = any(step == it or self.plan.depends_on(it, step) for it in accusers.values())
+        return not is_needed and any(self.plan.depends_on(step, other) for other in accusers)
+
+    def has_kept(self, step: int, child: str, check: str) -> bool:
+        """Return True if a human has kept the output of a step or its child against a check.
+
+        That check cannot blame the output again.
+        """
+        accusation, history = self._accusation(step, child, check), self.history(step)
+        if accusation in history.accusations:
             return True
+        if child and accusation in history.open_accusations:
+            return self.children_of(step)[child].is_reviewed
         return self.is_committed(step) and any(
             (it.kind, it.overruled_blame, it.output.digest, (it.name, it.inputs))
             == ("accept", check, self.output_digest(step), self.subject(step))
@@ -818,6 +876,7 @@ class RunState:
                 is_settled=True,
                 is_approved=chosen.is_approved or is_required,
                 overruled=b"" if verdict.passed else self._finding(verdict),
+                seen_findings=tuple(sorted({*chosen.seen_findings, *verdict.findings})),
             )
         )
 
@@ -888,6 +947,8 @@ class RunState:
             self._note_finding(
                 record.certificate, (remarks.reasoning or remarks.hint) if remarks else ""
             )
+        for output, finding in record.candidate_findings:
+            self.poll(record.step).outputs[output].finding = finding
         self._settle(record.step, record.attempt, record.cost)
         self._open(record.step).proposal = record
         if chosen := self.decisions.choice(record.step, record.output.digest):
@@ -964,7 +1025,10 @@ class RunState:
             generic = CORRECTION_HINTS.get(ErrorType(record.certificate.error_type), "")
             record = replace(record, hint=generic, reasoning=finding)
         history.add_rejection(
-            record, self.trace_of(step, record.certificate.sample), self._held_children(step)
+            record,
+            self.trace_of(step, record.certificate.sample),
+            self._held_children(step),
+            self.context_digest(step),
         )
         self._note_finding(record.certificate, finding)
         self._open(step).blamed_child = None
@@ -988,18 +1052,30 @@ class RunState:
             self._open(step).blame = record.blame, finding
             return
         self._open(step).blamed_child = finding
-        self._note_accusation(step, finding)
+        self._note_accusation(step, finding, is_kept=False)
         self._rewind_journal(step)
         self.rejected_count += 1
 
     def _finding_in(self, record: AttemptRejected | RolledBack, check: str) -> Finding:
         verdict = verdict_in(record)
         reasoning = (verdict.remarks or Remarks()).reasoning
-        return Finding(check, verdict.error_type, record.hint, reasoning, record.child, self.index)
+        return Finding(
+            check,
+            verdict.error_type,
+            record.hint,
+            reasoning,
+            record.child,
+            self.index,
+            record.recheck,
+        )
 
-    def _note_accusation(self, step: int, finding: Finding) -> None:
+    def _note_accusation(self, step: int, finding: Finding, *, is_kept: bool = True) -> None:
         history = self.histories.setdefault(step, StepHistory())
-        history.accusations |= {self._accusation(step, finding.child, finding.check)}
+        accusation = self._accusation(step, finding.child, finding.check)
+        if is_kept or finding.recheck == "never":
+            history.accusations |= {accusation}
+        else:
+            history.open_accusations |= {accusation}
 
     def _end_recall(self, step: int) -> None:
         """Release the calls and effects of a blamed output that a human has not accepted."""
@@ -1180,6 +1256,7 @@ class RunState:
             has_acted=record.has_acted,
             result=record.output.digest if record.output else b"",
             generation=record.generation,
+            is_reviewed=record.details is not None and record.details.accepted == BY_HUMAN,
         )
         if is_child:
             self.started_children[record.id] = effect
@@ -1224,12 +1301,19 @@ class RunState:
         if record.then == "restart":
             history.rejections = history.errors = 0
         elif record.then != "revise":
-            self._note_accusation(blamed, finding)
+            self._note_accusation(blamed, finding, is_kept=is_review)
         if not record.child:
-            history.add_rejection(record, self.trace_of(blamed), self._held_children(blamed))
+            history.add_rejection(
+                record,
+                self.trace_of(blamed),
+                self._held_children(blamed),
+                self.context_digest(blamed),
+            )
             history.rejections += record.then in ("retry", "revise")
             if record.then != "revise":
-                history.blamed[self.context_digest(blamed), self.output_digest(blamed)] = finding
+                history.blamed[self.context_digest(blamed), self.output_digest(blamed)] = (
+                    BlamedOutput(finding, self.trace_of(blamed).evidence, record.accuser)
+                )
         self.kept_samples.pop(blamed, None)  # The hint changes its prompt.
         for step in cone:
             self._remove_work(step)

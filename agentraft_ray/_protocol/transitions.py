@@ -40,6 +40,7 @@ TRANSITIONS: dict[tuple[Phase, type], Callable[[Run, Attempt, Any], None]] = {
     (Phase.REUSING, KeysReturned): dispatch.reused,
     (Phase.COMPARING, KeysReturned): verification.compared,
     (Phase.VERIFYING, VerdictReturned): verification.verdict_returned,
+    (Phase.COLLECTING, VerdictReturned): verification.findings_returned,
     (Phase.READING, CommitRead): blame.commit_read,
 }
 """The rule for each phase and event type.
@@ -74,10 +75,7 @@ def time_out(run: Run, attempt: Attempt) -> None:
         case Phase.RUNNING:
             message = f"the step did not return within {attempt.spec.timeout_s} s"
             dispatch.fail_attempt(run, attempt, FailureCause.TIMED_OUT, message, False)
-        case Phase.VERIFYING:
-            run.abandon_calls(attempt)
-            verification.verifier_failed(
-                run, attempt, f"no verdict within {run.policies.verifier_timeout_s} s"
-            )
+        case Phase.VERIFYING | Phase.COLLECTING:
+            verification.timed_out(run, attempt)
         case _:
             pass

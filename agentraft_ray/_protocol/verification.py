@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
 import msgspec
 
 from agentraft_ray._protocol import budget, outage
@@ -11,6 +15,7 @@ from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.messages import (
     ComputeKeys,
     KeysReturned,
+    Members,
     VerdictReturned,
     Verify,
 )
@@ -23,13 +28,15 @@ from agentraft_ray._protocol.records import (
     HumanDecision,
     OutputProposed,
     Payload,
+    Recheck,
     Remarks,
     StepCommitted,
     Wait,
     verdict_in,
 )
 from agentraft_ray._protocol.run import Run
-from agentraft_ray._protocol.votes import Poll, describe_unusable
+from agentraft_ray._protocol.votes import Candidate, Poll, describe_unusable
+from agentraft_ray._util.verdicts import COULD_NOT_RUN, describe_findings, finding_id, with_findings
 from agentraft_ray.errors import CORRECTION_HINTS, ErrorType
 from agentraft_ray.taxonomy import (
     APPROVAL_NEEDED,
@@ -46,11 +53,15 @@ __all__ = [
     "commit",
     "compared",
     "correct",
+    "findings_returned",
     "pass_to_human",
     "propose_again",
     "reject",
     "request_pick",
     "resume",
+    "retry_verifier",
+    "stop_retrying_verifier",
+    "timed_out",
     "verdict_returned",
     "verifier_failed",
     "verify",
@@ -59,7 +70,7 @@ __all__ = [
 ]
 
 
-_MEMORY = "memory"  # the verifier name for repeated outputs that are rejected without verification
+_MEMORY = "memory"  # the verifier name for a repeated output whose finding still holds
 _MAX_DETAIL_CHARS = 500
 _MAX_NAMED_FIELDS = 5
 _MAX_ERROR_CHARS = 300
@@ -69,39 +80,87 @@ _MAX_JITTER_S = 10.0
 
 
 def verify(run: Run, attempt: Attempt) -> None:
-    """Request a verdict. An output that was rejected before goes to a different verifier."""
+    """Request a verdict. Checks always run, but a model does not judge a rejected output again."""
     assert attempt.payload is not None
     if attempt.step in run.state.decisions.by_step and _compare(run, attempt, attempt.payload):
         return
-    if finding := run.state.blame_of(attempt.step, attempt.payload.digest):
-        if attempt.spec.voters and not run.state.is_last_attempt(attempt.step):
-            reject(run, attempt, finding.verdict)
-        else:
-            pass_to_human(run, attempt, finding.verdict)
+    state, step, output = run.state, attempt.step, attempt.payload.digest
+    attempt.opinion, attempt.rejection = "", None
+    if finding := state.blame_of(step, output, attempt.sample):
+        _collect(run, attempt, "checks", partial(_settle_blame, finding.verdict))
         return
-    before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
-    if before and (
-        len(before) > 1 or attempt.spec.voters or before[0].certificate.verifier.startswith(HUMAN)
-    ):
-        _settle_repeat(run, attempt)
-        return
-    attempt.opinion = before[0].certificate.verifier if before else ""
-    run.announce("step_verifying", attempt.step, attempt.number)
+    before = state.rejected_before(step, output, attempt.sample)
+    standing = [it for it in before if it.recheck != "always"]
+    if standing:
+        verdict = _repeated([it for it in standing if it.certificate.verifier != _MEMORY][-1])
+        verdict = replace(verdict, is_fact=any(it.is_fact for it in standing))
+        if len(standing) > 1 or attempt.spec.voters or verdict.verifier.startswith(HUMAN):
+            _collect(run, attempt, "checks", partial(_settle_repeat, verdict))
+            return
+        attempt.opinion, attempt.rejection = verdict.verifier, verdict
+    run.announce("step_verifying", step, attempt.number)
+    _request(run, attempt)
+
+
+def _request(
+    run: Run, attempt: Attempt, only: Members | None = None, candidate: Candidate | None = None
+) -> None:
+    """Send the attempt's output, or a candidate of its vote, to the verifier."""
+    assert attempt.payload is not None
     timeout_s = run.policies.verifier_timeout_s
     trace = run.state.trace_of(attempt.step, attempt.sample)
-    attempt.phase, attempt.due, attempt.trace = Phase.VERIFYING, run.now + timeout_s, trace.digest
+    attempt.phase = Phase.VERIFYING if only is None else Phase.COLLECTING
+    attempt.due, attempt.trace = run.now + timeout_s, trace.digest
+    calls = {call.position for call in candidate.calls} if candidate else ()
     run.command(
         Verify(
             run.open_call(attempt),
             attempt.step,
             attempt.number,
-            attempt.payload,
+            candidate.output if candidate else attempt.payload,
             attempt.opinion,
             timeout_s,
             budget.allowance(run, attempt),
-            trace.positions,
+            tuple(sorted({*trace.positions, *calls})) if calls else trace.positions,
+            only=only,
         )
     )
+
+
+def _collect(
+    run: Run,
+    attempt: Attempt,
+    only: Members,
+    then: Callable[[Run, Attempt, VerificationResult | None], None],
+    candidate: Candidate | None = None,
+) -> None:
+    """Request the findings of some verifiers, and continue with `then`. They cannot commit."""
+    attempt.on_findings = then
+    _request(run, attempt, only, candidate)
+
+
+def findings_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
+    run.close_call(attempt, event.call.number)
+    attempt.cost = attempt.cost + event.cost
+    _continue_with(run, attempt, event.result)
+
+
+def _continue_with(run: Run, attempt: Attempt, found: VerificationResult | None) -> None:
+    assert attempt.on_findings is not None
+    if found is not None and not found.findings:
+        found = replace(found, findings=(finding_id(found),))
+    attempt.on_findings(run, attempt, None if found is None or found.passed else found)
+
+
+def timed_out(run: Run, attempt: Attempt) -> None:
+    """Handle a verifier that has not replied in time."""
+    run.abandon_calls(attempt)
+    why = f"no verdict within {run.policies.verifier_timeout_s} s"
+    fault = VerificationResult.fault(why, verifier="a verifier")
+    if attempt.phase is Phase.COLLECTING:
+        _continue_with(run, attempt, fault)
+    else:
+        verifier_failed(run, attempt, fault)
 
 
 def _compare(run: Run, attempt: Attempt, output: Payload) -> bool:
@@ -120,12 +179,21 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
     run.close_call(attempt, event.call.number)
     assert attempt.payload is not None
     state, step = run.state, attempt.step
-    outcome = state.decisions.outcome(step, state.subject(step), attempt.payload.digest, event.keys)
+    subject, new, poll = state.subject(step), attempt.payload.digest, state.poll(step)
+    seen = state.decisions.covering(
+        step, subject, state.effects_digest(step), {new, *poll.outputs}, event.keys
+    )
+    if attempt.sample < 0 and new in poll.outputs:  # The vote has no winner.
+        if seen is None:
+            _check_candidates(run, attempt, {})
+            return
+        attempt.sample = poll.outputs.get(seen.output.digest, poll.outputs[new]).first.sample
+    outcome = seen or state.decisions.outcome(step, subject, new, event.keys)
     if isinstance(outcome, HumanDecision):
         output = run.stored(state.payload_of(event.keys[outcome.output.digest].data))
         decision = msgspec.structs.replace(outcome, output=output, is_settled=True)
         run.persist(DecisionApplied(step, decision, run.now))
-        attempt.payload = output
+        attempt.payload, attempt.certificate = output, None
         run.persist(_proposal(run, attempt, None))
     attempt.is_held = outcome == "wait"
     verify(run, attempt)
@@ -152,13 +220,38 @@ def resume(run: Run, attempt: Attempt, proposal: OutputProposed) -> None:
         verify_again(run, attempt)
     else:
         _await_approval(run, attempt)
+        retry_verifier(run, attempt)
+
+
+def retry_verifier(run: Run, attempt: Attempt) -> None:
+    """Verify an output once more if it waits for a human because its verifier could not run.
+
+    The review item stays open in the meantime.
+    """
+    is_unverified = attempt.certificate is not None and attempt.certificate.kind == "fault"
+    if is_unverified and attempt.phase is Phase.APPROVAL and not budget.exceeded(run, starts=False):
+        verify(run, attempt)
+
+
+def stop_retrying_verifier(run: Run, attempt: Attempt) -> None:
+    """End `retry_verifier`, so that the output waits for its reviewer as before."""
+    if attempt.certificate is not None and attempt.phase is not Phase.APPROVAL:
+        run.abandon_calls(attempt)
+        run.late = run.late + attempt.cost.less(attempt.booked)
+        attempt.cost = attempt.booked
+        _await_approval(run, attempt)
 
 
 def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None:
     run.close_call(attempt, event.call.number)
     result = event.result
     if result is None:  # No other verifier can give a second opinion on the repeated output.
-        _settle_repeat(run, attempt)
+        assert attempt.rejection is not None
+        rejection, attempt.rejection = attempt.rejection, None
+        if rejection.cached:
+            _collect(run, attempt, "checks", partial(_settle_repeat, rejection))
+        else:
+            _settle_repeat(rejection, run, attempt)
         return
     attempt.cost = attempt.cost + event.cost
     target = target_of(run.state, attempt.step, result)
@@ -174,21 +267,37 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             else:
                 commit(run, attempt, certificate)
         case _ if target.problem:
-            verifier_failed(run, attempt, target.problem)
+            why = f"{target.problem} The finding was: {result.reasoning or result.hint}"
+            fault = VerificationResult.fault(why, verifier=result.verifier, skipped=result.skipped)
+            verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
         case _ if target.is_overruled or (
             target.is_due and _contradicts_human(run, attempt, result)
         ):
             pass_to_human(run, attempt, result)
         case _ if target.is_due:
             reject(run, attempt, result)
-        case VerdictKind.REJECT if attempt.opinion:
-            _settle_repeat(run, attempt, result)
+        case VerdictKind.REJECT if before := _rejections_of(run, attempt):
+            _rejected_again(run, attempt, result, len(before))
         case VerdictKind.REJECT | VerdictKind.ABSTAIN:
             _retry_or_propose(run, attempt, result, is_doubtful=result.kind is VerdictKind.ABSTAIN)
         case _ if _is_unaffordable(run, attempt, result):
             pass
         case _:
-            verifier_failed(run, attempt, result.reasoning, result.failure)
+            verifier_failed(run, attempt, result)
+
+
+def _rejected_again(run: Run, attempt: Attempt, verdict: VerificationResult, repeats: int) -> None:
+    """Handle a new rejection of a repeated output. A higher tier may overrule the first repeat."""
+    if repeats > 1 or attempt.opinion or attempt.spec.voters or verdict.is_fact:
+        _settle_repeat(verdict, run, attempt)
+    else:
+        attempt.opinion, attempt.rejection = verdict.verifier, verdict
+        _request(run, attempt)
+
+
+def _rejections_of(run: Run, attempt: Attempt) -> tuple[AttemptRejected, ...]:
+    assert attempt.payload is not None
+    return run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
 
 
 def _contradicts_human(run: Run, attempt: Attempt, verdict: VerificationResult) -> bool:
@@ -221,7 +330,22 @@ def _retry_or_propose(
 
 
 def pass_to_human(run: Run, attempt: Attempt, verdict: VerificationResult) -> None:
-    """Let an output that did not pass wait, unless a human has overruled this finding before."""
+    """Let an output that did not pass wait, unless a human has overruled its findings before.
+
+    The verifiers that the verdict has skipped run first, so that the human sees every finding.
+    """
+    verdict, attempt.rejection = with_findings(verdict, attempt.rejection), None
+    _add_findings(verdict, run, attempt, None)
+
+
+def _add_findings(
+    verdict: VerificationResult, run: Run, attempt: Attempt, found: VerificationResult | None
+) -> None:
+    verdict = with_findings(verdict, found)
+    if verdict.skipped:
+        rest = partial(_add_findings, replace(verdict, skipped=()))
+        _collect(run, attempt, verdict.skipped, rest)
+        return
     certificate = _certify_attempt(run, attempt, verdict)
     if run.state.is_overruled(certificate) and not run.state.needs_approval(certificate):
         commit(run, attempt, certificate)
@@ -230,11 +354,38 @@ def pass_to_human(run: Run, attempt: Attempt, verdict: VerificationResult) -> No
 
 
 def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
-    """Pass the candidates of a vote without a winner to a human."""
-    candidates = poll.candidates()
-    attempt.payload, attempt.sample = candidates[0].output, -1
-    attempt.is_held = bool(run.state.decisions.of(attempt.step))
+    """Pass the candidates of a vote without a winner to a human, unless one has decided before."""
+    attempt.payload, attempt.sample = poll.candidates()[0].output, -1
     run.release_probe(attempt, "released")
+    if not _compare(run, attempt, attempt.payload):
+        _check_candidates(run, attempt, {})
+
+
+def _check_candidates(run: Run, attempt: Attempt, findings: dict[bytes, str]) -> None:
+    """Run the checks on the next candidate that has no entry in `findings`, or begin the wait."""
+    poll = run.state.poll(attempt.step)
+    for candidate in poll.candidates():
+        if candidate.output.digest not in findings and not candidate.finding:
+            then = partial(_candidate_checked, findings, candidate)
+            _collect(run, attempt, "checks", then, candidate)
+            return
+    _propose_candidates(run, attempt, poll, {key: it for key, it in findings.items() if it})
+
+
+def _candidate_checked(
+    findings: dict[bytes, str],
+    candidate: Candidate,
+    run: Run,
+    attempt: Attempt,
+    found: VerificationResult | None,
+) -> None:
+    text = "" if found is None else describe_findings(found)
+    _check_candidates(run, attempt, findings | {candidate.output.digest: text})
+
+
+def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: dict[bytes, str]) -> None:
+    candidates = poll.candidates()
+    attempt.is_held = bool(run.state.decisions.of(attempt.step))
     reasoning = f"{len(candidates)} candidate{'s' * (len(candidates) > 1)} to pick from"
     count = poll.deciding_count
     if count is not None and count.disputes:
@@ -248,8 +399,11 @@ def request_pick(run: Run, attempt: Attempt, poll: Poll) -> None:
     reasoning = "; ".join([reasoning, *describe_unusable(poll.samples, _MAX_ERROR_CHARS)])
     if count is not None and count.problem:
         reasoning += f"; {count.problem}"
+    for candidate in candidates:
+        if finding := findings.get(candidate.output.digest, candidate.finding):
+            reasoning += f"; the output of {candidate.first.name} did not pass ({finding})"
     verdict = VerificationResult.abstain(reasoning=reasoning, verifier="vote")
-    _propose(run, attempt, _certify_attempt(run, attempt, verdict))
+    _propose(run, attempt, _certify_attempt(run, attempt, verdict), tuple(findings.items()))
 
 
 def propose_again(run: Run, attempt: Attempt) -> None:
@@ -322,6 +476,7 @@ def certify(
         state.trace_of(step, sample).digest,
         sample,
         state.tally(step, output),
+        findings=result.findings,
     )
 
 
@@ -337,6 +492,10 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
     run.close(attempt, "success")
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
+    if run.state.rollbacks:  # See `RunState.awaits_recheck`.
+        for other in list(run.attempts.values()):
+            if other.phase is Phase.BLAME and not run.state.of(other.step).blame:
+                run.abandon(other)
 
 
 def correct(run: Run, decision: HumanDecision) -> None:
@@ -377,8 +536,16 @@ def reject(
             causes=causes,
             child=target.child,
             goes_back=target.is_due,
+            recheck=_recheck_of(result),
+            skipped=result.skipped,
         )
     )
+
+
+def _recheck_of(verdict: VerificationResult) -> Recheck:
+    if verdict.verifier.startswith((HUMAN, BLAME)):
+        return "never"
+    return "new_evidence" if verdict.is_judged else "always"
 
 
 def _outcome(run: Run, attempt: Attempt, result: VerificationResult, is_free: bool) -> str:
@@ -403,20 +570,32 @@ def _is_free(run: Run, attempt: Attempt) -> bool:
     return attempt.is_probe and run.now - free_since <= run.policies.outage_timeout_s
 
 
-def _settle_repeat(run: Run, attempt: Attempt, opinion: VerificationResult | None = None) -> None:
-    """Handle a step that returned an output which was already rejected.
+def _settle_blame(
+    verdict: VerificationResult, run: Run, attempt: Attempt, found: VerificationResult | None
+) -> None:
+    """Handle a repeated output whose blame still holds. `found` has its checks' findings."""
+    if attempt.spec.voters and not run.state.is_last_attempt(attempt.step):
+        reject(run, attempt, with_findings(verdict, found))
+    else:
+        pass_to_human(run, attempt, with_findings(verdict, found))
 
-    If the rejection was objective, the output is rejected again. Otherwise, a human decides after
-    the last attempt. `opinion` is a second verifier's rejection, or None if there is no second
-    verifier.
+
+def _settle_repeat(
+    verdict: VerificationResult, run: Run, attempt: Attempt, found: VerificationResult | None = None
+) -> None:
+    """Handle a repeated output that is rejected again, or whose rejection is remembered.
+
+    If the rejection is objective, the output is discarded. Otherwise, a human decides after the
+    last attempt. `found` has the findings of the checks that ran beside a remembered rejection.
     """
-    assert attempt.payload is not None
-    before = run.state.rejected_before(attempt.step, attempt.payload.digest, attempt.sample)
-    verdict = opinion or _repeated(
-        [earlier for earlier in before if earlier.certificate.verifier != _MEMORY][-1]
+    is_known = verdict.blame is None and any(
+        (it.certificate.verifier, it.certificate.findings, it.recheck != "always")
+        == (verdict.verifier, verdict.findings, verdict.is_judged)
+        for it in _rejections_of(run, attempt)
     )
-    is_fact = verdict.is_fact or any(earlier.is_fact for earlier in before)
-    rejection = opinion or _from_memory(verdict, is_fact)
+    is_fact = verdict.is_fact or (attempt.rejection is not None and attempt.rejection.is_fact)
+    verdict = with_findings(verdict, found)
+    rejection = _from_memory(verdict) if is_known else verdict
     is_certain = is_fact or attempt.spec.voters or attempt.step in run.state.decisions.chosen
     _retry_or_propose(run, attempt, verdict, rejection, is_doubtful=not is_certain)
 
@@ -435,10 +614,13 @@ def _repeated(record: AttemptRejected) -> VerificationResult:
         calibration=before.calibration,
         cached=True,
         is_fact=record.is_fact,
+        is_judged=True,
+        findings=before.findings,
+        skipped=record.skipped,
     )
 
 
-def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResult:
+def _from_memory(verdict: VerificationResult) -> VerificationResult:
     """Return a rejection for a repeated output that quotes the earlier hint and reasoning."""
     before = verdict.hint or CORRECTION_HINTS.get(verdict.error_type, "")
     return VerificationResult.fail(
@@ -447,18 +629,30 @@ def _from_memory(verdict: VerificationResult, is_fact: bool) -> VerificationResu
         reasoning=f"the same output was rejected before: {verdict.reasoning or before}",
         verifier=_MEMORY,
         evidence=verdict.evidence,
-        is_fact=is_fact,
+        is_fact=verdict.is_fact,
+        is_judged=verdict.is_judged,
     )
 
 
-def verifier_failed(
-    run: Run, attempt: Attempt, why: str, failure: VerifierFault | None = None
-) -> None:
-    """Retry a failed verifier a few times, then store the output and wait for the verifier.
+def verifier_failed(run: Run, attempt: Attempt, fault: VerificationResult) -> None:
+    """Retry a failed verifier a few times, then store the output and wait.
+
+    After an outage or a configuration error, the run waits for the verifier. Otherwise the output
+    may be the cause, so it goes to a human.
 
     A fault never counts as a pass and never uses one of the step's retries. If the verifier gives a
     retry time, it is not called earlier. A fault that needs an operator is not retried immediately.
     """
+    why, failure = fault.reasoning, fault.failure
+    # A fault without findings comes from the host, which could not call the verifier.
+    is_about_output = bool(fault.findings) and (failure is None or failure.is_about_output)
+    shown = fault if COULD_NOT_RUN in why else replace(fault, reasoning=f"{COULD_NOT_RUN}: {why}")
+    if attempt.certificate is not None:  # See `retry_verifier`.
+        if is_about_output and not {*fault.findings} <= {*attempt.certificate.findings}:
+            pass_to_human(run, attempt, shown)
+        else:
+            stop_retrying_verifier(run, attempt)
+        return
     attempt.faults += 1
     if run.policies.budget is not None:
         _keep_output(run, attempt)
@@ -475,6 +669,9 @@ def verifier_failed(
         attempt.phase, attempt.due = Phase.FAULTED, run.now + delay_s
         return
     run.release(attempt, "released")
+    if is_about_output:
+        pass_to_human(run, attempt, shown)
+        return
     attempt.parked = True
     attempt.phase = Phase.BLOCKED
     attempt.due = (
@@ -534,12 +731,18 @@ def _proposal(run: Run, attempt: Attempt, certificate: Certificate | None) -> Ou
     )
 
 
-def _propose(run: Run, attempt: Attempt, certificate: Certificate) -> None:
+def _propose(
+    run: Run,
+    attempt: Attempt,
+    certificate: Certificate,
+    candidate_findings: tuple[tuple[bytes, str], ...] = (),
+) -> None:
     """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
     outcome = {"pass": "success", "reject": "exhausted"}.get(certificate.kind, "abstained")
     run.release(attempt, "disputed" if certificate.is_disagreement else outcome)
     attempt.certificate, attempt.is_probe = certificate, False
-    run.persist(_proposal(run, attempt, certificate))
+    proposal = _proposal(run, attempt, certificate)
+    run.persist(msgspec.structs.replace(proposal, candidate_findings=candidate_findings))
     if certificate.passed or run.policies.on_undecided == "ask":
         _await_approval(run, attempt)
     else:
@@ -567,7 +770,11 @@ def _await_approval(run: Run, attempt: Attempt) -> None:
         why = "; ".join(filter(None, [why, describe(earlier[-1], run.state.subject(attempt.step))]))
     cause = attempt.certificate.cause
     attempt.waits_for = Wait(
-        "approval", run.plan.name(attempt.step), why, cause="" if cause == "approval" else cause
+        "approval",
+        run.plan.name(attempt.step),
+        why,
+        cause="" if cause == "approval" else cause,
+        error=COULD_NOT_RUN if attempt.certificate.kind == "fault" else "",
     )
 
 
@@ -581,6 +788,8 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
         if edit := run.state.of(certificate.step).invalid_edit:
             remarks_text += f"; invalid edit: {edit.problem}"
+    elif certificate.kind == "fault":
+        summary, remarks_text = certificate.verifier, finding
     elif certificate.is_blame:
         summary = f"blamed by {certificate.verifier.removeprefix(BLAME)}"
         remarks_text = finding

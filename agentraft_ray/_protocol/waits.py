@@ -197,6 +197,9 @@ def _bulk_skip_reason(state: RunState, wait: OpenWait) -> str:
     step = state.plan.name(wait.step)
     if state.of(wait.step).invalid_edit:
         return f"a reviewer has tried to correct the output of step {step!r}."
+    proposal = state.of(wait.step).proposal
+    if proposal and proposal.certificate and proposal.certificate.has_fault:
+        return f"a verifier of step {step!r} could not run."
     if any(it.is_refusal or not it.is_bulk for it in earlier_decisions(state, wait)):
         what = "start" if wait.about == "running" else "output"
         return f"a reviewer has decided on an earlier {what} of step {step!r}."

@@ -35,6 +35,7 @@ from agentraft_ray._values.annotations import (
 )
 from agentraft_ray._values.assignment import Assignment
 from agentraft_ray._values.codec import Codec, decode_output, flaws_in, is_kept, with_flaws
+from agentraft_ray._values.field_constraints import check_constraints
 from agentraft_ray._values.instances import (
     TypeMismatch,
     family_of,
@@ -117,7 +118,13 @@ class OutputType:
     def validate(self, value: Any, subject: str, source: Source = "new") -> Any:
         """Return `value` as the declared type, or raise OutputMismatch about `subject`."""
         with self._reporting(subject):
-            return self._validator.validate(value, self.annotation, source)
+            return self._validated(value, source)
+
+    def _validated(self, value: Any, source: Source) -> Any:
+        value = self._validator.validate(value, self.annotation, source)
+        if source != "stored" and any(hasattr(it, "__pydantic_fields__") for it in self._types):
+            check_constraints(value)
+        return value
 
     def assign(
         self, value: Any, subject: str, originals: Sequence[Any] = (), *, is_json: bool = True
@@ -293,7 +300,7 @@ class OutputType:
             type(value) is self.annotation and self.annotation in _PLAIN
         ):
             try:
-                value = self._validator.validate(value, self.annotation, source)
+                value = self._validated(value, source)
             except TypeMismatch as mismatch:
                 if self.votes:
                     raise OutputNotEncodable(
@@ -312,9 +319,7 @@ class OutputType:
         """
         data = self._codec.encode(value)
         try:
-            return self._codec.encode(
-                self._validator.validate(self._codec.decode(data), self.annotation, source)
-            )
+            return self._codec.encode(self._validated(self._codec.decode(data), source))
         except TypeMismatch as mismatch:
             flaws = mismatch.flaws
         try:

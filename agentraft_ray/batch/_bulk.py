@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from agentraft_ray._protocol.records import Wait
+from agentraft_ray._util.verdicts import COULD_NOT_RUN
 from agentraft_ray.client import Client, Decision, WaitView
 from agentraft_ray.errors import AgentRaftError
 
@@ -24,7 +25,8 @@ async def bulk_waits(client: Client, run_id: str, cause: str | None) -> list[Wai
         is_start = wait.about == "running"
         if wait.run_id == run_id:
             label = Wait("approval", wait.step, is_start=is_start).detail
-            return cause in (f"{wait.cause}:{label}", f"OutputUndecided:{label}")
+            own = f"{wait.cause}:{label}"
+            return cause in (own, f"{own}: {COULD_NOT_RUN}", f"OutputUndecided:{label}")
         return any(
             outer.summary == cause and outer.children[-1:] == ((wait.run_id, wait.step),)
             for outer in parked

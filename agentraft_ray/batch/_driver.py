@@ -52,6 +52,7 @@ from agentraft_ray.checkpoint._batches.table import (
     Transaction,
     key_of,
 )
+from agentraft_ray.checkpoint._log.commands import push, wake_command
 from agentraft_ray.checkpoint._log.notices import Notice
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.errors import (
@@ -315,6 +316,9 @@ class BatchDriver:
             and entry.position not in self._rows
             and not (entry.status == "waiting" and entry.position in self._unresumable)
         ]
+        for entry in entries:
+            if is_first and entry.is_unverified and entry.status == "waiting":
+                await self._retry_verifiers(entry)
         idle = {
             self._table.run_id(row): row
             for row in entries
@@ -345,6 +349,13 @@ class BatchDriver:
             missing = await self._without_run(missing)
         await self._table.update_many([(entry.position, _unstarted) for entry in missing])
         return [entry for entry in found if entry not in missing]
+
+    async def _retry_verifiers(self, entry: Entry) -> None:
+        """Wake the runs of a row that wait for a human because a verifier could not run."""
+        with contextlib.suppress(RunNotFound, RunExpired, LogCorrupted):  # `refresh` reports them.
+            for wait in await self._client.waits(self._table.run_id(entry)):
+                if wait.verdict is not None and wait.verdict.kind == "fault":
+                    await push(self._client.logs, wait.run_id, wake_command())
 
     async def _without_run(self, entries: Sequence[Entry]) -> list[Entry]:
         metas = await self._client.store.metas([self._table.run_id(entry) for entry in entries])

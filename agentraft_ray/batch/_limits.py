@@ -156,6 +156,8 @@ def note_end(head: Head, old: Entry, new: Entry, totals: RunTotals, *, is_blocke
     head.largest |= new.charged - (NOTHING if new.earlier is None else new.earlier[1])
     head.sampled += new.status == "succeeded" or new.charged.tokens > 0 or new.charged.nano_usd > 0
     mark = Mark.FAILED if is_blocked else _mark_of(new, totals)
+    if new.is_unverified and not is_blocked:  # Each run of the batch tries its verifier again.
+        mark = Mark.OPEN if old.is_unverified else Mark.FAILED
     # A row that continues after a human's decision is not admitted again.
     if old.is_in_review:
         _start_turn(head, new)

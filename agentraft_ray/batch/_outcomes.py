@@ -161,6 +161,7 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         first_output=entry.first_output if totals.first_reply == entry.first_reply else None,
         grades=entry.grades if totals.log_index == entry.log_index else None,
         needs_decision=bool(waits) and waits_only_for_humans(waits) and not outcome.has_default,
+        is_unverified=any(wait.is_unverified for wait in waits),
     )
 
 
@@ -205,6 +206,8 @@ def applied(
             pause(head, "budget", f"A row has stopped at {new.reason}.")
     if has_ended and new.has_missed_move:
         new = replace(new, status="pending", redo=Redo(origin="move"))
+    if new.status == "running":  # The row is counted when it begins to wait.
+        new = replace(new, is_unverified=entry.is_unverified)
     if has_ended or (entry.status == "running" and new.status == "waiting"):
         note_end(head, entry, new, outcome.result.totals, is_blocked=is_blocked and not has_ended)
     return new

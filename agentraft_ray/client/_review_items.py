@@ -58,7 +58,7 @@ class CandidateView:
         voters: The voters of all stages that gave this answer.
         is_usable: False if the vote's key returned None for the output.
         finding: A verifier's reason for not passing the output, or "". Candidates that won no
-            stage have not been verified.
+            stage have been checked, but no model has judged them.
         shown: The output as text, with its differences from the other candidates marked.
     """
 

@@ -157,6 +157,11 @@ class BedrockGuardrailsVerifier(Verifier):
         )
 
     @settable
+    def is_judge(self) -> bool:
+        """Whether a model gives the verdicts."""
+        return True
+
+    @settable
     def name(self) -> str:
         """The verifier's name in verdicts, which includes the guardrail's ID."""
         return f"bedrock-{self._config.model}"

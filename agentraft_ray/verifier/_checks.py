@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 from typing import Any
@@ -10,6 +11,7 @@ from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline._step import function_name
+from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.base import Verifier, VerifyInput, listed
 from agentraft_ray.verifier.callable import CallableVerifier
@@ -18,6 +20,8 @@ from agentraft_ray.verifier.composite import AllOf
 __all__ = ["FunctionCheck", "as_verifier", "checks_in"]
 
 _BUILT_IN = ("output", "task", "request")
+# A check that hangs must end before the whole verdict times out, which counts as an outage.
+_TIME_SHARE = 0.9
 
 
 class FunctionCheck(CallableVerifier):
@@ -39,6 +43,16 @@ class FunctionCheck(CallableVerifier):
         )
 
     async def _answer(self, request: VerifyInput) -> Any:
+        timeout_s = None if request.deadline_s is None else _TIME_SHARE * request.deadline_s
+        try:
+            async with asyncio.timeout(timeout_s) as timer:
+                return await self._call(request)
+        except TimeoutError:
+            if not timer.expired():
+                raise
+            return VerificationResult.fault(f"{self.name} did not return within verifier_timeout_s")
+
+    async def _call(self, request: VerifyInput) -> Any:
         if is_async(self._fn):  # Reading an earlier output may block.
             return await self._fn(**await in_thread(self._arguments, request))
         return await in_thread(lambda: self._fn(**self._arguments(request)))

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
+from agentraft_ray._util.identity import digest
 from agentraft_ray.pipeline import Criticality
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.base import Verifier, settable
 
 if TYPE_CHECKING:
     from agentraft_ray.verifier._engine_settings import EngineSettings
 
-__all__ = ["CombinedVerifier", "may_call_model"]
+__all__ = ["CombinedVerifier", "checks_of", "may_call_model", "member_id", "members_with"]
 
 
 class CombinedVerifier(Verifier):
@@ -30,9 +31,10 @@ class CombinedVerifier(Verifier):
         """Return whether steps of this criticality need more than fixed rules."""
         return any(part.uses_model(criticality) for part in self._parts_for(criticality))
 
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing."""
-        return all(part.is_cheap(criticality) for part in self._parts_for(criticality))
+    @settable
+    def is_judge(self) -> bool:
+        """Whether a model gives the verdicts of any member."""
+        return any(part.is_judge for part in self._parts())
 
     def missing(self) -> tuple[str, ...]:
         """Return one message for each package or credential that this process lacks."""
@@ -41,6 +43,26 @@ class CombinedVerifier(Verifier):
     def engines(self) -> tuple[EngineSettings, ...]:
         """Return the settings of the vLLM servers that this verifier needs."""
         return tuple(dict.fromkeys(engine for part in self._parts() for engine in part.engines()))
+
+
+def member_id(verifier: Verifier) -> str:
+    """Return the id of a verifier in `VerificationResult.skipped`."""
+    return digest(ascii(verifier.identity).encode()).hex()[:16]
+
+
+def members_with(ids: Collection[str], verifier: Verifier) -> Iterator[Verifier]:
+    """Yield the members of a verifier, at any depth, that have one of these ids."""
+    for part in verifier._parts() if isinstance(verifier, CombinedVerifier) else ():
+        yield from [part] if member_id(part) in ids else members_with(ids, part)
+
+
+def checks_of(verifier: Verifier, criticality: Criticality) -> Iterator[Verifier]:
+    """Yield the largest parts of a verifier that contain no judge."""
+    if not verifier.is_judge:
+        yield verifier
+    elif isinstance(verifier, CombinedVerifier):
+        for part in verifier._parts_for(criticality):
+            yield from checks_of(part, criticality)
 
 
 def may_call_model(verifier: Verifier) -> bool:

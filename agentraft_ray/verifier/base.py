@@ -21,9 +21,10 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 from agentraft_ray._util.blocking import awaited, in_thread, user_threads
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.tracebacks import described, text_of
+from agentraft_ray._util.verdicts import finding_id
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._values.file import File
-from agentraft_ray.errors import BudgetExhausted
+from agentraft_ray.errors import BudgetExhausted, InvalidConfig, StoreError
 from agentraft_ray.limits import Limits
 from agentraft_ray.pipeline import Criticality, Step, Task
 from agentraft_ray.taxonomy import (
@@ -52,6 +53,7 @@ __all__ = [
     "answer_of",
     "ask",
     "ask_now",
+    "attributed",
     "billed",
     "empty_rejection",
     "fault",
@@ -258,6 +260,8 @@ def fault(
         if outage is None
         else VerifierFault(outage.kind, reason, verifier, outage.retry_after_s)
     )
+    if failure is None and isinstance(problem, ImportError | InvalidConfig | StoreError):
+        failure = VerifierFault(FaultKind.UNAVAILABLE, reason, verifier)
     return VerificationResult.fault(
         reason, verifier=verifier, cost=spending.so_far(), short_of=resource, failure=failure
     )
@@ -571,6 +575,20 @@ class Verifier(ABC):
         """
         return self.name
 
+    @settable
+    def is_judge(self) -> bool:
+        """Whether a model gives the verdicts. Set it to True in a subclass that calls a model.
+
+        A judge is skipped after another verifier's finding, and is not asked twice about an output
+        that it has rejected. Any other verifier is a check, which runs on every attempt. By
+        default, a judge is a subclass that defines `second_opinion`, or whose own `uses_model`
+        returns True.
+        """
+        kind = type(self)
+        if kind.second_opinion is not Verifier.second_opinion:
+            return True
+        return kind.uses_model is not Verifier.uses_model and any(map(self.uses_model, Criticality))
+
     @abstractmethod
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Verify `request.output`.
@@ -630,13 +648,6 @@ class Verifier(ABC):
         """
         return True
 
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing.
-
-        If a step has two verifiers, the cheap one runs first.
-        """
-        return not self.uses_model(criticality)
-
 
 _MAX_REASON_CHARS = 500
 _MIN_RECORDED_S = 0.001
@@ -675,8 +686,7 @@ async def ask(
         verdict = billed(verdict, request.spending)
     except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
         verdict = _broken(verifier, problem, request)
-    if not verdict.verifier:
-        verdict = verdict.by(verifier.name)
+    verdict = attributed(verdict, verifier)
     seconds = time.perf_counter() - started
     if seconds >= _MIN_RECORDED_S and verdict.cost.seconds == 0.0:
         verdict = replace(verdict, cost=verdict.cost + Cost(0, 0.0, seconds))
@@ -702,7 +712,17 @@ def ask_now(verifier: Verifier, request: VerifyInput) -> VerificationResult | No
         verdict = _usable(verifier, verdict)
     except Exception as problem:  # noqa: BLE001 - a user's verifier may raise anything
         verdict = _broken(verifier, problem, request)
-    return verdict if verdict.verifier else verdict.by(verifier.name)
+    return attributed(verdict, verifier)
+
+
+def attributed(verdict: VerificationResult, verifier: Verifier) -> VerificationResult:
+    """Return a valid verdict of `verifier` with its name, and with the id of its finding."""
+    if not verdict.verifier:
+        verdict = verdict.by(verifier.name)
+    if verdict.passed or verdict.findings:
+        return verdict
+    verdict = replace(verdict, is_judged=verifier.is_judge or verdict.cost.tokens > 0)
+    return replace(verdict, findings=(finding_id(verdict),))
 
 
 def _broken(verifier: Verifier, problem: BaseException, request: VerifyInput) -> VerificationResult:

@@ -8,9 +8,8 @@ from collections.abc import Callable
 from typing import Any
 
 from agentraft_ray._providers.responses.values import IncompleteResponse
-from agentraft_ray._util.blocking import in_thread, is_async
+from agentraft_ray._util.blocking import in_thread
 from agentraft_ray.errors import InvalidConfig, OutputRejected
-from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 from agentraft_ray.verifier.base import (
     Verifier,
@@ -78,11 +77,6 @@ class CallableVerifier(Verifier):
     def identity(self) -> str:
         """A string that identifies this verifier by its name and settings."""
         return f"{self._name}(callable, error_type={self._error_type}, version={self._version!r})"
-
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing."""
-        # A sync function that does not block cannot make network requests.
-        return not self._blocking and not is_async(self._fn)
 
     async def _answer(self, request: VerifyInput) -> Any:
         return await (in_thread if self._blocking else answer_of)(self._fn, listed(request))

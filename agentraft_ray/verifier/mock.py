@@ -7,7 +7,6 @@ from dataclasses import replace
 from typing import Any
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.pipeline import Criticality
 from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
 from agentraft_ray.verifier.base import Verifier, VerifyInput, answer_of, nonblocking, settable
 from agentraft_ray.verifier.callable import verdict_of
@@ -61,10 +60,6 @@ class MockVerifier(Verifier):
         """The verifier's name in verdicts."""
         return "mock"
 
-    def is_cheap(self, criticality: Criticality) -> bool:
-        """Return whether verifying a step of this criticality costs almost nothing."""
-        return True
-
     @nonblocking
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Return the scripted verdict for the request's step and attempt."""
@@ -79,19 +74,6 @@ class MockVerifier(Verifier):
         return _fact(
             verdict_of(self._default if answer is None else answer, self.name, ErrorType.INCOMPLETE)
         )
-
-    async def second_opinion(
-        self, request: VerifyInput, previous: str
-    ) -> VerificationResult | None:
-        """Return the scripted verdict for this attempt, or None for an unscripted step.
-
-        The script is indexed by attempt, so a repeated output may get a different verdict.
-
-        Args:
-            request: The output and its context.
-            previous: Ignored.
-        """
-        return await self.verify(request) if request.step.name in self._script else None
 
 
 def _fact(verdict: VerificationResult) -> VerificationResult:

@@ -7,15 +7,17 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Literal
 
+from agentraft_ray._util.verdicts import with_findings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
-from agentraft_ray.verifier._combined import CombinedVerifier
+from agentraft_ray.verifier._combined import CombinedVerifier, member_id
 from agentraft_ray.verifier.base import (
     GIVEN,
     Verifier,
     VerifyInput,
     ask,
+    attributed,
     nonblocking,
     rest_of,
     settable,
@@ -118,12 +120,15 @@ class TieredVerifier(CombinedVerifier):
     def verify_now(self, request: VerifyInput) -> VerificationResult | None:
         """Return the L1 verdict if it is final, or None if a higher tier must run."""
         verdict = self.l1.verify_now(request)
-        if verdict is None or verdict.kind is VerdictKind.FAULT:
-            return verdict
+        if verdict is None:
+            return None
         criticality = request.step.criticality
         above = self._above(criticality)
-        goes_above = criticality is not Criticality.LOW and verdict.passed
-        return None if above and (goes_above or self._is_doubtful(verdict)) else verdict
+        goes_above = criticality is not Criticality.LOW
+        escalates = (goes_above and verdict.passed) or self._is_doubtful(verdict)
+        if above and escalates and verdict.kind is not VerdictKind.FAULT:
+            return None
+        return _skipping(attributed(verdict, self.l1), above, goes_above)
 
     async def second_opinion(
         self, request: VerifyInput, previous: str
@@ -175,11 +180,13 @@ class TieredVerifier(CombinedVerifier):
         below = verdict = await ask(self.l1, request, bounded=False)
         spent = verdict.cost
         if verdict.kind is VerdictKind.FAULT:
-            return verdict
+            return _skipping(verdict, above, goes_above)
+        doubts = []
         for tier in above:
             if not (goes_above and verdict.passed) and not self._is_doubtful(verdict):
                 break
             goes_above = False
+            doubts.append(verdict)
             verdict = await ask(tier, rest_of(request, started))
             spent = spent + verdict.cost
             # The budget would not cover a more expensive tier either, and a cheaper tier is not
@@ -191,6 +198,9 @@ class TieredVerifier(CombinedVerifier):
             was_evaded = was_evaded or _is_evaded(verdict)
         if not verdict.short_of and not was_rejected and not (was_evaded and below.passed):
             verdict = self._settled(below, verdict, request)
+        verdict = _skipping(verdict, above, goes_above)
+        for doubt in () if verdict.passed else doubts:
+            verdict = with_findings(verdict, doubt)
         return verdict if spent == verdict.cost else replace(verdict, cost=spent)
 
     def _is_doubtful(self, verdict: VerificationResult) -> bool:
@@ -222,6 +232,15 @@ class ImplicitVerifier(TieredVerifier):
     def judges(step: Step) -> bool:
         """Return whether a judge that nothing has selected verifies this step."""
         return step.vote is None and not step.is_prompt
+
+
+def _skipping(
+    verdict: VerificationResult, above: list[Verifier], goes_above: bool
+) -> VerificationResult:
+    """Note in a final verdict of L1 that the next tier would have run after a pass."""
+    if not above or not goes_above:
+        return verdict
+    return replace(verdict, skipped=(*verdict.skipped, member_id(above[0])))
 
 
 def _is_evaded(verdict: VerificationResult) -> bool:

@@ -32,7 +32,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._util.identity import digest
 from agentraft_ray._values.codec import encode_output
 from tests.simulator.log_model import LogModel
-from tests.simulator.scenario import MAX_STEP_TOKENS, key_of, output_needs_approval
+from tests.simulator.scenario import MAX_STEP_TOKENS, is_judged, key_of, output_needs_approval
 from tests.simulator.tally import Execution, Tally
 
 __all__ = ["EXECUTION_INVARIANTS", "RECORD_INVARIANTS"]
@@ -77,7 +77,7 @@ def commit_is_certified(log: LogModel, record: Record, tally: Tally) -> str | No
         else needs_approval
     ) and not (approved or is_edit):
         return f"step {step} is committed without the required approval"
-    if certificate.kind != "pass" and not (certificate.kind in ("abstain", "reject") and approved):
+    if certificate.kind != "pass" and not approved:
         return f"step {step} is committed with a verdict of kind {certificate.kind}"
     return _check_certificate(log, certificate, tally) or _check_output_was_returned(
         log, certificate, tally
@@ -144,11 +144,13 @@ def proposal_is_valid(log: LogModel, record: Record, tally: Tally) -> str | None
 def repeated_output_needs_another_verifier(
     log: LogModel, record: Record, tally: Tally
 ) -> str | None:
-    """Check that a rejected output never passes later with the verifier that rejected it."""
+    """Check that a rejected output never passes later with the model that rejected it."""
     if not isinstance(record, StepCommitted) or not record.certificate.passed:
         return None
     certificate = record.certificate
     judge = log.judges.get((certificate.step, certificate.inputs, certificate.output))
+    if not is_judged(certificate.step):
+        return None
     if judge is None or judge.startswith("human:") or judge != certificate.verifier:
         return None
     return f"step {certificate.step}: {judge} rejected this output before and passes it now"
@@ -232,6 +234,7 @@ def undecided_only_at_the_end(log: LogModel, record: Record, tally: Tally) -> st
     if not isinstance(record, OutputProposed) or record.certificate is None:
         return None
     is_due = record.step in log.picks or not log.retries_left(record.step, after=1)
+    is_due |= record.certificate.kind == "fault"
     is_due |= record.certificate.is_blame or record.step in log.accused
     is_due |= any(step == record.step for step, _, _ in log.edits)  # It may not blame instead.
     return None if is_due or record.certificate.passed else f"step {record.step} has attempts left"
@@ -481,6 +484,8 @@ def _check_certificate(log: LogModel, certificate: Certificate, tally: Tally) ->
     if certificate.is_blame:
         is_known = (step, certificate.output) in log.blamed and certificate.kind == "reject"
         return None if is_known else f"step {step}: no check has blamed this output"
+    if certificate.kind == "fault" and "blame must name" in certificate.remarks.reasoning:
+        return None
     # A reviewer may pick a candidate that was denied earlier.
     if (
         certificate.cached

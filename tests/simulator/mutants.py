@@ -345,7 +345,7 @@ def first_attempt_again(start_lineage: Any) -> Any:
 
 
 def fault_passes(_: Any) -> Any:
-    def failed(run: Run, attempt: Attempt, why: str, failure: object = None) -> None:
+    def failed(run: Run, attempt: Attempt, fault: VerificationResult) -> None:
         if attempt.payload is not None:
             verification.commit(
                 run,
@@ -465,8 +465,8 @@ def changes_unpersisted(feed: Any) -> Any:
 def ignores_the_retry_time(verifier_failed: Any) -> Any:
     """Ignore the retry time that a verifier gives."""
 
-    def failed(run: Run, attempt: Attempt, why: str, failure: object = None) -> None:
-        verifier_failed(run, attempt, why)
+    def failed(run: Run, attempt: Attempt, fault: VerificationResult) -> None:
+        verifier_failed(run, attempt, VerificationResult.fault(fault.reasoning))
 
     return failed
 

@@ -182,3 +182,8 @@ def _draw_budget(rng: Random) -> BudgetSpec:
         seconds=rng.choice((None, None, float(rng.randint(20, 120)))),
         reserve=_RESERVE,
     )
+
+
+def is_judged(step: int) -> bool:
+    """Return True if a model verifies a step, and False if a check does, which may raise."""
+    return step % 3 != 1

@@ -36,7 +36,13 @@ from agentraft_ray.taxonomy import (
 )
 from tests.simulator.agents import Agent
 from tests.simulator.log_model import digest_of
-from tests.simulator.scenario import MAX_STEP_TOKENS, VERDICT_TOKENS, key_of, output_needs_approval
+from tests.simulator.scenario import (
+    MAX_STEP_TOKENS,
+    VERDICT_TOKENS,
+    is_judged,
+    key_of,
+    output_needs_approval,
+)
 from tests.simulator.tally import Execution, Grant, Judgement
 
 if TYPE_CHECKING:
@@ -381,7 +387,12 @@ class Services:
                     retry_after_s=rng.choice((1.0, 4.0, 15.0, 60.0)),
                 )
             return VerificationResult.fault(
-                "it broke", verifier=verifier, cost=cost, prompt=judgement.id, failure=failure
+                "it broke",
+                verifier=verifier,
+                cost=cost,
+                prompt=judgement.id,
+                failure=failure,
+                findings=() if is_judged(judgement.step) else ("fault:broke",),
             )
         if world.chance("verdict_abstains"):
             return VerificationResult.abstain(
@@ -412,6 +423,7 @@ class Services:
             blame=blame,
             prompt=judgement.id,
             is_fact=rng.random() < 0.3,
+            is_judged=is_judged(judgement.step),
         )
 
     def _blame(self, run: str, accuser: int) -> str:

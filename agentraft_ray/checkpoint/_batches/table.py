@@ -314,6 +314,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
         decided: The names of the steps for which decisions hold.
         cause_kind: The stored value of `kind`, which release 0.4 lacks.
         steps: See `RunTotals.steps`.
+        is_unverified: Whether the row's latest wait is for an output whose verifier could not run.
     """
 
     position: int
@@ -361,6 +362,7 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     decided: tuple[str, ...] = ()
     cause_kind: str = ""
     steps: dict[str, str] = {}
+    is_unverified: bool = False
 
     @property
     def kind(self) -> str:

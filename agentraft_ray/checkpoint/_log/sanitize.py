@@ -172,6 +172,9 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
         if kind is VerdictKind.FAULT and result.short_of in _RESOURCES
         else "",
         is_fact=result.is_fact is True,
+        is_judged=result.is_judged is True,
+        findings=tuple(map(plain_text, result.findings)),
+        skipped=tuple(map(plain_text, result.skipped)),
     )
 
 

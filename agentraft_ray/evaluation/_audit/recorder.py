@@ -243,7 +243,7 @@ class VoteRecorder:
                         failure = record.message if record.final else ""
                         draws.append(Draw(failure=failure, usd=(record.cost + of_children).usd))
                 case AttemptRejected(certificate=verdict) | OutputProposed(certificate=verdict) if (
-                    verdict is not None and verdict.step == step
+                    verdict is not None and verdict.step == step and verdict.kind != "fault"
                 ):
                     has_passed = verdict.calibration == _PASSED
                     draws.append(

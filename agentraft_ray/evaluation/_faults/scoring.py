@@ -94,7 +94,7 @@ def objections(entries: Collection[RunRecord]) -> Iterator[Objection]:
         elif (
             isinstance(record, OutputProposed)
             and record.certificate is not None
-            and not record.certificate.passed
+            and record.certificate.kind not in ("pass", "fault")
         ):
             remarks = record.certificate.remarks
             by, reason, subject = (
@@ -377,7 +377,12 @@ class Judge:
             return "inconclusive", doubt
         if run.interceptor.rejoined_at:
             return "harmless" if caught is None else "recovered", ""
-        if result.status == "waiting" and not waits_only_for_humans(result.waits):
+        is_blocked = result.status == "waiting" and not waits_only_for_humans(result.waits)
+        if (
+            is_blocked
+            or "fault" in result.totals.verdicts
+            or any(it.is_unverified for it in result.waits)
+        ):
             return "inconclusive", abbreviated(result.error or "", MAX_REASON_CHARS)
         wrong_output, wrong_effect = await self._flaws(run, found)
         if not wrong_output and not wrong_effect:

@@ -270,6 +270,11 @@ class LLMVerifier(ThresholdVerifier):
         return cls(provider="gemini", model=model, **options)
 
     @settable
+    def is_judge(self) -> bool:
+        """Whether a model gives the verdicts."""
+        return True
+
+    @settable
     def name(self) -> str:
         """The verifier's name in verdicts."""
         return f"llm-{self.provider}:{self.model}"

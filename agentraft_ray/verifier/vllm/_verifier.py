@@ -105,6 +105,11 @@ class VLLMVerifier(ThresholdVerifier):
         self._set_threshold(pass_threshold)
 
     @settable
+    def is_judge(self) -> bool:
+        """Whether a model gives the verdicts."""
+        return True
+
+    @settable
     def name(self) -> str:
         """The model's name, with the digests of its weights."""
         return self._model.name

@@ -1,0 +1,117 @@
+"""The merging of several verdicts on one output, so that no finding is lost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from agentraft_ray._util.identity import digest
+from agentraft_ray.taxonomy import (
+    FREE,
+    MAX_EVIDENCE,
+    MAX_HINT_CHARS,
+    VerdictKind,
+    VerificationResult,
+)
+
+__all__ = ["COULD_NOT_RUN", "describe_findings", "finding_id", "merged", "with_findings"]
+
+COULD_NOT_RUN = "could not run"
+_PRECEDENCE = (VerdictKind.REJECT, VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.PASS)
+
+
+def finding_id(verdict: VerificationResult) -> str:
+    """Return the kind of a single verdict and a digest that equal findings share."""
+    assert verdict.kind is not None
+    # A model words the same finding differently each time.
+    text = () if verdict.is_judged else (verdict.reasoning, verdict.hint, verdict.evidence)
+    content = ascii((verdict.verifier, verdict.error_type.value, text))
+    return f"{verdict.kind.value}:{digest(content.encode()).hex()[:16]}"
+
+
+def merged(
+    verdicts: Sequence[VerificationResult], kind: VerdictKind | None = None
+) -> VerificationResult:
+    """Return one verdict with the findings, hints and costs of all `verdicts`.
+
+    The verdicts of `kind` decide. By default, a rejection takes precedence over a fault, a fault
+    over an abstention, and an abstention over a pass.
+    """
+    kind = kind or min((it.kind for it in verdicts), key=_PRECEDENCE.index)
+    deciding = [it for it in verdicts if it.kind is kind]
+    # Only one step receives the hints, so a finding about the output itself takes precedence.
+    blame = deciding[0].blame if all(it.blame for it in deciding) else None
+    if kind is not VerdictKind.PASS:
+        deciding = [it for it in deciding if (it.blame or None) == blame]
+    counts = Counter(it.error_type for it in deciding)
+    confidences = [it.confidence for it in deciding]
+    verdict = replace(
+        max(deciding, key=lambda it: counts[it.error_type]),
+        confidence=max(confidences) if kind is VerdictKind.REJECT else min(confidences),
+        verifier=_joined("+", (it.verifier for it in deciding)),
+        cost=sum((it.cost for it in verdicts), FREE),
+        prompt=_joined("+", (it.prompt for it in deciding)),
+        calibration=_joined("+", (it.calibration for it in deciding)),
+        # A retry would fail before the longest outage has ended.
+        failure=max(
+            (it.failure for it in deciding if it.failure is not None),
+            key=lambda failure: (not failure.is_about_output, failure.retry_after_s or 0.0),
+            default=None,
+        ),
+        cached=all(it.cached for it in deciding),
+        short_of=next((it.short_of for it in deciding if it.short_of), ""),
+        is_fact=any(it.is_fact for it in deciding),
+        is_judged=any(it.is_judged for it in deciding),
+    )
+    return _showing(verdict, [it for it in verdicts if verdict.passed or not it.passed])
+
+
+def with_findings(
+    verdict: VerificationResult, other: VerificationResult | None
+) -> VerificationResult:
+    """Add the findings of `other` to a verdict, whose kind and verifier stay the same."""
+    if other is None or other.passed or (other.findings and other.findings == verdict.findings):
+        return verdict
+    return replace(_showing(verdict, [verdict, other]), cost=verdict.cost + other.cost)
+
+
+def describe_findings(verdict: VerificationResult) -> str:
+    """Return a verdict's findings for a reviewer, each with the name of its verifier."""
+    if len(verdict.findings) > 1:
+        return verdict.reasoning
+    if verdict.kind is VerdictKind.FAULT and COULD_NOT_RUN not in verdict.reasoning:
+        return f"{verdict.verifier} {COULD_NOT_RUN}: {verdict.reasoning}"
+    if verdict.passed:
+        return verdict.reasoning and f"{verdict.verifier}: {verdict.reasoning}"
+    return f"{verdict.verifier}: {verdict.reasoning or verdict.hint or 'no reason was given'}"
+
+
+def _showing(verdict: VerificationResult, shown: list[VerificationResult]) -> VerificationResult:
+    """Return `verdict` with the remarks of the verdicts in `shown`."""
+    if len(shown) == 1:
+        return verdict
+    hints = (
+        it.hint for it in shown if it.blame == verdict.blame and it.kind is not VerdictKind.FAULT
+    )
+    return replace(
+        verdict,
+        hint=_joined(" ", hints) or None,
+        reasoning=_joined("; ", map(describe_findings, shown)),
+        evidence=tuple(item for it in shown for item in it.evidence)[:MAX_EVIDENCE],
+        findings=tuple(item for it in shown for item in it.findings),
+        skipped=tuple(item for it in shown for item in it.skipped),
+    )
+
+
+def _joined(separator: str, texts: Iterable[str | None]) -> str:
+    """Join distinct texts. Long texts are shortened, so that the log's limit hides no other."""
+    parts = {text: text for text in texts if text}
+    room = MAX_HINT_CHARS - len(separator) * (len(parts) - 1)
+    for done, text in enumerate(sorted(parts, key=len)):
+        share = room // (len(parts) - done)
+        if len(text) > share:
+            half = max(1, (share - len(" ... ")) // 2)
+            parts[text] = f"{text[:half]} ... {text[-half:]}"
+        room -= len(parts[text])
+    return separator.join(parts.values())
