@@ -152,7 +152,7 @@ class Limits:
         max_claims: How often a run may be taken over without progress before it waits for an
             operator.
         max_verifier_faults: The number of consecutive verifier failures on one output after which
-            the run waits.
+            the run waits: for the verifier after an outage, and otherwise for a human.
         verifier_timeout_s: The time limit for one verdict.
         verifier_retry_delay_s: The delay after a verifier's first failure. It doubles after each
             further failure.

@@ -235,7 +235,7 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
     """Log why a run failed or is waiting, in case nobody reads its result."""
     about = {"run_id": run_id}
     if isinstance(record, RunParked):
-        is_trouble = any(wait.kind == "verifier" for wait in record.waits)
+        is_trouble = any(wait.kind == "verifier" or wait.is_unverified for wait in record.waits)
         _log.log(
             logging.WARNING if is_trouble else logging.INFO,
             "run %s is waiting for %s",

@@ -783,6 +783,7 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
     remarks = certificate.remarks or Remarks()
     is_generic = remarks.hint in CORRECTION_HINTS.values()
     finding = remarks.reasoning or ("" if is_generic else remarks.hint)
+    is_repeat = run.state.rejected_before(certificate.step, certificate.output, certificate.sample)
     is_chosen = certificate.tally is not None or certificate.step in run.state.decisions.chosen
     if certificate.is_disagreement:
         summary, remarks_text = "the voters did not agree", remarks.reasoning
@@ -795,12 +796,10 @@ def _undecided_reason(run: Run, certificate: Certificate) -> str:
         remarks_text = finding
     elif certificate.kind == "reject" and run.state.of(certificate.step).original:
         summary, remarks_text = f"{certificate.verifier} rejected the edit", finding
-    elif certificate.kind == "reject" and is_chosen and not certificate.cached:
+    elif certificate.kind == "reject" and is_chosen and not is_repeat:
         summary = f"{certificate.verifier} rejected the chosen output"
         remarks_text = finding
-    elif certificate.kind == "reject" and not run.state.rejected_before(
-        certificate.step, certificate.output, certificate.sample
-    ):
+    elif certificate.kind == "reject" and not is_repeat:
         summary, remarks_text = f"{certificate.verifier} rejected the output", finding
     elif certificate.kind == "reject":
         summary, remarks_text = (

@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint.encryption import NoCipher
 from agentraft_ray.client import Client
 from agentraft_ray.errors import ErrorType, LogCorrupted
 from agentraft_ray.pipeline import StepContext
-from agentraft_ray.taxonomy import Cost, VerificationResult
+from agentraft_ray.taxonomy import Cost, FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier import CallableVerifier, SchemaVerifier
 from agentraft_ray.verifier.base import VerifyInput
 from tests.actors.conftest import Start
@@ -532,7 +532,7 @@ async def test_verifier_fault_suspends_run_and_is_retried(start: Start, is_long:
     def judge(request: VerifyInput) -> VerificationResult:
         if faults["left"]:
             faults["left"] -= 1
-            return VerificationResult.fault("no answer", verifier="judge")
+            return VerificationResult.fault("no key", failure=VerifierFault(FaultKind.AUTH))
         return VerificationResult.ok(verifier="judge")
 
     client = await cluster.client()

@@ -24,6 +24,7 @@ from agentraft_ray._engine.window import undecided
 from agentraft_ray.batch import AsyncBatch
 from agentraft_ray.checkpoint._batches.table import Head
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier import CallableVerifier
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets, until
 
@@ -218,9 +219,12 @@ async def test_invalid_key_pauses_without_failing_rows() -> None:
         assert (await batch_of(coordinator, tickets(50)).run()).succeeded == 50
 
 
+NO_KEY = VerifierFault(FaultKind.AUTH, "invalid key")
+
+
 async def test_broken_verifier_pauses_the_batch() -> None:
     def broken(_: object) -> VerificationResult:
-        return VerificationResult.fault("invalid key")
+        return VerificationResult.fault("no verdict", failure=NO_KEY)
 
     limits = Limits(verifier_retry_delay_s=0)
     async with coordinator_of(
@@ -239,7 +243,7 @@ async def test_blocked_row_is_released_after_other_process_retries_it(
     async def broken(_: object) -> VerificationResult:
         if tries:
             await is_checked.wait()
-        return VerificationResult.fault("invalid key")
+        return VerificationResult.fault("no verdict", failure=NO_KEY)
 
     async def undecided_during_a_try(_: object, run_ids: list[str]) -> set[str]:
         if not tries:

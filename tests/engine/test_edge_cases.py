@@ -46,7 +46,7 @@ from agentraft_ray.errors import (
     OutputNotEncodable,
     StoreUnavailable,
 )
-from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerifierFault
 from tests.decisions import decision_command
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
@@ -143,8 +143,8 @@ async def test_exception_with_invalid_text_is_recorded_as_failure(error: BaseExc
         raise error
 
     assert (
-        await run_and_read_again(lambda ctx: "x", FunctionVerifier(fault))
-    ).error_kind == "VerifierUnavailable"
+        (await run_and_read_again(lambda ctx: "x", FunctionVerifier(fault))).waits[0].is_unverified
+    )
 
 
 @pytest.mark.parametrize("confidence", [np.float64(0.5), np.float32(0.5), np.int64(1), 1])
@@ -163,7 +163,7 @@ async def test_verdict_with_invalid_cost_counts_as_verifier_failure(cost: Any) -
     result = await run_and_read_again(
         lambda ctx: "x", FunctionVerifier(lambda request: VerificationResult.ok(cost=cost))
     )
-    assert result.error_kind == "VerifierUnavailable"
+    assert result.waits[0].is_unverified
 
 
 async def test_verdict_with_lone_surrogates_is_stored() -> None:
@@ -431,7 +431,7 @@ async def test_waiting_run_survives_store_outage() -> None:
 
 
 async def test_submitted_run_retries_failed_verifier_after_delay() -> None:
-    answers = iter([VerificationResult.fault("503")] * 4)
+    answers = iter([VerificationResult.fault("401", failure=VerifierFault(FaultKind.AUTH))] * 4)
     verifier = FunctionVerifier(lambda request: next(answers, VerificationResult.ok()))
     limits = Limits(verifier_retry_delay_s=0.001, verifier_park_retry_s=0.02)
     async with (

@@ -48,6 +48,7 @@ class TaxedReceipt(Receipt):
 
 
 RIGHT, WRONG, OTHER = Receipt("Acme", 60.0), Receipt("Acme", 70.0), Receipt("Acme", 80.0)
+UNSEEN = Receipt("Acme", 90.0)
 
 
 class Checker(Verifier):
@@ -132,7 +133,7 @@ async def test_accepted_value_replaces_an_output_that_agrees(desk: Desk, shop: s
 @pytest.mark.parametrize(
     ("reply", "change"),
     [
-        (WRONG, {}),
+        (UNSEEN, {}),
         (RIGHT, {"name": "renamed"}),
         (TaxedReceipt("Acme", 60.0), {"output": TaxedReceipt}),
     ],
@@ -188,12 +189,12 @@ async def test_decision_holds_before_its_run_is_resumed(desk: Desk, is_cancelled
     await desk.client.accept("r", "read", RIGHT)
     if is_cancelled:
         await desk.client.cancel("r")
-    assert (await desk.fork(desk.step(WRONG))).status == "waiting"
+    assert (await desk.fork(desk.step(UNSEEN))).status == "waiting"
     assert (await desk.fork(desk.step(Receipt("ACME", 60.0)))).output == RIGHT
 
 
 async def test_decision_in_a_fork_holds_for_a_retry_of_its_origin(desk: Desk) -> None:
-    async with desk.wrap(desk.step(ValueError(), WRONG, WRONG, max_retries=0)) as coordinator:
+    async with desk.wrap(desk.step(ValueError(), WRONG, UNSEEN, max_retries=0)) as coordinator:
         await coordinator.run(TASK)
         await coordinator.resume(fork := await coordinator.fork("r", "read"))
         await coordinator.correct(fork, RIGHT)
@@ -219,7 +220,6 @@ async def test_decision_outlives_a_rollback(desk: Desk, reply: Receipt, status: 
         await coordinator.run(TASK)
         await coordinator.accept("r", "read", RIGHT)
         await coordinator.resume("r")
-        await coordinator.accept("r", "scan", note="The scan is right.")
         assert (await coordinator.resume("r")).status == status
         assert not desk.replies
 

@@ -278,7 +278,7 @@ async def test_batch_counts_odd_rows_once_and_verifies_them_again(in_child: bool
                 ("waiting", 36) if night < 4 else ("finished", 40)
             )
             for row in (await batch.aio.rows(status="waiting"))[:1]:
-                assert "could not run" in repr(await batch.aio.accept(cause=row.cause, note="All."))
+                assert await batch.aio.accept(cause=row.cause, note="All.") == 0
     assert len(calls) == 40
 
 

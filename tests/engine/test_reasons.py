@@ -162,7 +162,7 @@ async def test_verifier_reasoning_is_in_event_result_and_client(kind: str) -> No
         ),
         (
             LLMVerifier(complete_fn=lambda system, user: "I cannot judge this."),
-            "run r is waiting for verifier:pay: custom:custom malformed",
+            "run r is waiting for rejected:pay: could not run",
         ),
     ],
     ids=["failed", "waiting"],

@@ -52,7 +52,9 @@ def editor(name: str = "editor") -> Verifier:
             else _OK
         )
 
-    return CallableVerifier(judge, name)
+    verifier = CallableVerifier(judge, name)
+    verifier.is_judge = True
+    return verifier
 
 
 _OK = VerificationResult.ok()

@@ -331,6 +331,7 @@ def vote() -> ScriptedRun:
 def picked_candidate() -> ScriptedRun:
     spec = StepSpec("only", (), max_retries=1, max_errors=2, voters=(("a", "b"), ("x", "y")))
     run = ScriptedRun(only=spec).returns("1").returns("2").returns("3").raises("malformed")
+    run.rejects().passes().passes()  # The candidates are checked.
     return run.receives_command("pick", 0, "2").passes()
 
 
@@ -383,8 +384,10 @@ def repeated_output() -> ScriptedRun:
     run = ScriptedRun(date=None).returns("2 May").rejects()
     return (
         run.returns("2 May")
+        .rejects()
         .answers(None)
         .returns("2 May")
+        .rejects()
         .receives_command("approve", 0, "2 May", overrule=True)
     )
 
@@ -401,7 +404,7 @@ def lasting_decision() -> ScriptedRun:
     """Script a pick that reaches a stopped run, and a retry whose samples agree with it."""
     spec = StepSpec("only", (), max_retries=0, max_errors=2, voters=(("a", "b"),))
     run = ScriptedRun(Policies(verifier="v1", on_undecided="fail"), only=spec)
-    run.returns("1").raises("malformed")
+    run.returns("1").raises("malformed").passes()
     run._write(encode_record(RunReopened(2, "reviewer", run.now)), "RunReopened")
     run.epoch, run.machine = 2, RunMachine(state := fold(RUN, run.log), listening=False)
     output, inputs = state.payload_of(b"1"), state.context_digest(0)

@@ -224,7 +224,8 @@ async def test_high_criticality_step_never_passes_unverified(
         assert result.success is passes
         assert steps.ran == [0]
         assert result.rollbacks == 0
-        assert passes or result.error_kind == "VerifierUnavailable"
+        kind = "RunWaiting" if failure == "reply without verdict" else "VerifierUnavailable"
+        assert passes or result.error_kind == kind
 
 
 async def test_open_breaker_is_shared_and_spares_other_providers(

@@ -17,6 +17,8 @@ PASS, REJECT, ABSTAIN, FAULT = VerdictKind
 
 
 class Member(Verifier):
+    is_judge = True
+
     def __init__(self, name, kind=PASS, error_type=ErrorType.GOAL_DRIFT, blame=None, gate=None):
         self._name = name
         self.kind = kind
@@ -56,6 +58,8 @@ class Member(Verifier):
 
 class Rule(Member):
     """A rule-based member that responds immediately."""
+
+    is_judge = False
 
     def verify_now(self, request):
         self.asked += 1
@@ -173,13 +177,21 @@ async def test_rejection_uses_most_common_error_type():
     members = [
         Member("a", REJECT, ErrorType.INCOMPLETE),
         Member("b", REJECT, ErrorType.HALLUCINATION),
-        Member("c", REJECT, ErrorType.HALLUCINATION, blame="extract"),
+        Member("c", REJECT, ErrorType.HALLUCINATION),
     ]
     verdict = await QuorumVerifier(members, k=1, rule="k_of_n").verify(REQUEST)
     assert verdict.error_type is ErrorType.HALLUCINATION
-    assert (verdict.hint, verdict.evidence, verdict.blame) == ("hint of c", ("b", "c"), "extract")
+    assert (verdict.hint, verdict.evidence, verdict.blame) == (
+        "hint of a hint of b hint of c",
+        ("a", "b", "c"),
+        None,
+    )
     tied = await QuorumVerifier(members[:2], k=1, rule="k_of_n").verify(REQUEST)
     assert tied.error_type is ErrorType.INCOMPLETE
+    for member in members:
+        member.blame = "extract"
+        verdict = await QuorumVerifier(members, k=1, rule="k_of_n").verify(REQUEST)
+        assert verdict.blame == ("extract" if member is members[-1] else None)
 
 
 @pytest.mark.slow

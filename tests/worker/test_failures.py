@@ -397,8 +397,7 @@ async def test_verifier_fault_neither_passes_nor_uses_a_retry(answer: Any) -> No
         )
     assert result.status == "waiting"
     assert result.error is not None
-    assert result.error.startswith("VerifierUnavailable")
-    assert "'a'" in result.error or ":a:" in result.error
+    assert [wait.summary for wait in result.waits] == ["rejected:a: could not run"]
     assert len(calls) == 1
     assert function_verifier.calls == QUICK.max_verifier_faults
     assert nothing_is_left()
