@@ -15,6 +15,7 @@ from agentraft_ray import (
     Budget,
     Event,
     EventType,
+    Limits,
     MockVerifier,
     Pipeline,
     Step,
@@ -64,6 +65,28 @@ def test_quickstart_result_matches_single_process(cluster: Cluster) -> None:
         (step.name, step.status, step.attempts, step.output) for step in here.steps
     ]
     assert (there.summary()["verified"], there.summary()["rollbacks"]) == ("3/3", 0)
+
+
+def test_reviewer_sees_all_findings_and_a_repaired_check_ends_the_wait(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    table = tmp_path / "countries"
+    table.write_text("DE")
+
+    def looks_up(output: str) -> bool:
+        return table.read_text().index(output) >= 0
+
+    judge = CallableVerifier(lambda request: request.output in table.read_text(), "judge")
+    judge.is_judge = True
+    step = Step("country", lambda ctx: "Germany", verifier=[looks_up, judge])
+    coordinator = wrap(step, cluster=cluster, limits=Limits(max_verifier_faults=1))
+    batch = coordinator.batch([{"id": 1}], name=uuid.uuid4().hex, id_column="id", goal="Read")
+    assert [batch.run().waiting for _ in range(2)] == [1, 1]
+    [row] = batch.rows()
+    assert "could not run" in row.reason
+    assert "failed the check 'judge'" in row.reason
+    table.write_text("DE Germany")
+    assert batch.run().succeeded == 1
 
 
 def test_pipeline_can_be_given_by_import_path(cluster: Cluster) -> None:

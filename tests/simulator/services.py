@@ -330,7 +330,9 @@ class Services:
     ) -> Judgement:
         log = self.world.checkers.logs[run]
         question = (run, command.call.token, step, attempt)
-        self._asked[run, command.call].append(question)
+        # A request for a reviewer's item is made only once, so it has no retry time.
+        if command.only is None and getattr(log.proposals.get(step), "certificate", None) is None:
+            self._asked[run, command.call].append(question)
         self.world.checkers.asking_a_verifier(
             self._retry_times.get(question, (0.0, None))[0], node.now, run, command
         )

@@ -85,16 +85,10 @@ async def test_batch_finishes(url: str, provider: ModelServer, effects: list[str
         assert paid == [f"paid {amount}" for amount in (10, 77, 88, 99, 10, 10)]
         assert sorted(effects) == ["notify disputed-open", "refund 10 to eve", "refund 99 to dee"]
 
-        # Forks reuse the stored samples and effects. A dispute waits beside its earlier decision.
+        # Forks reuse the stored samples and effects, and the answers to their disputes.
         effects.clear()
         await batch.fork("read")
-        decided = []
-        for row in await batch.rows(status="waiting"):
-            [wait] = await client.waits(row.run_id)
-            [earlier] = (await client.reviews.item(row.run_id, wait.id)).decided
-            decided.append((earlier.by, earlier.value))
-            await client.accept(row.run_id, "read", earlier.value)
-        assert decided == [("rita", 77), ("sam", 88), ("tom", 99)]
+        assert [row.output.text for row in await batch.rows(status="succeeded")] == paid
         status = await batch.run()
         assert (status.succeeded, status.cost.tokens, effects) == (6, 12_000, [])
         assert {row.run_id for row in await batch.rows()}.isdisjoint(runs.values())
