@@ -81,6 +81,8 @@ class Watched(Verifier):
     Examples are an invalid key, an unknown model and exhausted credit.
     """
 
+    is_judge = True
+
     def __init__(self, inner: Verifier) -> None:
         self._inner = inner
         self._failure: asyncio.Future[str] | None = None

@@ -89,6 +89,8 @@ class SimulatedPanel(Verifier):
     GOAL_DRIFT.
     """
 
+    is_judge = True
+
     name = "simulated-panel"
 
     async def verify(self, request: VerifyInput) -> VerificationResult:

@@ -72,7 +72,7 @@ async def test_renamed_document_keeps_its_row(office: Office, command: str) -> N
     assert len(office.reads) == 3
     await office.batch.fork("pay", ids=["z.txt"])
     [row] = await office.batch.rows(ids=["z.txt"])
-    assert (row.cause, len(office.paid)) == ("approval:read", 3)
+    assert (row.output, len(office.paid)) == ("Corrected", 3)
     await office.batch.export(table := office.folder.with_suffix(".csv"))
     assert "a.txt" not in table.read_text()
 

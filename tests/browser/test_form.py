@@ -6,6 +6,7 @@ import csv
 import datetime as dt
 import enum
 from collections.abc import Callable
+from dataclasses import replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any, Literal
@@ -242,7 +243,11 @@ def test_earlier_value_is_kept_with_one_key(
     [row] = threaded.run(batch.rows())
     threaded.run(coordinator.accept(row.run_id, "read", true_receipt(1), by="ann"))
     threaded.run(batch.run())
-    threaded.run(batch.fork("read"))
+    threaded.run(coordinator.close())
+    # The decision would apply without a question if the step had kept its name.
+    coordinator = wrap(replace(read, name="scan"), store=threaded.server.services.client.store)
+    batch = coordinator.batch(folder, name="october", goal="Read the receipt").aio
+    threaded.run(batch.fork("scan"))
     open_inbox(page, threaded)
     shown(page)
     page.wait_for_text("Accepted by ann")

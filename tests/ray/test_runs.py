@@ -241,7 +241,7 @@ async def test_disputed_field_is_resolved(cluster: Cluster) -> None:
     await coordinator.correct("fields", output | {"total": "$3"}, by="ann")
     assert (await coordinator.resume("fields")).output["total"] == "$3"
     fork = await coordinator.fork("fields", "read")
-    assert "ann has accepted" in (await coordinator.resume(fork)).waiting_for[0]
+    assert (await coordinator.resume(fork)).output["total"] == "$3"
     assert "(reused)" in str(await coordinator.client.timeline(fork))
 
 

@@ -472,6 +472,7 @@ async def test_repeated_output_is_rejected_without_second_verifier() -> None:
     function_verifier = FunctionVerifier(
         lambda request: VerificationResult.fail(ErrorType.INCOMPLETE, is_fact=True)
     )
+    function_verifier.is_judge = True
     result = await run([Step("same", lambda ctx: "the same again")], verifier=function_verifier)
     assert function_verifier.calls == 1
     assert result.error_fields["error_type"] is ErrorType.INCOMPLETE

@@ -295,6 +295,8 @@ def _wrong_output(pegs: str, number: int, which: int) -> dict[str, Any]:
 class NoisyVerifier(Verifier):
     """A verifier that knows the correct answer but errs at the rates in the task's inputs."""
 
+    is_judge = True
+
     def __init__(self, name: str) -> None:
         self._name = name
 

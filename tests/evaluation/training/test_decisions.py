@@ -63,7 +63,7 @@ async def test_forks_do_not_repeat_copied_cases() -> None:
         await shop.resume(apart := await client.fork(second, "send", new_keys=True))
         assert await runs_of_cases() == await runs_of_cases(second, "r") == ["r", "r"]
         assert await runs_of_cases(apart, second, first) == [first, first]
-        await shop.resume(again := await client.fork(second, "reply"))
+        await shop.resume(again := await client.fork(second, "reply", discard="decisions"))
         await client.accept(again, "reply")
         await shop.resume(again)
         assert await runs_of_cases("r", again) == ["r", "r", again]

@@ -267,6 +267,7 @@ async def test_repeated_output_with_the_same_evidence_waits_for_a_human() -> Non
         return "draft"
 
     verifier = Recording()
+    verifier.is_judge = True
     assert (
         (await run_with_answers(coordinator_for(step, verifier=verifier))).status,
         len(verifier.requests),
