@@ -458,7 +458,8 @@ def _for_new_keys(decisions: _Decisions, old_root: str, new_root: str) -> Iterat
     for decision in decisions:
         if (answer := decision.effect) is None:
             # An approval does not cover a repetition of the effects that follow it.
-            yield replace(decision, is_approved=False)
+            seen = () if decision.effects else decision.seen_outputs
+            yield replace(decision, is_approved=False, seen_outputs=seen)
         elif answer.kind != "same":  # The fork's copies of the effects belong to its lineage.
             lineage = new_root if answer.effect.lineage == old_root else answer.effect.lineage
             moved = replace(answer, effect=replace(answer.effect, lineage=lineage))

@@ -75,7 +75,7 @@ from agentraft_ray.result import Commits
 from agentraft_ray.taxonomy import Cost, FailureCause, VerdictKind, VerificationResult
 from agentraft_ray.telemetry._tracing import RunTrace
 from agentraft_ray.trace import TracedCall
-from agentraft_ray.verifier.base import Spending, VerifyInput, fault
+from agentraft_ray.verifier.base import Spending, VerifyInput, attributed, fault
 
 __all__ = ["ActiveRun", "Executor", "Scheduler", "SchedulerHost", "StoreWork"]
 
@@ -236,7 +236,7 @@ def _log_end(run_id: str, record: RunFinished | RunParked) -> None:
     """Log why a run failed or is waiting, in case nobody reads its result."""
     about = {"run_id": run_id}
     if isinstance(record, RunParked):
-        is_trouble = any(wait.kind == "verifier" for wait in record.waits)
+        is_trouble = any(wait.kind == "verifier" or wait.is_unverified for wait in record.waits)
         _log.log(
             logging.WARNING if is_trouble else logging.INFO,
             "run %s is waiting for %s",
@@ -338,7 +338,7 @@ class _UnreadTrace(Sequence[TracedCall]):
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
     """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
     # A large output may be in the store only.
-    if command.output.data is None or command.previous:
+    if command.output.data is None or command.previous or command.only:
         return None
     hosted, step, data = run.hosted, command.step, command.output.data
     known = hosted.block[step % hosted.width]
@@ -366,7 +366,7 @@ def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | No
         return None
     except Exception as error:  # noqa: BLE001 - user-defined rules may raise anything
         verdict = fault(error, described(error), verifier.name, Spending())
-    return None if verdict is None else hosted.checked(verdict)
+    return None if verdict is None else attributed(hosted.checked(verdict), verifier)
 
 
 # A larger output costs the scheduler more to verify than to pass to the executor.

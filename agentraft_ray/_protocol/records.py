@@ -67,6 +67,7 @@ __all__ = [
     "Payload",
     "Predecessor",
     "Question",
+    "Recheck",
     "Record",
     "Remarks",
     "Rerun",
@@ -163,6 +164,7 @@ class Certificate(_Value, frozen=True):
             voters did not agree.
         tally: The votes on the output, if the step votes.
         is_held: Whether the output needs a human because of an earlier decision.
+        findings: See `VerificationResult`.
     """
 
     run: str
@@ -188,6 +190,12 @@ class Certificate(_Value, frozen=True):
     sample: int = 0
     tally: StageTally | None = None
     is_held: bool = False
+    findings: tuple[str, ...] = ()
+
+    @property
+    def has_fault(self) -> bool:
+        """Whether one of the output's verifiers could not run."""
+        return not self.passed and any(item.startswith("fault:") for item in self.findings)
 
     @property
     def is_disagreement(self) -> bool:
@@ -302,6 +310,9 @@ class HumanDecision(_Value, frozen=True):
         question: The text of the answered question.
         only_child: The name of the only child run behind a rejected output, which receives the
             note, or "".
+        seen_outputs: The digests of the step's outputs that the human saw.
+        seen_findings: The overruled `Certificate.findings`. Releases before 0.6 recorded none.
+        effects: The `RunState.effects_digest` of the step.
     """
 
     id: str
@@ -327,6 +338,9 @@ class HumanDecision(_Value, frozen=True):
     effect: EffectAnswer | None = None
     question: str = ""
     only_child: str = ""
+    seen_outputs: tuple[bytes, ...] = ()
+    seen_findings: tuple[str, ...] = ()
+    effects: bytes = b""
 
     @property
     def is_refusal(self) -> bool:
@@ -568,7 +582,8 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
     """The record of an output that cannot be committed yet.
 
     If `certificate` (the verdict) is None, the output is waiting for a verifier. Otherwise it is
-    waiting for a human's approval.
+    waiting for a human's approval. If a vote has no winner, `candidate_findings` has the digest and
+    the findings of each candidate that has failed a check.
     """
 
     step: int
@@ -580,6 +595,7 @@ class OutputProposed(_Record, frozen=True, tag="proposed.1"):
     cost: Cost
     at: float
     sample: int = 0  # see `Certificate`
+    candidate_findings: tuple[tuple[bytes, str], ...] = ()
 
 
 class StepCommitted(_Record, frozen=True, tag="committed.1"):
@@ -595,6 +611,14 @@ class StepCommitted(_Record, frozen=True, tag="committed.1"):
     at: float
 
 
+Recheck = Literal["always", "new_evidence", "never"]
+"""The condition under which a finding is tested again if the step repeats its output.
+
+A check "always" runs again, because it may read the world. A model runs again only if the step's
+calls have "new_evidence". A human's finding is "never" tested again.
+"""
+
+
 class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
     """The record of an output that was discarded after a rejection or an abstention.
 
@@ -605,6 +629,7 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
         causes: The paths of the calls whose response was incomplete. The retry replays other calls.
         child: The name of the blamed child run of that step, or "".
         goes_back: Whether the run acts on the blame, instead of retrying this step.
+        skipped: See `VerificationResult`.
     """
 
     certificate: Certificate
@@ -619,6 +644,8 @@ class AttemptRejected(_Record, frozen=True, tag="rejected.1"):
     causes: tuple[bytes, ...] = ()
     child: str = ""
     goes_back: bool = False
+    recheck: Recheck = "never"
+    skipped: tuple[str, ...] = ()
 
 
 class AttemptFailed(_Record, frozen=True, tag="failed.1"):
@@ -1048,6 +1075,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
             not, because it has received an undone effect. It uses no retry.
         child: The name of the step's only child run that receives the hint, or "".
         keeps_keys: False in the logs of 0.4 and 0.5, whose rollbacks changed idempotency keys.
+        recheck: When a repeated output is first committed, so that the accuser tests it again.
     """
 
     suspect: int
@@ -1061,6 +1089,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     then: Literal["retry", "revise", "review", "restart", "redo"] = "restart"
     child: str = ""
     keeps_keys: bool = False
+    recheck: Recheck = "never"
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
@@ -1160,6 +1189,11 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
 
     def __str__(self) -> str:
         return (self.cause or self.kind) + (self.detail and f":{self.detail}")
+
+    @property
+    def is_unverified(self) -> bool:
+        """Whether an output waits for a human because its verifier could not run."""
+        return self.kind == "approval" and bool(self.error)
 
     @property
     def detail(self) -> str:

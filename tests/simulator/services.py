@@ -36,7 +36,13 @@ from agentraft_ray.taxonomy import (
 )
 from tests.simulator.agents import Agent
 from tests.simulator.log_model import digest_of
-from tests.simulator.scenario import MAX_STEP_TOKENS, VERDICT_TOKENS, key_of, output_needs_approval
+from tests.simulator.scenario import (
+    MAX_STEP_TOKENS,
+    VERDICT_TOKENS,
+    is_judged,
+    key_of,
+    output_needs_approval,
+)
 from tests.simulator.tally import Execution, Grant, Judgement
 
 if TYPE_CHECKING:
@@ -324,7 +330,9 @@ class Services:
     ) -> Judgement:
         log = self.world.checkers.logs[run]
         question = (run, command.call.token, step, attempt)
-        self._asked[run, command.call].append(question)
+        # A request for a reviewer's item is made only once, so it has no retry time.
+        if command.only is None and getattr(log.proposals.get(step), "certificate", None) is None:
+            self._asked[run, command.call].append(question)
         self.world.checkers.asking_a_verifier(
             self._retry_times.get(question, (0.0, None))[0], node.now, run, command
         )
@@ -381,7 +389,12 @@ class Services:
                     retry_after_s=rng.choice((1.0, 4.0, 15.0, 60.0)),
                 )
             return VerificationResult.fault(
-                "it broke", verifier=verifier, cost=cost, prompt=judgement.id, failure=failure
+                "it broke",
+                verifier=verifier,
+                cost=cost,
+                prompt=judgement.id,
+                failure=failure,
+                findings=() if is_judged(judgement.step) else ("fault:broke",),
             )
         if world.chance("verdict_abstains"):
             return VerificationResult.abstain(
@@ -412,6 +425,7 @@ class Services:
             blame=blame,
             prompt=judgement.id,
             is_fact=rng.random() < 0.3,
+            is_judged=is_judged(judgement.step),
         )
 
     def _blame(self, run: str, accuser: int) -> str:
