@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import math
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
@@ -28,6 +29,7 @@ from tests.operations.mutants import BUGS
 from tests.operations.refusal_machine import RefusalOperations
 from tests.operations.rename_machine import RenameOperations
 from tests.operations.review_machine import ReviewOperations
+from tests.operations.rollbacks.machine import ROLLBACKS, RollbackOperations
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 
@@ -39,8 +41,13 @@ MACHINES = {
     "refusals": RefusalOperations,
     "renames": RenameOperations,
     "blame": BlameOperations,
+    "rollbacks": RollbackOperations,
 }
+# The subjects of consecutive seeds. Its length has no common factor with the rotation of stores.
+_ROTATION = (*MACHINES, *["rollbacks"] * 4)
 _SEQUENCES_PER_SEED = 50
+_MIN_ROLLBACK_SHARE = 0.3  # of a campaign over all subjects with at least _FULL_SIZE sequences
+_FULL_SIZE = 1_000
 
 
 @dataclass
@@ -109,10 +116,20 @@ def search(
     return report
 
 
+def spread(sequences: int, subject: str | None) -> list[tuple[str, int]]:
+    """Return the subject and the number of sequences of each seed."""
+    rotation = (subject,) if subject else _ROTATION
+    subjects = rotation * math.ceil(sequences / (_SEQUENCES_PER_SEED * len(rotation)))
+    return [
+        (name, len(range(index, sequences, len(subjects))))
+        for index, name in enumerate(subjects[:sequences])
+    ]
+
+
 @click.command()
-@click.option("--sequences", default=1_000)
+@click.option("--sequences", default=_FULL_SIZE)
 @click.option(
-    "--seed", default=0, help=f"The first seed. Each gives {_SEQUENCES_PER_SEED} sequences."
+    "--seed", default=0, help=f"The first seed. Each gives up to {_SEQUENCES_PER_SEED} sequences."
 )
 @click.option(
     "--store", type=click.Choice(STORES), help="By default, every fifth seed uses Valkey."
@@ -137,15 +154,14 @@ def main(
         import_module(f"tests.operations.routes.{framework}")
     gc.freeze()  # Otherwise every full collection walks through the frameworks' modules.
     gc.set_threshold(10_000)
-    sizes = [min(left, _SEQUENCES_PER_SEED) for left in range(sequences, 0, -_SEQUENCES_PER_SEED)]
+    subjects, sizes = zip(*spread(sequences, subject), strict=True)
     seeds = range(seed, seed + len(sizes))
     stores = [store or STORES[number % 5 == 3] for number in seeds]
-    subjects = [subject or list(MACHINES)[number % len(MACHINES)] for number in seeds]
     reports: list[Report] = []
     with ProcessPoolExecutor(jobs) as pool:
         results = pool.map(partial(search, bug=bug, shrink=shrink), seeds, sizes, stores, subjects)
-        for number, name, report in zip(seeds, stores, results, strict=True):
-            print(f"seed {number} ({name}): {report.failure or 'passed'}", flush=True)
+        for number, topic, name, report in zip(seeds, subjects, stores, results, strict=True):
+            print(f"seed {number} ({topic}, {name}): {report.failure or 'passed'}", flush=True)
             reports.append(report)
     counts = sum((report.counts for report in reports), Counts())
     for group, keys in groupby(sorted(counts), lambda key: key[0]):
@@ -156,6 +172,10 @@ def main(
         f"\n{len(ran):,} sequences ({len(set(ran)):,} distinct) in "
         f"{sum(report.cpu_s for report in reports):.0f} s of CPU; {failures} seeds failed"
     )
+    print(f"{counts[ROLLBACKS]:,} sequences had {ROLLBACKS[1]}")
+    is_full = subject is None and sequences >= _FULL_SIZE
+    if is_full and counts[ROLLBACKS] < _MIN_ROLLBACK_SHARE * sequences:
+        raise SystemExit(f"At least {_MIN_ROLLBACK_SHARE:.0%} of the sequences must have one.")
     raise SystemExit(bool(failures))
 
 

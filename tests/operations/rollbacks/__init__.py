@@ -1,0 +1,1 @@
+"""Going back after payments. These sequences check the bank's records instead of the log."""
