@@ -36,6 +36,7 @@ from agentraft_ray._cli.options import (
     run_options,
     store_options,
     store_suffix,
+    undone_option,
     verifier_option,
     with_client,
 )
@@ -252,6 +253,7 @@ def run(
 @click.option("--step", help="Also run this committed step again, and the steps that depend on it.")
 @fresh_option
 @discard_option
+@undone_option
 @by_option
 @_execution_options
 def retry(
@@ -262,6 +264,7 @@ def retry(
     step: str | None,
     fresh: bool,
     discard: Discard,
+    undone: tuple[str, ...],
     by: str,
     **options: Any,
 ) -> int:
@@ -283,12 +286,19 @@ def retry(
 
     def start(opened: AsyncBatch, shared: _Options) -> Awaitable[BatchStatus]:
         if step is None:
-            return opened.retry(fresh=fresh, discard=discard, by=by, **shared, **filters)
-        return opened.fork(step, discard=discard, by=by, **shared, **filters)
+            return opened.retry(
+                fresh=fresh, discard=discard, undone=undone, by=by, **shared, **filters
+            )
+        return opened.fork(step, discard=discard, undone=undone, by=by, **shared, **filters)
 
     def plan(opened: AsyncBatch) -> Awaitable[BatchPlan]:
         return opened.plan(
-            "fork" if step else "retry", step or "", discard=discard, allow=job.allow, **filters
+            "fork" if step else "retry",
+            step or "",
+            discard=discard,
+            undone=undone,
+            allow=job.allow,
+            **filters,
         )
 
     return job.execute(pipeline, plan, start, rows=rows)

@@ -45,6 +45,7 @@ __all__ = [
     "run_options",
     "store_options",
     "store_parameters",
+    "undone_option",
     "verifier_option",
     "with_client",
 ]
@@ -169,6 +170,13 @@ discard_option = click.option(
     multiple=True,
     help="Draw the samples of votes again, or ignore the decisions of reviewers. An error bound "
     "does not cover the result.",
+)
+undone_option = click.option(
+    "--undone",
+    multiple=True,
+    metavar="EFFECT",
+    help="The id or unique name of an effect that you have reversed. The steps that received it "
+    "run again, and may repeat it.",
 )
 fresh_option = click.option(
     "--fresh",

@@ -220,7 +220,8 @@ def describe_action(action: Action, run_id: str) -> str:
     arguments = abbreviated(as_json(json_value(dict(action.arguments))), _MAX_ARGUMENT_CHARS)
     step = action.step if action.run_id == run_id else f"{action.step} of {action.run_id}"
     error = f": {abbreviated(action.error, _MAX_ARGUMENT_CHARS)}" if action.error else ""
-    return f"{action.name} {arguments} in step {step}: {action.status}{error}".replace("\n", " ")
+    line = f"{action.name} {arguments} in step {step}: {action.status}{error}".replace("\n", " ")
+    return f"{line} [{action.id}]" if action.id else line
 
 
 def describe_block(call: BlockedAction, run_id: str) -> str:

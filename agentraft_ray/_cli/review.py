@@ -39,10 +39,19 @@ from agentraft_ray._protocol.records import WaitCause, abbreviated
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray._settings import ClusterSettings
 from agentraft_ray._util.import_paths import add_project_to_path
+from agentraft_ray._util.terminal import table_text
 from agentraft_ray.batch import AsyncBatch, _corrections
 from agentraft_ray.batch._outcomes import decided_rows
 from agentraft_ray.checkpoint._batches.table import BatchTable
-from agentraft_ray.client import Client, Decision, ReviewFilter, ReviewItem, ShownValue
+from agentraft_ray.client import (
+    Client,
+    Decision,
+    EarlierEffectView,
+    NewCallView,
+    ReviewFilter,
+    ReviewItem,
+    ShownValue,
+)
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions, send_held
 from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES
@@ -284,6 +293,13 @@ async def reject(client: Client, printer: Printer, **options: Any) -> list[str]:
 @review.command()
 @click.argument("item")
 @click.argument("value")
+@click.option(
+    "--effect",
+    "effects",
+    multiple=True,
+    metavar="ID",
+    help="For same and undone: the effect that you mean, if the question lists several.",
+)
 @_decision_options
 @_in_store
 async def answer(client: Client, printer: Printer, **options: Any) -> list[str]:
@@ -292,6 +308,7 @@ async def answer(client: Client, printer: Printer, **options: Any) -> list[str]:
     \b
     Examples:
       agentraft review answer ITEM yes
+      agentraft review answer ITEM undone --effect ID
     """  # noqa: D301
     if not options["value"]:
         raise click.UsageError("answer requires a VALUE.")
@@ -432,11 +449,12 @@ async def _decide(
     value: str | None = None,
     fields: dict[str, str] | None = None,
     blame: str = "",
+    effects: tuple[str, ...] = (),
 ) -> list[str]:
     named = await _item_named(client, item, step, None if blame else choice)
     found = await client.reviews.item(*wait_of(named))
     decision = decision_of(found, choice, value, by, note)
-    await client.decide(replace(decision, fields=fields, blame=blame))
+    await client.decide(replace(decision, fields=fields, blame=blame, effects=effects))
     recorded = f"send back to {blame}" if blame else choice
     printer.result({"decided": [named]}, f"Recorded: {recorded}")
     return [named]
@@ -529,11 +547,36 @@ def _print_item(item: ReviewItem) -> None:
     for one in () if item.disputes else item.candidates:
         _section(f"candidate {one.id} ({', '.join(one.voters)}) {one.finding}", one.shown)
     _section("finding", item.finding)
-    _section("error" if wait.about == "failure" else "question", wait.question)
-    _section("options", "\n".join(wait.options))
+    if wait.effects:
+        _section("question", wait.question.partition("\n")[0])
+        for effect in wait.effects:
+            _section(f"earlier effect {effect.id}", _side_by_side(effect, wait.new_call))
+        _section("options", table_text(wait.meanings.items()))
+    else:
+        _section("error" if wait.about == "failure" else "question", wait.question)
+        _section("options", "\n".join(wait.options))
     _section("schema of the answer", as_json(wait.form) if wait.form else None)
     names = ", ".join(step.name for step in item.earlier_steps)
     _section("earlier steps (reject --blame STEP --note TEXT)", names)
+
+
+def _side_by_side(effect: EarlierEffectView, call: NewCallView | None) -> str:
+    """Return a table of the arguments of an earlier effect, beside those of any new call."""
+    is_certain = effect.kind == "effect" and not effect.is_unknown
+    earlier = f"any action of step {effect.name}" if effect.kind == "key" else effect.name
+    new = call.arguments if call else {}
+    rows = [
+        ("", "ALREADY DONE" if is_certain else "MAY HAVE BEEN DONE", "REQUESTED NOW", ""),
+        ("action", earlier, call.name if call else "", ""),
+    ]
+    for name in effect.arguments | new:
+        mark = "<- differs" if name in effect.differing else ""
+        rows.append((name, effect.arguments.get(name, ""), new.get(name, ""), mark))
+    if effect.result:
+        rows.append(
+            ("idempotency key" if effect.kind == "key" else "result", effect.result, "", "")
+        )
+    return table_text(rows if call else [row[:2] for row in rows])
 
 
 def _section(title: str, value: ShownValue | str | None) -> None:

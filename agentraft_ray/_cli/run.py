@@ -24,6 +24,7 @@ from agentraft_ray._cli.options import (
     run_options,
     store_options,
     store_suffix,
+    undone_option,
     verifier_option,
     with_client,
 )
@@ -194,6 +195,7 @@ def resume(
 )
 @fresh_option
 @discard_option
+@undone_option
 @pipeline_option
 @verifier_option
 @by_option
@@ -209,6 +211,7 @@ def retry(
     new_keys: bool,
     fresh: bool,
     discard: Discard,
+    undone: tuple[str, ...],
     pipeline: str,
     verifier: str,
     by: str,
@@ -232,6 +235,7 @@ def retry(
       agentraft retry memo-17
       agentraft retry memo-17 --budget tokens=200000
       agentraft retry memo-17 --step draft --id memo-17b
+      agentraft retry invoice-7 --step read --undone pay
       agentraft retry memo-17 --step check --pipeline memos:pipeline
     """  # noqa: D301
     if fresh if step is not None else new_id or new_keys:
@@ -246,13 +250,22 @@ def retry(
     async def fork(client: Client, step: str) -> str:
         plan = await _current_plan(client, definition) if pipeline else None
         return await client.fork(
-            run_id, step, new_id=new_id, plan=plan, new_keys=new_keys, discard=discard, by=by
+            run_id,
+            step,
+            new_id=new_id,
+            plan=plan,
+            new_keys=new_keys,
+            discard=discard,
+            undone=undone,
+            by=by,
         )
 
     async def start(coordinator: Coordinator, started: str) -> RunResult:
         if step is not None:
             return await coordinator.resume(started)
-        return await coordinator.retry(started, budget=budget, by=by, fresh=fresh, discard=discard)
+        return await coordinator.retry(
+            started, budget=budget, by=by, fresh=fresh, discard=discard, undone=undone
+        )
 
     started = run_id
     if step is not None:

@@ -100,6 +100,7 @@ from agentraft_ray.checkpoint._batches.table import (
 from agentraft_ray.checkpoint._log.inherited_decisions import Discard, checked_discard
 from agentraft_ray.checkpoint._log.lease import Owner
 from agentraft_ray.checkpoint._log.outputs import PastType
+from agentraft_ray.checkpoint._log.reopening import mark_undone
 from agentraft_ray.client import Client, Decision
 from agentraft_ray.client._decisions import send_held
 from agentraft_ray.client._held import HeldDecisions
@@ -149,6 +150,7 @@ class _Command(NamedTuple):
     allow: frozenset[Risk]
     filters: RowFilter | None = None
     redo: Redo = Redo()
+    undone: Collection[str] = ()
 
 
 class _View(NamedTuple):
@@ -328,6 +330,7 @@ class AsyncBatch:
         *,
         pipeline: Pipeline | Step | str | None = None,
         discard: Discard = (),
+        undone: Collection[str] = (),
         allow: Allow = (),
         **filters: Unpack[RowFilter],
     ) -> BatchPlan:
@@ -338,17 +341,18 @@ class AsyncBatch:
             step: The step of a fork.
             pipeline: See `retry`.
             discard: See `retry`.
+            undone: See `retry`.
             allow: See `run`.
             filters: The rows of a retry or fork; see `RowFilter`.
 
         Raises:
             InvalidConfig: The input is invalid, or the command does not take these arguments.
         """
-        if command == "run" and not (step or pipeline or discard or filters):
+        if command == "run" and not (step or pipeline or discard or undone or filters):
             planned = _Command(self._require_runner(), checked_risks(allow))
         elif command == ("fork" if step else "retry"):
             redo = Redo(step=step, forgets=checked_discard(discard))
-            planned = await self._command(redo, pipeline, allow, filters)
+            planned = await self._command(redo, pipeline, allow, filters, undone)
         else:
             raise InvalidConfig(
                 "command must be 'run' without a selection, 'retry' without a step, or 'fork' "
@@ -481,6 +485,8 @@ class AsyncBatch:
             self._announce(await planner.plan(), on_plan)
             adds = reader is not None and command.filters is None
             is_whole = adds and "partial_input" not in command.allow
+            if command.undone:
+                await self._mark_undone(table, command)
             await planner.apply()
             if runner is None or version is None:
                 return await self._status(table)
@@ -1174,6 +1180,7 @@ class AsyncBatch:
         pipeline: Pipeline | Step | str | None = None,
         fresh: bool = False,
         discard: Discard = (),
+        undone: Collection[str] = (),
         by: str = "",
         allow: Allow = (),
         on_plan: Callable[[BatchPlan], None] | None = None,
@@ -1193,6 +1200,7 @@ class AsyncBatch:
                 vote, prompt or model has. Passing it allows other rows to keep an earlier version.
             fresh: See `Coordinator.retry`.
             discard: See `Coordinator.retry`.
+            undone: See `Coordinator.retry`. It requires `ids` or `positions` with one ended row.
             by: The name to record in the logs.
             allow: See `run`.
             on_plan: See `run`.
@@ -1203,7 +1211,7 @@ class AsyncBatch:
             The status when the rows have ended or wait again, or the batch has paused.
         """
         redo = Redo(fresh=fresh, by=by, forgets=checked_discard(discard))
-        command = await self._command(redo, pipeline, allow, filters)
+        command = await self._command(redo, pipeline, allow, filters, undone)
         return await self._apply(command, on_plan, progress)
 
     async def fork(
@@ -1212,6 +1220,7 @@ class AsyncBatch:
         *,
         pipeline: Pipeline | Step | str | None = None,
         discard: Discard = (),
+        undone: Collection[str] = (),
         by: str = "",
         allow: Allow = (),
         on_plan: Callable[[BatchPlan], None] | None = None,
@@ -1227,6 +1236,7 @@ class AsyncBatch:
             step: The name of the first step to run again.
             pipeline: A changed pipeline or its import path; see `retry`.
             discard: See `Coordinator.retry`.
+            undone: See `Coordinator.retry`. It requires `ids` or `positions` with one ended row.
             by: The name to record in the logs.
             allow: See `run`.
             on_plan: See `run`.
@@ -1242,11 +1252,16 @@ class AsyncBatch:
         if not step:
             raise InvalidConfig("step must be the name of a step, got ''.")
         redo = Redo(step=step, by=by, forgets=checked_discard(discard))
-        command = await self._command(redo, pipeline, allow, filters)
+        command = await self._command(redo, pipeline, allow, filters, undone)
         return await self._apply(command, on_plan, progress)
 
     async def _command(
-        self, redo: Redo, pipeline: Pipeline | Step | str | None, allow: Allow, filters: RowFilter
+        self,
+        redo: Redo,
+        pipeline: Pipeline | Step | str | None,
+        allow: Allow,
+        filters: RowFilter,
+        undone: Collection[str],
     ) -> _Command:
         """Validate the arguments of a retry or fork."""
         step, given = redo.step, {name for name, value in filters.items() if value is not None}
@@ -1258,7 +1273,23 @@ class AsyncBatch:
                 f"step must be a step of pipeline {runner.compiled.plan.spec.name!r}, got {step!r}."
             )
         is_named = bool(given & {"ids", "positions"} or filters.get("changed"))
-        return _Command(runner, checked_risks(allow), filters, replace(redo, is_named=is_named))
+        if (positions := filters.get("positions")) is not None and undone:
+            filters["positions"] = list(positions)  # An iterator would select the row only once.
+        redo = replace(redo, is_named=is_named, has_undone=bool(undone))
+        return _Command(runner, checked_risks(allow), filters, redo, undone)
+
+    async def _mark_undone(self, table: BatchTable, command: _Command) -> None:
+        """Mark effects of the command's only row as undone. Raises InvalidConfig."""
+        filters, rows = command.filters or RowFilter(), list[Entry]()
+        if filters.get("ids") is not None or filters.get("positions") is not None:
+            async for entries in self._select(table, filters, refreshes=False):
+                rows += entries
+        if len(rows) != 1 or not rows[0].has_run:
+            raise InvalidConfig(
+                "undone requires exactly one row that has run. Select it with ids= (--id), and "
+                "repeat the command for each row whose effects you have reversed."
+            )
+        await mark_undone(self._client.logs, table.run_id(rows[0]), command.undone, command.redo.by)
 
     async def _rewrapped(self, pipeline: Pipeline | Step | str) -> CoordinatorPort:
         rewrap = self._require_runner().rewrap

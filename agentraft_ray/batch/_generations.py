@@ -136,6 +136,7 @@ class Generations:
             entry.correction
             or entry.moved
             or redo.step
+            or redo.has_undone
             or ((redo.discards or redo.forgets) and state.committed < state.plan.size)
             or state.plan.fingerprint != self._plan.fingerprint
             or (self._plan.covered - state.plan.covered and state.committed < state.plan.size)

@@ -132,8 +132,9 @@ class BatchPlan:
         if self.with_effects:
             yield (
                 f"{self.with_effects:,} rows that run again have effects. Equal calls receive "
-                "their receipts. A row that changes or omits an effect asks a human, "
-                "unless you pass allow='changed_effects' (--allow changed_effects)."
+                "their receipts. A row that changes or omits an effect asks a human, who can "
+                "answer that it is the same action. With allow='changed_effects' (--allow "
+                "changed_effects), a changed effect runs in addition to the earlier one."
             )
         if self.decided:
             yield (

@@ -99,7 +99,8 @@ def queued(entry: Entry, request: Redo | None, version: str) -> Entry:
     if request is None and entry.has_missed_move:
         request = Redo(origin="move")
     is_current = entry.status == "succeeded" and entry.version == version
-    if entry.correction is None and (request is None or (is_current and not request.step)):
+    is_needed = request is not None and (request.step or request.has_undone or not is_current)
+    if entry.correction is None and not is_needed:
         return entry
     discards = entry.status == "waiting" and entry.kind in ("approval", "answer")
     redo = replace(request or Redo(origin="input"), status=entry.status, discards=discards)

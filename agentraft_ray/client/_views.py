@@ -891,6 +891,9 @@ def _sample_kept(_: Plan, record: SampleKept) -> dict[str, Any]:
 
 def _decided(_: Plan, record: DecisionApplied | DecisionDeferred) -> dict[str, Any]:
     made = record.decision
+    if made.effect is not None:
+        author, answer = made.by or "a reviewer", made.effect
+        return {"detail": f"{author} has answered {answer.kind!r} for effect {answer.effect.id}"}
     if made.is_refusal or made.kind == "answer":
         return {"detail": describe(made)}
     if made.kind == "discarded":
@@ -943,6 +946,8 @@ def _called(_: Plan, record: CallRecorded) -> dict[str, Any]:
                 f"{record.name} has already failed; its error was reused: {record.error.message}"
             )
         }
+    if record.kind == "run" and record.stage == "interrupted":
+        return {"detail": f"the child run {record.name} was stopped"}
     took = f" in {record.seconds:.3g} s"
     if record.error is not None:
         again = {"void": ", may be tried again", "interrupted": ", may have happened"}.get(
@@ -984,6 +989,8 @@ def _forgotten(_: Plan, record: CallsForgotten) -> dict[str, Any]:
 
 def _rolled_back(plan: Plan, record: RolledBack) -> dict[str, Any]:
     names = ", ".join(_name(plan, step) for step, _ in record.removed)
+    if record.then == "redo":
+        return {"detail": f"{plan.name(record.suspect)} runs again, because an effect was undone"}
     return {
         "detail": f"removed {names}; blamed by {_name(plan, record.accuser)}",
         "verdict": verdict_view(verdict_in(record)),

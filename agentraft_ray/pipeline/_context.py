@@ -314,7 +314,8 @@ class StepContext(BaseContext):
     ) -> Any:
         """Perform an effect, such as a payment, once in the run.
 
-        Later requests for the same effect return the recorded outcome.
+        Later requests for the same effect return the recorded outcome. If a step that runs again
+        passes other arguments, a human compares the two calls.
 
         The start is recorded before `fn` runs. After a crash, or an exception other than
         `EffectNotPerformed` or a refused request, the outcome is unknown. The effect then runs
@@ -333,15 +334,15 @@ class StepContext(BaseContext):
             **unknown: Always rejected. Pass keyword arguments for `fn` in `kwargs`.
 
         Returns:
-            The result of `fn`. **If a human confirms an unkeyed effect whose result was lost, the
-            result is None**, although the static type does not include None. Declare `fn` as
-            returning `T | None` to make your type checker enforce that case.
+            The result of `fn`. A human who confirms an unkeyed effect whose result was lost enters
+            it. If the return type of `fn` allows None or is missing, that result is None.
 
         Raises:
             ActionBlocked: The guard blocked the effect. The name may be used again with other
                 arguments.
-            CallFailed: `fn` raised an exception, or the name was already used with other arguments.
-                An unkeyed effect that has failed raises the same error in later attempts.
+            CallFailed: `fn` raised an exception, or current work has used the name with other
+                arguments. An unkeyed effect that has failed raises the same error in later
+                attempts.
             InvalidConfig: `fn` is not an effect of `guard`.
             NonRetryableError: `fn` is an effect's undecorated original, or an argument cannot be
                 stored. The step ends even if this error is caught.

@@ -30,6 +30,7 @@ __all__ = [
     "Principal",
     "Scope",
     "Tokens",
+    "check_may_mark_undone",
     "check_pipeline_access",
     "check_scope",
     "decide",
@@ -266,6 +267,16 @@ def check_may_correct(approvers: Approvers, principal: Principal) -> None:
     check_scope(principal, "overrule")
     if not approvers.is_default:
         raise Refusal(403, "not-allowed", "A correction would bypass the server's approvers rule.")
+
+
+def check_may_mark_undone(approvers: Approvers) -> None:
+    """Raise Refusal unless one client may mark effects as undone, which lets them run again."""
+    if not approvers.is_default:
+        raise Refusal(
+            403,
+            "not-allowed",
+            "Marking effects as undone would bypass the server's approvers rule.",
+        )
 
 
 async def decide(

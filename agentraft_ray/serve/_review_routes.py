@@ -39,7 +39,7 @@ from agentraft_ray.serve._routes import (
     deliver,
     key_id,
 )
-from agentraft_ray.serve._schemas import Done, FormAnswers, problems
+from agentraft_ray.serve._schemas import Done, EffectNames, FormAnswers, problems
 
 __all__ = ["review_router"]
 
@@ -95,6 +95,7 @@ class WaitDecision(FormAnswers):
     blame: str = Field(
         "", max_length=500, description="For reject: an earlier step that runs again with the note."
     )
+    effects: EffectNames = Field((), description="For same and undone: the listed effects meant.")
     undoable: bool = Field(False, description="Whether to wait for the server's `undo_s`.")
 
 
@@ -195,6 +196,7 @@ async def decide_wait(
         candidate=posted.candidate,
         note=posted.note,
         blame=posted.blame,
+        effects=posted.effects,
         undo_s=services.settings.undo_s * posted.undoable,
     )
     command_id = key_id(principal, idempotency_key, ascii(decision))

@@ -38,7 +38,14 @@ from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.events import Event, EventType
 from agentraft_ray.pipeline import Task
 from agentraft_ray.result import RunStatusName
-from agentraft_ray.serve._auth import Principal, Scope, check_pipeline_access, check_scope, decide
+from agentraft_ray.serve._auth import (
+    Principal,
+    Scope,
+    check_may_mark_undone,
+    check_pipeline_access,
+    check_scope,
+    decide,
+)
 from agentraft_ray.serve._schemas import (
     Accepted,
     AnswerRequest,
@@ -491,7 +498,7 @@ async def answer_question(
     if await _is_repeated(services, run_id, command_id):
         return Done(run_id=run_id)
     wait = await services.client.question(run_id, posted.question)
-    decision = Decision(wait.run_id, wait.id, "answer", posted.answer)
+    decision = Decision(wait.run_id, wait.id, "answer", posted.answer, effects=posted.effects)
     done = await deliver(services, principal, decision, command_id)
     # Record the id in the parent too, so that a repeated request cannot answer another child.
     if command_id and wait.run_id != run_id and not done.missing:
@@ -521,8 +528,14 @@ async def retry_run(
 ) -> Forked:
     """Retry a failed or cancelled run from the failed step, keeping its id and idempotency keys."""
     payload = payload or Retrying.model_validate({})
+    if payload.undone:
+        check_may_mark_undone(services.approvers)
     await services.client.retry(
-        run_id, budget=budget_of(payload.budget), by=principal.name, fresh=payload.fresh
+        run_id,
+        budget=budget_of(payload.budget),
+        by=principal.name,
+        fresh=payload.fresh,
+        undone=payload.undone,
     )
     return Forked(run_id=run_id, is_driven=await services.host.resume(run_id))
 
@@ -542,8 +555,12 @@ async def fork_run(
 
     The new run shares the original's effects and idempotency keys, so no effect is repeated.
     """
+    if payload.undone:
+        check_may_mark_undone(services.approvers)
     new_id = payload.run_id or key_id(principal, idempotency_key, "fork", run_id) or None
-    fork_id = await services.client.fork(run_id, payload.step, new_id=new_id, by=principal.name)
+    fork_id = await services.client.fork(
+        run_id, payload.step, new_id=new_id, undone=payload.undone, by=principal.name
+    )
     response.headers["location"] = _path(fork_id)
     return Forked(run_id=fork_id, is_driven=await services.host.resume(fork_id))
 

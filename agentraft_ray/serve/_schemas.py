@@ -11,6 +11,7 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from agentraft_ray._protocol.effect_questions import MAX_LISTED_EFFECTS
 from agentraft_ray._values.disputes import Choice
 from agentraft_ray.checkpoint._log.commands import MAX_ANSWER_CHARS
 from agentraft_ray.client import NodeView
@@ -37,6 +38,7 @@ __all__ = [
     "Accepted",
     "AnswerRequest",
     "Done",
+    "EffectNames",
     "Forked",
     "Forking",
     "FormAnswers",
@@ -218,11 +220,18 @@ class FormAnswers(_Body):
         return {name: Choice(index) for name, index in self.choices.items()} | self.fields
 
 
+EffectNames = Annotated[
+    tuple[Annotated[str, Field(max_length=500)], ...], Field(max_length=MAX_LISTED_EFFECTS)
+]
+"""The ids or unique names of effects."""
+
+
 class AnswerRequest(_Body):
     """The answer to a question: one of its options, or any text if it has no options."""
 
     answer: str = Field(max_length=MAX_ANSWER_CHARS)
     question: str = Field("", description="The id or text of the question, if the run has several.")
+    effects: EffectNames = Field((), description="For same and undone: the listed effects meant.")
 
 
 class Forking(_Body):
@@ -232,6 +241,7 @@ class Forking(_Body):
     run_id: RunId | None = Field(
         None, description="The id of the new run. With an id, the request is safe to repeat."
     )
+    undone: EffectNames = Field((), description="The effects that a human has reversed.")
 
 
 class Retrying(_Body):
@@ -240,6 +250,7 @@ class Retrying(_Body):
     budget: dict[str, float] = Field(
         {}, description="New limits for the run: attempts, tokens, usd or seconds."
     )
+    undone: EffectNames = Field((), description="The effects that a human has reversed.")
     fresh: bool = Field(
         False,
         description=(

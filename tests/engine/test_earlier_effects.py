@@ -369,3 +369,25 @@ async def test_permission_to_skip_effects_never_repeats_one(
         await batch.fork("pay")
         [row] = await batch.rows()
     assert (row.status, [row.output], row.reason) == ("succeeded", list(bank.payments), "")
+
+
+@pytest.mark.parametrize("route", ["once", "key", "grandchild"])
+@pytest.mark.parametrize("fails", [False, True])
+async def test_batch_accepts_the_undone_effect_of_one_row(route: str, fails: bool) -> None:
+    bank = Bank()
+    end = fails_once() if fails else Step("end", lambda ctx: ctx.outputs["pay"])
+    async with coordinator_for(bank.step(route, 100), end) as coordinator:
+        for ids in ("a", "ab"):
+            rows = [{"id": name} for name in ids]
+            batch = coordinator.batch(rows, name="june", goal="Pay", id_column="id").aio
+            await batch.run()
+        del bank.payments["R-1"]
+        for rejected in ({}, {"status": "succeeded"}, {"ids": ["a", "b"]}):
+            with pytest.raises(InvalidConfig, match="exactly one row"):
+                await batch.retry(undone=["pay"], **rejected)
+        with pytest.raises(InvalidConfig, match="got 'refund'"):
+            await batch.retry(ids=["a"], undone=["refund"])
+        assert (await batch.plan("retry", ids=["a"], undone=["pay"])).again == 1
+        await batch.retry(ids=["a"], undone=["pay"])
+        assert [row.output for row in await batch.rows()] == ["R-3", "R-2"]
+    assert list(bank.payments) == ["R-2", "R-3"]

@@ -12,6 +12,7 @@ from pydantic import SecretStr
 
 from agentraft_ray import (
     Guard,
+    OutputRejected,
     Pipeline,
     RulesVerifier,
     Step,
@@ -116,6 +117,54 @@ async def test_item_of_a_child_sends_its_parent_back(cluster: Cluster, tmp_path:
         await coordinator.accept(*wait.children[0])
         assert (await coordinator.resume(task.id)).success
     assert bank.read_text() == "100\n"
+
+
+@pytest.mark.parametrize("cause", ["blame", "cancellation"])
+async def test_running_child_is_stopped(cluster: Cluster, tmp_path: Path, cause: str) -> None:
+    bank = tmp_path / "bank"
+    bank.touch()
+
+    def send(amount: str) -> str:
+        return f"R-{len(note(str(bank), amount))}"
+
+    async def transfer(ctx: StepContext) -> str:
+        amount = ctx.task.inputs["amount"]
+        receipt = await ctx.once("deposit", send, amount)
+        if amount == "1000":
+            await asyncio.Event().wait()
+        return receipt
+
+    async def first_payment() -> None:
+        while not bank.read_text():
+            await asyncio.sleep(0.02)
+
+    async def settle(ctx: StepContext) -> Any:
+        child = Step("transfer", transfer)
+        call = asyncio.ensure_future(ctx.run(child, {"amount": ctx.outputs["read"]}))
+        if cause == "blame":
+            return await call
+        await ctx.call(first_payment, name="wait")
+        call.cancel()
+        await asyncio.wait([call])
+        return await ctx.once("fallback", send, "100")
+
+    async def audit(ctx: StepContext) -> str:
+        await first_payment()
+        if cause == "blame" and ctx.outputs["read"] == "1000":
+            raise OutputRejected("100", blame="read")
+        return "audited"
+
+    read = Step("read", lambda ctx: ctx.hint or "1000")
+    pipeline = Pipeline([read, audit, Step("settle", settle, after=("read",))], f"stop-{cause}")
+    async with wrap(pipeline, verifier=RulesVerifier(), cluster=cluster) as coordinator:
+        run_id = (await coordinator.run(Task("Pay"))).run_id
+        [wait] = await coordinator.client.waits(run_id)
+        [deposit] = wait.effects
+        assert (deposit.arguments, deposit.result) == ({"amount": "1000"}, "R-1")
+        assert (await coordinator.client.run(deposit.run_id)).status == "cancelled"
+        await coordinator.answer(run_id, "undone")
+        assert (await coordinator.resume(run_id)).output == "R-2"
+    assert bank.read_text().split() == ["1000", "100"]
 
 
 async def test_effect_is_retried_within_step_and_finishes_after_timeout(

@@ -196,3 +196,18 @@ async def test_fresh_retry_repeats_calls_but_not_effects() -> None:
         await server.client.post("/v1/runs/r/retry", json={"fresh": True})
         assert await output(server, "quote") == 0.5
         assert test_questions.QUOTES == [0, -1, 2]
+
+
+@pytest.mark.parametrize("route", ["retry", "fork"])
+async def test_one_client_cannot_undo_an_effect_under_an_approvers_rule(route: str) -> None:
+    (secret, line), body = new_token("ann", ["read", "submit", "operate"]), {"undone": ["notify"]}
+    QUOTES.clear()
+    async with served(
+        pipelines=PIPELINES, tokens=line, token=secret, approvers=f"{__name__}:two_for_tickets"
+    ) as server:
+        await server.submit("quotes", run_id="r")
+        await server.status("r", "failed")
+        step = {"step": "quote"} if route == "fork" else {}
+        response = await server.client.post(f"/v1/runs/r/{route}", json=body | step)
+        assert (response.status_code, QUOTES) == (403, [0, -1])
+        assert "approvers rule" in response.text

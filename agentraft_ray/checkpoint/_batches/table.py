@@ -212,6 +212,7 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
         is_named: Whether the user selected the row explicitly, so that it is not held.
         may_skip_effects: Whether its steps may start new effects in place of the completed ones.
         forgets: The `discard` argument of the request.
+        has_undone: Whether the request has marked effects of the row as undone.
     """
 
     status: RowStatus = "failed"
@@ -223,6 +224,7 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
     is_named: bool = False
     may_skip_effects: bool = False
     forgets: tuple[Discardable, ...] = ()
+    has_undone: bool = False
 
 
 class Correction(msgspec.Struct, frozen=True, array_like=True):

@@ -31,7 +31,7 @@ export function replace(parent, ...children) {
   parent.replaceChildren(...children.flat(9).filter(Boolean));
 }
 
-const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", pending: "○", rejected: "✗", rolled_back: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?", finished: "✓", paused: "‖", interrupted: "‖" };
+const MARKS = { running: "●", waiting: "◐", succeeded: "✓", failed: "✗", cancelled: "⊘", committed: "✓", pending: "○", rejected: "✗", rolled_back: "↺", undone: "↺", blocked: "⊘", refused: "⊘", shadow: "◌", unknown: "?", finished: "✓", paused: "‖", interrupted: "‖" };
 const STATUS_NAMES = { rolled_back: "rolled back", shadow: "would be blocked", unknown: "outcome unknown" };
 
 export function badge(status) {

@@ -2,6 +2,7 @@
 
 import { get, pathOf, post, session } from "./api.js";
 import { h, notice, replace, runLink, toast } from "./dom.js";
+import { effectsSoFar } from "./effects.js";
 import { RecordForm } from "./record-form.js";
 
 export async function resultPage(main, signal, runId) {
@@ -32,6 +33,6 @@ export async function resultPage(main, signal, runId) {
   }, { signal });
   replace(main, h("p", { class: "crumb" }, h("a", { href: back }, `← ${run.batch ?? runId}`)),
     h("article", { class: "card item" }, h("div", { class: "row" }, h("h2", { class: "grow" }, run.row_id ?? runId), h("a", { class: "meta", href: runLink(runId) }, "History")),
-      failure && h("p", { class: "finding is-rejected" }, failure), record.element,
+      failure && h("p", { class: "finding is-rejected" }, failure), effectsSoFar(run), record.element,
       h("footer", {}, alert, !problem && [note, h("button", { type: "button", class: "main", id: "save", onclick: save }, failure ? "Save the value" : "Save the correction")])));
 }

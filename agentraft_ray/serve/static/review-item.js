@@ -1,13 +1,14 @@
 // One item of the review inbox, with the monitor's only form for individual decisions.
 
 import { session } from "./api.js";
-import { ask, badge, field, h, notice, number, replace, runLink } from "./dom.js";
+import { ask, field, h, notice, replace, runLink } from "./dom.js";
 import { drafts, submitted } from "./drafts.js";
+import { EarlierEffects, effectsSoFar } from "./effects.js";
 import { formOf } from "./form.js";
-import { labelOf, RecordForm } from "./record-form.js";
+import { RecordForm } from "./record-form.js";
 import { remarksOf, valueBox } from "./values.js";
 
-export const CAUSES = { approval: "approval", rejected: "rejected", disagreement: "disagreement", unknown_effect: "unknown effect", question: "question" };
+export const CAUSES = { approval: "approval", rejected: "rejected", disagreement: "disagreement", unknown_effect: "earlier effect", question: "question" };
 export const causeBadge = (cause) => h("span", { class: `badge is-${cause}` }, CAUSES[cause]);
 export const titleOf = (entry) => (entry.row_id === null ? entry.wait.run_id : entry.row_id.replace(/^\d+$/, "Row $&"));
 
@@ -22,7 +23,6 @@ export function keyButton(key, label, onclick, attributes) {
 }
 
 const digit = (index) => (index < 9 ? String(index + 1) : null);
-const part = (title, ...content) => h("section", { class: "pane" }, h("h3", {}, title), content);
 
 // Copy the marks of whole texts, and the findings on candidates, to the form.
 function annotated({ form, output, candidates }) {
@@ -49,13 +49,14 @@ export class ItemCard {
     const answer = h("div", { class: "row", oninput: () => this.saveDraft() }, this.form?.inputs);
     this.fields = [...answer.querySelectorAll("input, select")];
     draft.answer?.forEach((value, index) => { this.fields[index].value = value; });
+    this.listed = wait.effects.length ? new EarlierEffects(wait, this.allows("answer")) : null;
     this.alert = h("p", { class: "notice", role: "alert", hidden: true });
     this.buttons = h("div", { class: "row" });
     this.element = h("article", { class: "card item", tabindex: -1, "data-wait": wait.id, "aria-label": titleOf(item) },
       h("div", { class: "row" }, h("h2", {}, titleOf(item)), causeBadge(wait.cause), h("span", { class: "grow" }),
         item.batch && h("a", { class: "meta", href: `#/batch/${item.batch}` }, `Batch ${item.batch}`), h("a", { class: "meta", href: runLink(wait.run_id) }, "History")),
-      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.earlier(), this.record.element,
-      item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), this.effects(), answer,
+      item.goal && h("div", { class: "dim" }, valueBox(item.goal)), this.finding(), this.listed?.element, this.earlier(), this.record.element,
+      item.original && h("details", {}, h("summary", {}, `Edited by ${wait.edited_by || "a reviewer"}. Show the original`), valueBox(item.original.text, true)), !this.listed && effectsSoFar(item), answer,
       h("footer", {}, this.alert, session.may("operate") ? this.note : h("p", { class: "dim" }, "This token is read-only. Decisions need the scope ", h("code", {}, "operate"), "."), this.buttons));
     this.drawControls();
   }
@@ -69,7 +70,7 @@ export class ItemCard {
     return [
       invalid && h("div", { class: "finding is-rejected" }, h("strong", {}, `The edit by ${invalid.by || "a reviewer"} is invalid`), h("p", { class: "question" }, invalid.problem)),
       h("div", { class: `finding is-${cause}` }, h("strong", {}, headline(this.wait)),
-        question && h("p", { class: "question" }, question), remarksOf(verdict)),
+        question && h("p", { class: "question" }, this.listed ? question.split("\n")[0] : question), remarksOf(verdict)),
     ];
   }
 
@@ -86,20 +87,13 @@ export class ItemCard {
     return this.item.decided.find((one, at, all) => one.kind === "accept" && all.findIndex(({ id }) => id === one.id) === at);
   }
 
-  effects() {
-    const { effects, effects_total: total } = this.item;
-    return total > 0 && part(total > effects.length ? `Effects so far (the latest ${effects.length} of ${number(total)})` : `Effects so far (${total})`,
-      h("ol", { class: "actions" }, effects.map((one) => h("li", {}, h("div", { class: "call-head" }, h("span", { class: "name" }, one.name), badge(one.status)),
-        Object.keys(one.arguments).length > 0 && h("dl", { class: "facts" }, Object.entries(one.arguments).map(([name, value]) => [h("dt", {}, labelOf(name)), h("dd", {}, valueBox(value))])), (one.error ?? one.result) !== null && h("div", { class: "dim" }, valueBox(one.error ?? one.result))))));
-  }
-
   drawControls() {
     const { wait } = this;
     replace(this.buttons,
       keyButton("s", this.hasEnded || !session.may("operate") ? "Next" : "Skip", () => this.inbox.skip()),
       session.may("operate") && !this.hasEnded && this.item.earlier_steps.length > 0 && keyButton("B", "Send back…", () => this.sendBack(), { class: "send-back" }),
       this.allows("reject") && keyButton("d", "Reject", () => this.decide("reject"), { class: "danger reject" }),
-      this.allows("answer") && !this.allows("accept") && wait.options.map((value, index) => keyButton(digit(index), value, () => this.decide("answer", { value }), { class: "answer" })),
+      this.allows("answer") && !this.allows("accept") && wait.options.map((value, index) => keyButton(digit(index), wait.meanings[value] ?? value, () => this.answer(value), { class: "answer", value })),
       this.allows("answer") && this.form && [keyButton("e", "Type", () => this.fields[0]?.focus()), keyButton("Ctrl+Enter", "Answer", () => this.decide("answer", { value: this.form.answer() }), { class: "main answer" })],
       this.allows("release") && keyButton("r", "Release…", () => this.release()),
       this.allows("accept") && this.accepted && keyButton("k", "Keep the accepted value", () => this.decide("accept", { candidate: this.accepted.id })),
@@ -108,6 +102,12 @@ export class ItemCard {
 
   decide(kind, body) {
     this.inbox.decide({ kind, ...body, note: this.note.value });
+  }
+
+  answer(value) {
+    const problem = this.listed?.problem(value);
+    if (problem) return this.warn(problem);
+    this.decide("answer", { value, effects: this.listed?.selected });
   }
 
   async accept() {

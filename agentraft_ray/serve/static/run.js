@@ -3,6 +3,7 @@
 import { follow, get, pathOf, pause, post, session } from "./api.js";
 import { ago, ask, badge, clock, count, duration, field, h, keepingFocus, money, number, reason, replace, reviewLink, runLink, toast } from "./dom.js";
 import { graphOf } from "./graph.js";
+import { undoneChoices, undoneIn } from "./effects.js";
 import { causeBadge, headline } from "./review-item.js";
 import { TranscriptCard } from "./transcript.js";
 import { outputBox, remarksOf, valueBox, verdictName } from "./values.js";
@@ -297,10 +298,11 @@ class RunPage {
       h("p", {}, "The new run reuses the outputs before the step that you choose, and continues from that step. This run does not change."),
       field("First step to run again", select),
       field("ID of the new run", h("input", { type: "text", name: "run_id", pattern: "[A-Za-z0-9._\\-]{1,128}", placeholder: "random" })),
+      !["running", "waiting"].includes(this.run.status) && undoneChoices(this.run.effects),
     ], { yes: "Fork" });
     if (!values) return;
     try {
-      const forked = await post(`${this.path}/fork`, { step: values.step, ...(values.run_id ? { run_id: values.run_id } : {}) });
+      const forked = await post(`${this.path}/fork`, { step: values.step, undone: undoneIn(values), ...(values.run_id ? { run_id: values.run_id } : {}) });
       toast(forked.is_driven ? `${forked.run_id} is running` : `${forked.run_id} was created. Resume it to start it.`);
       location.hash = `#/run/${forked.run_id}`;
     } catch (error) {
@@ -309,8 +311,11 @@ class RunPage {
   }
 
   async retry() {
+    const choices = undoneChoices(this.run.effects);
+    const values = choices ? await ask("Retry this run", choices, { yes: "Retry" }) : {};
+    if (!values) return;
     try {
-      const done = await post(`${this.path}/retry`);
+      const done = await post(`${this.path}/retry`, { undone: undoneIn(values) });
       toast(done.is_driven ? "The run continues from the step that failed." : "The run was reopened. Resume it to continue.");
       this.follow();
       this.readNew();

@@ -1,0 +1,77 @@
+"""Tests of the answers about earlier effects in the terminal."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+SOURCE = """
+from decimal import Decimal
+from pathlib import Path
+from agentraft_ray import OutputRejected, Pipeline
+
+def transfer(bank, amount):
+    with Path(bank).open("a") as file:
+        print(amount, file=file)
+    return f"R-{len(Path(bank).read_text().split())}"
+
+def read(ctx):
+    return Decimal("100.00" if ctx.hint else "1000.00")
+
+def pay(ctx):
+    ctx.once("fee", transfer, ctx.task.goal, Decimal("2.50"))
+    return ctx.once("invoice", transfer, ctx.task.goal, ctx.outputs["read"])
+
+def book(ctx):
+    if ctx.outputs["read"] != 100:
+        raise OutputRejected("Mind the decimal point.", blame="read")
+    return ctx.outputs["pay"]
+
+checked = Pipeline([read, pay, book], "checked")
+unchecked = Pipeline([read, pay], "unchecked")
+"""
+
+Command = Callable[..., Any]
+
+
+@pytest.fixture(autouse=True)
+def _module(project: Path) -> None:
+    (project / "paying.py").write_text(SOURCE)
+
+
+def test_calls_are_compared_and_a_retry_marks_one(agentraft: Command, project: Path) -> None:
+    agentraft("run", "paying:checked", "--goal", "bank-1", "--id", "paid-1", code=3)
+    agentraft("review", "paid-1", "answer", "yes")
+    agentraft("resume", "paid-1", code=3)
+    shown = agentraft("review", "paid-1").out
+    assert re.search(r"amount +1000\.00 +100\.00 +<- differs\n", shown)
+    assert re.search(r"same +It is the same action", shown)
+    agentraft("review", "paid-1", "answer", "fail")
+    failed = agentraft("resume", "paid-1", code=1).err
+    [effect] = re.findall(r"effect: invoice .* \[(\w+)\]", failed)
+    assert agentraft("retry", "paid-1", "--undone", effect).out == "R-3\n"
+    assert f"'undone' for effect {effect}" in agentraft("show", "paid-1", "--log").out
+    assert (project / "bank-1").read_text().split() == ["2.50", "1000.00", "100.00"]
+
+
+def test_answer_names_one_of_several_effects(agentraft: Command, project: Path) -> None:
+    agentraft("run", "paying:checked", "--goal", "bank-2", "--id", "paid-2", code=3)
+    assert "Select from" in agentraft("review", "paid-2", "answer", "undone", code=2).err
+    agentraft("review", "paid-2", "answer", "undone", "--effect", "invoice")
+    assert agentraft("resume", "paid-2").out == "R-3\n"
+    assert agentraft("retry", "paid-2", "--step", "book", "--undone", "fee").out == "R-3\n"
+    assert (project / "bank-2").read_text().split() == ["2.50", "1000.00", "100.00", "2.50"]
+
+
+def test_batch_retry_marks_the_effect_of_a_row(agentraft: Command, project: Path) -> None:
+    (project / "invoices.csv").write_text("id\na\n")
+    options = ("--name", "paid", "--goal", "bank-3", "--id-column", "id")
+    agentraft("batch", "run", "paying:unchecked", "invoices.csv", *options)
+    agentraft("batch", "retry", "paid", "--id", "a", "--undone", "invoice")
+    assert (project / "bank-3").read_text().split() == ["2.50", "1000.00", "1000.00"]
