@@ -64,6 +64,7 @@ __all__ = [
     "forget_after_failure",
     "forget_causes",
     "replay_for",
+    "withdraw_outdated_questions",
 ]
 
 _INTERRUPTIONS = frozenset({FailureCause.TIMED_OUT, FailureCause.WORKER_LOST})
@@ -431,6 +432,25 @@ def await_answers(run: Run, attempt: Attempt) -> None:
     )
     text = "; ".join(question.text for question in questions)
     attempt.waits_for = Wait("answer", run.plan.name(attempt.step), text) if questions else None
+
+
+def withdraw_outdated_questions(run: Run) -> list[Attempt]:
+    """Withdraw the questions that list an undone effect, and return the attempts that had any.
+
+    Otherwise, a human would be invited to reverse that effect for a second time.
+    """
+    state = run.state
+    outdated = [
+        (step, key)
+        for step, progress in state.progress.items()
+        for key, question in progress.questions.items()
+        if question.effects
+        and {it.ref.id for it in question.effects} & {ref.id for ref in state.decisions.undone}
+    ]
+    for step, key in outdated:
+        history, event = state.history(step), CallEvent(key, "question", "void", "withdrawn")
+        _record(run, step, history.lineage, history.attempt, event, FREE)
+    return [run.attempts[step] for step in dict(outdated) if step in run.attempts]
 
 
 def forget_causes(run: Run, attempt: Attempt, causes: tuple[bytes, ...]) -> None:

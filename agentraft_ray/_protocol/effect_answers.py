@@ -10,9 +10,11 @@ from collections.abc import Container, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from agentraft_ray._protocol.effect_questions import differing
 from agentraft_ray._protocol.records import (
     EffectAnswer,
     HumanDecision,
+    ListedCall,
     ListedEffect,
     Payload,
     Question,
@@ -81,6 +83,12 @@ def undoing(effects: Iterable[ListedEffect]) -> list[EffectAnswer]:
     return [EffectAnswer("undone", ref) for it in effects for ref in (it.ref, *it.inner)]
 
 
+def _changes(effect: ListedEffect, call: ListedCall | None) -> tuple[str, ...]:
+    if call is None or call.name != effect.call.name:
+        return ()
+    return tuple(differing(effect.call, call))
+
+
 def answers_to(question: Question, answer: str, names: Sequence[str]) -> list[EffectAnswer]:
     """Return the lasting part of the answer to a question that lists effects."""
     effects, call = selected(question.effects, names), question.call
@@ -89,7 +97,7 @@ def answers_to(question: Question, answer: str, names: Sequence[str]) -> list[Ef
     elif answer == "same":
         answers = [EffectAnswer("same", it.ref) for it in effects]
     elif answer == "continue":
-        answers = [EffectAnswer("continue", it.ref) for it in effects]
+        answers = [EffectAnswer("continue", it.ref, differing=_changes(it, call)) for it in effects]
     else:
         return []
     if call is None:

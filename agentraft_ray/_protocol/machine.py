@@ -317,6 +317,8 @@ class RunMachine(Run):
         while state.finished is None and not self.deferred:
             if state.decisions.undone:
                 blame.notice_undone(self)
+                for attempt in calls.withdraw_outdated_questions(self):
+                    dispatch.answered(self, attempt)
             if len(attempts) == len(state.ready):
                 return
             dispatch.open_attempt(self, min(state.ready - attempts.keys()))

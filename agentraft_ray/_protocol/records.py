@@ -274,6 +274,7 @@ class EffectAnswer(_Value, frozen=True):
         content: The digest of that call's name and arguments. For an unknown outcome, it is the
             `CallRecorded.execution`.
         is_compared: Whether the question has shown the effect as the counterpart of that call.
+        differing: For "continue", the parameters in which a call of the same function differed.
     """
 
     kind: Literal["same", "continue", "undone", "happened", "absent"]
@@ -281,6 +282,7 @@ class EffectAnswer(_Value, frozen=True):
     call: bytes = b""
     content: bytes = b""
     is_compared: bool = False
+    differing: tuple[str, ...] = ()
 
 
 DecisionSubject = Literal["output", "failure", "label", "running", "action", "effect", "question"]

@@ -10,12 +10,15 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine import forking, recovery
 from agentraft_ray._engine.entities import table
-from agentraft_ray._protocol import blame
+from agentraft_ray._protocol import blame, stopping
 from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._protocol.records import RolledBack
+from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
 from agentraft_ray._worker.effects.accounting import Accounting
+from agentraft_ray._worker.effects.child_call import ChildCall
 from agentraft_ray._worker.effects.effect_call import EffectCall
 from agentraft_ray._worker.effects.entity_lease import EntityLease
 from agentraft_ray._worker.effects.history import EffectHistory
@@ -37,6 +40,7 @@ from tests.operations.agent import Agent
 from tests.operations.bank import LARGE_AMOUNT, Refund
 from tests.operations.machine import Operations
 from tests.operations.payouts import Mishap, Release
+from tests.operations.rollbacks.program import Payer, Program
 from tests.operations.tickets import Code
 from tests.operations.world import Trouble
 from tests.simulator.mutants import Bug, always, planted, returns_later
@@ -227,7 +231,7 @@ BUGS = {
         start(paying(20), "timeout before"),
     ),
     "unknown_listed_as_failed": Mutant(
-        "ledger",
+        "twice",  # The listed status decides whether a human is asked.
         planted((traces, "_action", lists_unknown_as("failed"))),
         start(paying(20), "timeout after"),
     ),
@@ -453,5 +457,45 @@ BUGS |= {
     ),
     "label_not_sent": in_review(
         "decision", (_corrections, "deliver", returns_later(0)), call("label", None)
+    ),
+}
+
+
+def in_rollback(rule: str, bug: Bug, payer: Payer, *operations: Sequence, **shape: Any) -> Mutant:
+    sequence = chain(call("start", Program((payer,), **shape)), *operations)
+    return Mutant(rule, bug, sequence, "rollbacks")
+
+
+def changes_keys(persist: Any) -> Any:
+    return lambda run, record: persist(
+        run, replace(record, keeps_keys=False) if isinstance(record, RolledBack) else record
+    )
+
+
+BUGS |= {
+    "rollback_changes_the_key": in_rollback(
+        "twice", planted((Run, "persist", changes_keys)), Payer("step key", kind="fee")
+    ),
+    "blame_stops_no_attempt": in_rollback(
+        "stopped",
+        planted((stopping, "end_attempts", always(None))),
+        Payer(lines=2),
+        audits_early=True,
+        patience_s=60,
+    ),
+    "timed_out_child_goes_on": in_rollback(
+        "stopped",
+        planted((ChildCall, "_stop", returns_later(None))),
+        Payer(express="hangs", place="grandchild", lines=2),
+    ),
+    "undone_receipt_ships": in_rollback(
+        "bank",
+        planted((RunState, "steps_to_redo", always([]))),
+        Payer(),
+        call("finish", "reverses early"),
+        call("fork", "book", reverses=0),
+    ),
+    "changed_once_is_a_dead_end": in_rollback(
+        "finish", planted((EffectHistory, "has_requested", always(True))), Payer("once")
     ),
 }

@@ -7,7 +7,7 @@ import pytest
 from tests.operations.agent import Agent
 from tests.operations.bank import Refund
 from tests.operations.batch_machine import BatchOperations
-from tests.operations.campaign import MACHINES, STORES, search
+from tests.operations.campaign import MACHINES, STORES, search, spread
 from tests.operations.machine import Machine, Operations
 from tests.operations.mutants import BUGS, Sequence, chain, paying, start
 from tests.operations.oracle import RULES, Violation
@@ -49,6 +49,12 @@ def test_planted_bug_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> No
     with bug.planted(), pytest.raises(Violation) as caught:
         play(bug.sequence, bug.subject)
     assert caught.value.args[0] == bug.rule, caught.value
+
+
+@pytest.mark.parametrize("sequences", [20, 100, 1_000])
+def test_campaign_covers_all_subjects(sequences: int) -> None:
+    subjects, sizes = zip(*spread(sequences, None), strict=True)
+    assert (set(subjects), sum(sizes)) == (set(MACHINES), sequences)
 
 
 def test_campaign_reports_how_to_repeat_a_failure() -> None:

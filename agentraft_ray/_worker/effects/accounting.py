@@ -222,10 +222,12 @@ class Accounting:
             return False
         is_seen = history.has_requested(known.id) or history.is_covered(known)
         # Without `entity=`, an answer covers the execution, or a loop would stop at each item.
+        # It does not cover a call that matches the effect where the answered call has differed.
         if not call.entities and any(
             answer.kind == "continue"
             and history.has_requested(answer.call)
             and (answer.is_compared or is_seen or history.was_shown(known))
+            and {*answer.differing} <= {*differing(listed(effect).call, call.listed())}
             for answer in self._catalog.answers_about(effect.ref)
         ):
             return False

@@ -8,6 +8,7 @@ from typing import Any, Literal
 
 from agentraft_ray._protocol.records import ListedCall, ListedEffect, abbreviated
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._values.readable import readable
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader, StartedEffect
@@ -76,23 +77,34 @@ async def read_listed(
     return tuple(listed(effect, nested) for effect in outermost(effects))
 
 
+def _taken_by_others(state: RunState, lineages: Iterable[str]) -> set[str]:
+    """Return the effects that "same" has given to a present call, except to these child runs."""
+    ignored = state.released_effects() | set(map(child_record_id, lineages))
+    return {
+        answer.effect.id
+        for answer in state.decisions.effect_answers
+        if answer.kind == "same"
+        and answer.call not in ignored
+        and (answer.call in state.holders or state.receivers.get(answer.call))
+    }
+
+
 async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[StartedEffect]:
     """Return the effects that the ancestors of a child run may have given up.
 
     `lineage` is the first run in the child's lineage, whose effects the child has already.
     """
     found: list[StartedEffect] = []
-    own = {lineage}
+    own, taken = {lineage}, set[str]()
     with contextlib.suppress(RunNotFound, RunExpired):
         while parent:
             state = await logs.fold(parent)
             reader = CallReader(logs.store, logs.cipher, parent)
-            taken = {it.effect.id for it in state.decisions.effect_answers if it.kind == "same"}
+            taken |= _taken_by_others(state, own)
             found += [
                 effect
                 for effect in await reader.started(state, state.released_effects())
-                if effect.ref.lineage not in own
-                and not (effect.ref.id in taken and effect.ref.id in state.kept_effects(-1))
+                if effect.ref.lineage not in own and effect.ref.id not in taken
             ]
             own.add(state.lineage_root)
             parent = state.task.parent

@@ -34,6 +34,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,
@@ -167,8 +168,8 @@ async def amend(logs: RunLogs, seen: RunState, command: CommandReceived) -> None
 async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: str) -> None:
     """Record that a human has reversed effects of an ended run or of its descendants.
 
-    A retry or fork then runs each step again that has received one of them. The id of an effect
-    that is already undone is ignored, so the call is safe to repeat.
+    A retry or fork then runs each step again that has received one of them. An effect that is
+    already undone is ignored, so the call is safe to repeat.
 
     Args:
         logs: The store and its cipher.
@@ -184,6 +185,10 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
     known = {ref.id for ref in state.decisions.undone}
     given = [effects] if isinstance(effects, str) else list(effects)
     listed = await read_listed(logs, state)
+    if known:
+        started = await CallReader(logs.store, logs.cipher, run_id).started(state)
+        reversed_names = {it.action.name for it in started if it.action.status == "undone"}
+        known |= reversed_names - {it.call.name for it in listed}
     if given:  # The effects inside a given effect are undone with it.
         known |= {ref.id for effect in selected(listed, given) for ref in effect.inner}
     if not (names := [name for name in given if not (isinstance(name, str) and name in known)]):

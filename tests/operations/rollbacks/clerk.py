@@ -47,12 +47,15 @@ class Clerk:
 
     def _review(self, wait: WaitView, habit: str, is_in_child: bool) -> Decision:
         invoice, ids = self._invoice, (wait.run_id, wait.id)
+        if wait.step == "read":
+            invoice.misreadings = []
+            return Decision(*ids, "accept", invoice.read(), note="Read by hand.")
         reading = invoice.readings[-1]
         is_careless = wait.about == "running" and (is_in_child or habit != "reverses early")
         if reading == invoice.total or is_careless:
             return Decision(*ids, "accept", note="Checked.")
         invoice.object_to(reading)
-        return Decision(*ids, "reject", note=HINT, blame="" if wait.step == "read" else "read")
+        return Decision(*ids, "reject", note=HINT, blame="read")
 
     def _before_rollback(self, wait: WaitView, habit: str) -> Decision:
         if habit == "declines":  # The supplier confirms the total that was read.

@@ -14,7 +14,7 @@ from hypothesis.stateful import initialize
 from agentraft_ray import Coordinator, Limits, RulesVerifier, RunResult, Task, wrap
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client
-from agentraft_ray.errors import AgentRaftError
+from agentraft_ray.errors import AgentRaftError, FingerprintMismatch
 from tests.operations.machine import Machine, operation, picks
 from tests.operations.oracle import require
 from tests.operations.process import Process
@@ -57,6 +57,7 @@ class Payables:
     Attributes:
         stopped: The evidence of effects from stopped work. A step cannot raise a violation.
         features: The notable events of the sequence, for the campaign's report.
+        hung: The payers whose express child has timed out, with the number of readings by then.
     """
 
     result: RunResult
@@ -68,6 +69,7 @@ class Payables:
         self.clerk = Clerk(self.account, self.invoice)
         self.stopped: list[str] = []
         self.features: set[str] = set()
+        self.hung: set[tuple[int, int]] = set()
         self._has_paid = False  # since the latest reading
 
     @property
@@ -183,6 +185,21 @@ class Payables:
             await coordinator.reopen(self.run_id, fresh=fresh, undone=self.reverse(reverses))
         await self.advance(trouble)
 
+    async def fork(self, step: str, undone: list[str]) -> None:
+        if step == "read" and self.is_misread:  # A fork does not ask about the steps' keys.
+            keyed = [it for it in self.account.payments if it.step]
+            self.account.reverse(keyed)
+            undone = undone + sorted({it.step for it in keyed})
+        discard = "decisions" if step == "audit" else ()  # The approval was for another invoice.
+        try:
+            async with self.process() as coordinator:
+                self.run_id = await coordinator.fork(
+                    self.run_id, step, undone=undone, discard=discard
+                )
+        except FingerprintMismatch as error:  # A reviewer has rejected the reading.
+            require(step != "read" and "Fork at 'read'" in str(error), "finish", str(error))
+            await self.fork("read", undone)
+
     async def check(self) -> None:
         require(not self.stopped, "stopped", str(self.stopped))
         payments, result = self.account.payments, self.result
@@ -294,10 +311,5 @@ class RollbackOperations(Machine):
         undone = world.reverse(reverses)
         if step == "audit":
             world.invoice.total += 1
-        elif step == "read":  # A fork asks nothing about a new amount under an old key.
-            keyed = [it for it in world.account.payments if it.step and world.is_misread]
-            world.account.reverse(keyed)
-            undone += sorted({it.step for it in keyed})
-        async with world.process() as coordinator:
-            world.run_id = await coordinator.fork(world.run_id, step, undone=undone)
+        await world.fork(step, undone)
         await world.advance(trouble)

@@ -24,7 +24,14 @@ if TYPE_CHECKING:
     from tests.operations.rollbacks.machine import Payables
 
 ROUTES = ("declared", "repeatable", "once", "once with key", "step key")
-PLACES = ("step", "only child", "named children", "unnamed children", "grandchild")
+PLACES = (
+    "step",
+    "only child",
+    "named children",
+    "unnamed children",
+    "grandchild",
+    "renamed children",
+)
 AUDITS = ("check", "raise", "reviewer")
 HINT = "Mind the decimal point."
 _POLL_S = 0.002
@@ -122,7 +129,7 @@ class Application:
                 raise NonRetryableError("the books are closed")
             return [receipt for name in names for receipt in ctx.outputs[name]]
 
-        vote = Vote(["mini", "flash"]) if program.votes else None
+        vote = Vote([["mini", "flash"], ["large"]]) if program.votes else None
         steps = [Step("read", read, vote=vote)]
         for number, payer in enumerate(program.payers):
             after = "read" if payer.is_parallel else steps[-1].name
@@ -179,8 +186,10 @@ class Application:
                 return await ctx.run(Step("forward", forward), order)
             receipts = []
             for line, item in enumerate(items):
-                name = {"name": item} if payer.place == "named children" else {}
-                receipts += await ctx.run(child(line), order | {"items": [item]}, **name)
+                names = {"named children": item, "renamed children": f"{item} {total > 500}"}
+                receipts += await ctx.run(
+                    child(line), order | {"items": [item]}, name=names.get(payer.place)
+                )
             return receipts
 
         approve_before = payer.needs_approval and payer.place == "step"
@@ -190,7 +199,7 @@ class Application:
         self, ctx: StepContext, number: int, payer: Payer, order: dict[str, Any]
     ) -> None:
         """Call a child that would go on paying as soon as its call has timed out."""
-        timed_out = asyncio.Event()
+        world, timed_out = self._world, asyncio.Event()
 
         async def express(ctx: StepContext) -> str:
             if payer.express == "pays":
@@ -198,10 +207,15 @@ class Application:
             await timed_out.wait()
             return await self._pay(ctx, "once", f"late_{number}_0", order)
 
+        # Replays take a short timeout, which may also end the call before the child exists.
+        occasion = number, len(world.invoice.readings)
         call = ctx.run(Step(f"express_{number}", express), order, name="express")
         with suppress(TimeoutError):
-            await asyncio.wait_for(call, self._program.patience_s)
-        self._world.features.add("a child that timed out")
+            await asyncio.wait_for(
+                call, self._program.patience_s * (0.3 if occasion in world.hung else 4)
+            )
+        world.hung.add(occasion)
+        world.features.add("a child that timed out")
         timed_out.set()
 
     async def _pay(self, ctx: StepContext, route: str, item: str, order: dict[str, Any]) -> str:
