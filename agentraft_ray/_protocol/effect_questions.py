@@ -92,7 +92,7 @@ def earlier_effect_question(
         )
     elif is_comparison:
         changed = ", ".join(differing(effects[0].call, call))
-        summary = f"An earlier attempt has started {call.name}, and the step now requests it again."
+        summary = f"An earlier attempt has started {call.name!r}, and the step requests it again."
         summary += f" The calls differ in: {changed}." if changed else " The calls look equal."
     elif call.is_child:
         summary = (

@@ -62,7 +62,7 @@ def test_calls_are_compared_and_a_retry_marks_one(agentraft: Command, project: P
 
 def test_answer_names_one_of_several_effects(agentraft: Command, project: Path) -> None:
     agentraft("run", "paying:checked", "--goal", "bank-2", "--id", "paid-2", code=3)
-    assert "Select from" in agentraft("review", "paid-2", "answer", "undone", code=2).err
+    assert "Select from" in agentraft("review", "paid-2", "answer", "undone", code=1).err
     agentraft("review", "paid-2", "answer", "undone", "--effect", "invoice")
     assert agentraft("resume", "paid-2").out == "R-3\n"
     assert agentraft("retry", "paid-2", "--step", "book", "--undone", "fee").out == "R-3\n"

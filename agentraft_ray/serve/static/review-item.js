@@ -89,11 +89,13 @@ export class ItemCard {
 
   drawControls() {
     const { wait } = this;
+    const answers = this.allows("answer") && !this.allows("accept") && wait.options.map((value, index) => keyButton(digit(index), wait.meanings[value] ?? value, () => this.answer(value), { class: "answer", value }));
     replace(this.buttons,
+      this.listed && h("div", { class: "answers" }, answers),
       keyButton("s", this.hasEnded || !session.may("operate") ? "Next" : "Skip", () => this.inbox.skip()),
       session.may("operate") && !this.hasEnded && this.item.earlier_steps.length > 0 && keyButton("B", "Send back…", () => this.sendBack(), { class: "send-back" }),
       this.allows("reject") && keyButton("d", "Reject", () => this.decide("reject"), { class: "danger reject" }),
-      this.allows("answer") && !this.allows("accept") && wait.options.map((value, index) => keyButton(digit(index), wait.meanings[value] ?? value, () => this.answer(value), { class: "answer", value })),
+      !this.listed && answers,
       this.allows("answer") && this.form && [keyButton("e", "Type", () => this.fields[0]?.focus()), keyButton("Ctrl+Enter", "Answer", () => this.decide("answer", { value: this.form.answer() }), { class: "main answer" })],
       this.allows("release") && keyButton("r", "Release…", () => this.release()),
       this.allows("accept") && this.accepted && keyButton("k", "Keep the accepted value", () => this.decide("accept", { candidate: this.accepted.id })),
