@@ -65,7 +65,9 @@ def test_answer_names_one_of_several_effects(agentraft: Command, project: Path) 
     assert "Select from" in agentraft("review", "paid-2", "answer", "undone", code=1).err
     agentraft("review", "paid-2", "answer", "undone", "--effect", "invoice")
     assert agentraft("resume", "paid-2").out == "R-3\n"
-    assert agentraft("retry", "paid-2", "--step", "book", "--undone", "fee").out == "R-3\n"
+    agentraft("retry", "paid-2", "--step", "book", "--undone", "fee", "--id", "copy", code=3)
+    agentraft("review", "copy", "answer", "continue")  # The invoice's payment stands.
+    assert agentraft("resume", "copy").out == "R-3\n"
     assert (project / "bank-2").read_text().split() == ["2.50", "1000.00", "100.00", "2.50"]
 
 
