@@ -183,7 +183,8 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
     seen = state.decisions.covering(
         step, subject, state.effects_digest(step), {new, *poll.outputs}, event.keys
     )
-    if attempt.sample < 0 and new in poll.outputs:  # The vote has no winner.
+    is_disputed = attempt.sample < 0 and new in poll.outputs
+    if is_disputed:
         if seen is None:
             _check_candidates(run, attempt, {})
             return
@@ -192,6 +193,8 @@ def compared(run: Run, attempt: Attempt, event: KeysReturned) -> None:
     if isinstance(outcome, HumanDecision):
         output = run.stored(state.payload_of(event.keys[outcome.output.digest].data))
         decision = msgspec.structs.replace(outcome, output=output, is_settled=True)
+        if seen and output.digest != new and not is_disputed:
+            run.persist(_proposal(run, attempt, None))  # Audits measure the step's own output.
         run.persist(DecisionApplied(step, decision, run.now))
         attempt.payload, attempt.certificate = output, None
         run.persist(_proposal(run, attempt, None))

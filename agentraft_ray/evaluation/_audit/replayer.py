@@ -259,7 +259,9 @@ def _inputs(log: StepLog) -> object:
 
 def _verified(row: AuditRow, replies: Sequence[StoredReply]) -> Draw:
     """Return the first output that ended the attempts of a step without voters, if it passed."""
-    last = next((reply for reply in replies if reply.verdict), None)
+    last = next((reply for reply in replies if reply.verdict or reply.is_replaced), None)
+    if last is not None and last.is_replaced and last.data is not None:
+        return Draw(row.add(last.data), score=0.0)  # It might have passed any threshold.
     if last is None or last.data is None or last.verdict is None or not last.verdict.passed:
         return Draw()
     row.fleet = fleet_versions(last.verdict.verifier)

@@ -94,7 +94,9 @@ class AuditReader:
         if output and row.is_last_step and row.uncorrected:
             # In a later run, only the correction has kept a passing output from shipping.
             held = (
-                it.data for it in replies if it.verdict and it.verdict.passed and it.verdict.is_held
+                it.data
+                for it in replies
+                if it.is_replaced or (it.verdict and it.verdict.passed and it.verdict.is_held)
             )
             output = row.uncorrected[1] if row.uncorrected[0] == run_id else next(held, output)
         row.is_result = output is not None

@@ -48,6 +48,7 @@ class StoredReply(NamedTuple):
         source: For a sample, its `StepVersion.source`.
         key: For a usable sample, the digest of its key.
         verdict: The verdict, if it ended the step's automatic attempts.
+        is_replaced: Whether an earlier decision has replaced the output before it was verified.
     """
 
     data: bytes | None
@@ -60,6 +61,7 @@ class StoredReply(NamedTuple):
     verdict: Certificate | None = None
     cost: Cost = FREE
     calls: tuple[TracedCall, ...] = ()
+    is_replaced: bool = False
 
     @property
     def has_effects(self) -> bool:
@@ -192,6 +194,9 @@ class _Reader:
                 pass  # Later outputs may come from a human, or follow a human's hint.
             case DecisionApplied(step=self._step):
                 self._has_ended = True
+                if own := state.of(self._step).proposal:
+                    reply = self._reply(state, own)._replace(is_replaced=True)
+                    self.replies.append((own.output, reply))
             case CostReported(step=self._step):
                 self._reported[record.sample] += record.cost
             case SampleRecorded(step=self._step):
@@ -219,7 +224,9 @@ class _Reader:
         if self._is_uncovered and isinstance(record, StepCommitted):
             self.earlier.pop(record.certificate.step, None)
 
-    def _reply(self, state: RunState, source: Certificate | SampleRecorded) -> StoredReply:
+    def _reply(
+        self, state: RunState, source: Certificate | SampleRecorded | OutputProposed
+    ) -> StoredReply:
         return StoredReply(
             None, source.attempt, self.version, state.trace_of(self._step, source.sample)
         )

@@ -56,9 +56,8 @@ async def test_value_corrects_the_row_but_not_the_estimate(vote: Any, has_pipeli
         await job.audit.draw(again=again)
         estimate = await job.audit.estimate()
         assert (estimate.wrong, estimate.is_outdated) == (1, False)
-    assert (await job.batch.fork("read")).waiting == 1
-    await job.coordinator.accept((await job.row()).run_id, "read", Receipt(total=60))
-    await job.batch.run()
+    assert (await job.batch.fork("read")).succeeded == 1
+    assert (await job.row()).output == Receipt(total=60)
     await job.audit.draw(again=True)
     assert (await job.audit.estimate()).wrong == 1
 
