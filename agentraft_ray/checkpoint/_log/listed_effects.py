@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Literal
 
-from agentraft_ray._protocol.records import ListedCall, ListedEffect, abbreviated
+from agentraft_ray._protocol.records import EffectAnswer, ListedCall, ListedEffect, abbreviated
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.identity import child_record_id
 from agentraft_ray._values.readable import readable
@@ -89,6 +90,19 @@ def _taken_by_others(state: RunState, lineages: Iterable[str]) -> set[str]:
     }
 
 
+def _kept_if_passed_on(effect: StartedEffect, answers: Iterable[EffectAnswer]) -> StartedEffect:
+    """Mark an effect as kept if "same" has given it to a call outside of its own child run.
+
+    That call is gone or runs again, so a similar call may be its successor.
+    """
+    ref = effect.ref
+    if any(
+        it.kind == "same" and it.call not in ref.via and it.effect.id == ref.id for it in answers
+    ):
+        return effect._replace(action=dataclasses.replace(effect.action, is_kept=True))
+    return effect
+
+
 async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[StartedEffect]:
     """Return the effects that the ancestors of a child run may have given up.
 
@@ -100,9 +114,10 @@ async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[Star
         while parent:
             state = await logs.fold(parent)
             reader = CallReader(logs.store, logs.cipher, parent)
+            answers = state.decisions.effect_answers
             taken |= _taken_by_others(state, own)
             found += [
-                effect
+                _kept_if_passed_on(effect, answers)
                 for effect in await reader.started(state, state.released_effects())
                 if effect.ref.lineage not in own and effect.ref.id not in taken
             ]

@@ -32,9 +32,9 @@ from agentraft_ray.checkpoint._log.inherited_decisions import (
 from agentraft_ray.checkpoint._log.listed_effects import read_listed
 from agentraft_ray.checkpoint._log.run_log import RunLogs, append_entry
 from agentraft_ray.checkpoint._log.sanitize import plain_text
+from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.checkpoint._log.wait_index import index_entries
 from agentraft_ray.checkpoint._run_store import AnswerKind, AppendEntry
-from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import (
     AgentRaftError,
     InvalidConfig,

@@ -233,5 +233,5 @@ class Application:
     async def _until(self, condition: Callable[[], Awaitable[bool]]) -> None:
         clock = asyncio.get_running_loop().time
         deadline = clock() + self._program.patience_s
-        while clock() < deadline and not await condition():  # noqa: ASYNC110
+        while clock() < deadline and not await condition():
             await asyncio.sleep(_POLL_S)
