@@ -67,8 +67,11 @@ def meanings(options: Sequence[str], count: int) -> dict[str, str]:
 
 def rollback_question(reason: str, effects: Sequence[ListedEffect]) -> Question:
     """Return the question whether to roll back steps that have started effects."""
+    reason = " ".join(reason.split())
+    if not reason.endswith((".", "!", "?")):
+        reason += "."
     summary = (
-        f"{' '.join(reason.split())} A rollback does not undo the effects that have started. "
+        f"{reason} A rollback does not undo the effects that have started. "
         "Roll back this step and the steps that depend on it?"
     )
     listed = tuple(effects[:MAX_LISTED_EFFECTS])
@@ -99,8 +102,16 @@ def earlier_effect_question(
             "No step has requested these earlier effects again, and the step starts a new child "
             "run. If that run calls the same effect, you are asked to compare the two calls."
         )
+        if any(it.kind == "key" for it in effects):
+            summary += (
+                " That does not apply to an action with an idempotency key: the new run has "
+                "another key, and will carry it out again. Reverse it first if that is wrong."
+            )
     else:
-        summary = "The step requests a new effect, which may repeat one of these earlier effects."
+        summary = (
+            "The step requests a new effect, which may repeat one of these earlier effects. If "
+            "they are other actions and are still right, keep them."
+        )
     known = [it for it in effects if not it.is_unknown]
     options: tuple[str, ...] = ("continue", "undone", "fail") if known else ("continue", "fail")
     if call and not call.is_child and any(it.kind == "effect" for it in known):

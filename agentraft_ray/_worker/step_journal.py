@@ -536,6 +536,11 @@ class StepJournal:
         else:
             self.host.loop.call_soon_threadsafe(execution.write_later, event)
 
+    @property
+    def has_children_to_settle(self) -> bool:
+        """Whether the step has cancelled a child run with effects, or may be cancelling one."""
+        return self.history.has_stopped or self.history.open_children > 0
+
     async def finish(self) -> None:
         """Account for the earlier effects that the step has returned without."""
         await Accounting(self.history, Scope(), None).finish()

@@ -247,8 +247,11 @@ class RunningStep:
             await self._wait_if_interrupted()
             if self._meter is not None:
                 await self._settle(self._meter)
-            has_stopped = self._journal is not None and self._journal.history.has_stopped
-            if self._replay.effects or ctx.keys_of or has_stopped:
+            if (
+                self._replay.effects
+                or ctx.keys_of
+                or (self._journal and self._journal.has_children_to_settle)
+            ):
                 await self.journal.finish()
             event = await self._returned(output)
         except BaseException as error:

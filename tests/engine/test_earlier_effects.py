@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from typing import Any
 
@@ -15,6 +16,7 @@ from agentraft_ray import (
     StepContext,
     Task,
 )
+from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray.client import Decision
 from agentraft_ray.errors import AgentRaftError, EffectNotPerformed, InvalidConfig
 from tests.engine.payable import ROUTES, Bank, answer, book, only_wait, read
@@ -391,3 +393,43 @@ async def test_batch_accepts_the_undone_effect_of_one_row(route: str, fails: boo
         await batch.retry(ids=["a"], undone=["pay"])
         assert [row.output for row in await batch.rows()] == ["R-3", "R-2"]
     assert list(bank.payments) == ["R-2", "R-3"]
+
+
+async def test_timeout_does_not_hide_the_question(monkeypatch: pytest.MonkeyPatch) -> None:
+    bank, timeouts, await_requests = Bank(), [], EffectHistory.await_requests
+
+    async def expire_while_waiting(history: EffectHistory, path: bytes) -> None:
+        if not timeouts[-1].expired():
+            timeouts[-1].reschedule(0)
+        await await_requests(history, path)
+
+    async def pay(ctx: StepContext) -> str:
+        try:
+            async with asyncio.timeout(None) as timeout:
+                timeouts.append(timeout)
+                return await bank.pay(ctx, "once", ctx.outputs["read"])
+        except TimeoutError:
+            return "nothing"
+
+    monkeypatch.setattr(EffectHistory, "await_requests", expire_while_waiting)
+    async with coordinator_for(read, pay, book) as coordinator:
+        await coordinator.run(TASK)
+        assert (await answer(coordinator, "yes", "continue")).output == "booked R-2"
+    assert bank.paid == [1000, 100]
+
+
+@pytest.mark.parametrize("route", ["declared", "once", "child"])
+async def test_row_names_the_effect_that_its_result_does_not_use(route: str) -> None:
+    bank, stated = Bank(), Step("read", lambda ctx: ctx.task.inputs["total"])
+    async with coordinator_for(stated, bank.step(route)) as coordinator:
+        for total, kept in ((1000, []), (100, ["R-1"]), (1000, ["R-2"])):
+            rows = [{"id": "a", "total": total}]
+            batch = coordinator.batch(rows, name="june", goal="Pay", id_column="id").aio
+            await batch.run()
+            await batch.retry(changed=True, allow="changed_effects")
+            if (row := (await batch.rows())[0]).status == "waiting":
+                await coordinator.answer(row.run_id, "continue")
+                await batch.run()
+            result = await coordinator.result(row.run_id)
+            assert [effect.result for effect in result.effects if effect.is_kept] == kept
+        assert "amount: 100)" in (await batch.rows())[0].reason

@@ -208,3 +208,49 @@ async def test_child_that_a_retry_drops_leaves_the_inbox() -> None:
         await coordinator.run(TASK)
         await answer(coordinator, "The customer collects it.")
         assert (await only_wait(coordinator)).step == "end"
+
+
+@pytest.mark.parametrize("then", ["returns", "pays"])
+async def test_cancellation_that_is_not_awaited_stops_the_child(then: str) -> None:
+    bank, has_paid = Bank(), asyncio.Event()
+
+    async def express(ctx: StepContext) -> None:
+        await bank.pay(ctx, "once", 9)
+        has_paid.set()
+        await asyncio.Event().wait()
+
+    async def ship(ctx: StepContext) -> str:
+        call = asyncio.create_task(asyncio.wait_for(ctx.run(Step("express", express)), 600))
+        await ctx.call(has_paid.wait, name="wait")
+        call.cancel()
+        return await bank.pay(ctx, "declared", 5) if then == "pays" else "collected"
+
+    async with coordinator_for(ship) as coordinator:
+        await coordinator.run(TASK)
+        assert bank.paid == [9]
+        bank.reverse(await only_wait(coordinator))
+        assert (await answer(coordinator, "undone")).success
+    assert bank.paid == ([5] if then == "pays" else [])
+
+
+async def test_retry_after_an_uncaught_timeout_continues_the_child() -> None:
+    bank, timeouts = Bank(), []
+
+    async def express(ctx: StepContext) -> str:
+        receipt = await bank.pay(ctx, "once", 9)
+        if len(timeouts) == 1:
+            timeouts[0].reschedule(0)
+            await asyncio.Event().wait()
+        return receipt
+
+    child = Step("express", express)
+
+    async def ship(ctx: StepContext) -> str:
+        async with asyncio.timeout(20) as timeout:
+            timeouts.append(timeout)
+            return await ctx.run(child)
+
+    step = Step("ship", ship, max_retries=1)
+    async with coordinator_for(step, limits={"replay_idle_s": 600}) as coordinator:
+        assert (await coordinator.run(TASK)).output == "R-1"
+    assert bank.paid == [9]

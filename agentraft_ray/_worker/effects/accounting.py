@@ -25,6 +25,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.effects.history import POLL_S, EffectHistory
 from agentraft_ray._worker.effects.lease_messages import LeaseRequest
+from agentraft_ray._worker.journal.cancellation import DeferredCancellation
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.listed_effects import listed, outermost, shown_arguments
 from agentraft_ray.checkpoint._log.stopping import stop_children
@@ -41,6 +42,7 @@ class NewCall(NamedTuple):
         arguments: The digest of its arguments.
         key: The digest that equal calls of an effect share.
         once_name: The name of a `ctx.once` call that was used with other arguments before, or "".
+        is_once: Whether it is a call of `ctx.once`.
     """
 
     id: bytes
@@ -49,6 +51,7 @@ class NewCall(NamedTuple):
     details: CallDetails | None
     key: bytes = b""
     once_name: str = ""
+    is_once: bool = False
 
     @property
     def content(self) -> bytes:
@@ -88,6 +91,16 @@ class NewCall(NamedTuple):
         """Return True for a call of the same function with the same arguments."""
         return self.resembles(effect) and effect.record.arguments == self.arguments
 
+    def may_rename(self, effect: StartedEffect) -> bool:
+        """Return True for a `ctx.once` with the arguments of an effect that has another name.
+
+        A name such as "line 2" passes to another payment when a line is inserted.
+        """
+        record = effect.record
+        is_equal = record.kind == "effect" and record.arguments == self.arguments
+        has_arguments = bool(effect.action.arguments)
+        return self.is_once and is_equal and has_arguments and not self.resembles(effect)
+
 
 class Accounting:
     """The earlier effects that stand between a step and a new call, or with None, its return.
@@ -101,6 +114,7 @@ class Accounting:
 
     async def is_needed(self) -> bool:
         """Return True if the call must `settle` first. Otherwise, check its preconditions."""
+        await self._history.await_stops()
         await self._history.refresh_if_stale()
         if await self._unaccounted() or await self._undecided():
             return True
@@ -132,11 +146,20 @@ class Accounting:
     async def settle(self) -> None:
         """Wait for the step to request its earlier effects again, and then ask about the others.
 
-        The caller must not keep other calls from running, and must check `is_needed` again.
+        The caller must not keep other calls from running, and must check `is_needed` again. Its
+        timeout is deferred, because step code must not mistake this wait for a slow service.
         """
+        cancellation = DeferredCancellation(lambda: self._execution.is_closed)
+        await cancellation.repeat(self._settle)
+        if cancellation.is_requested:
+            cancellation.raise_now()
+
+    async def _settle(self) -> None:
         history = self._history
         await history.refresh()
-        if await self._unaccounted():
+        unaccounted = await self._unaccounted()
+        may_act = any(known.id in self._catalog.unfinished for known in unaccounted)
+        if unaccounted and (may_act or await self._undecided()):
             await history.await_requests(self._scope.path)
         if not await self._ask():
             for known in await self._unaccounted():
@@ -177,7 +200,8 @@ class Accounting:
             for effect in effects
         ]
         if (call := self._call) is not None and not call.is_child:
-            found += await self.similar(call) + await self._doubtful_keys()
+            found += await self.similar(call) + await self._renamed(call)
+            found += await self._doubtful_keys()
         if not found:
             return []
         subject = ("continue", call.id, call.content) if call else ("continue", b"", b"")
@@ -211,6 +235,17 @@ class Accounting:
                 and (call.equals(effect) or (call.resembles(effect) and effect.action.is_kept))
             ]
         return found
+
+    async def _renamed(self, call: NewCall) -> list[StartedEffect]:
+        """Return the step's kept effects that the call may repeat under another name."""
+        history, catalog = self._history, self._catalog
+        return [
+            effect
+            for known in (history.earlier if call.is_once and catalog.decided.decisions else ())
+            if not history.has_requested(known.id)
+            for effect in await catalog.effects_of(known)
+            if effect.stands and catalog.answers_about(effect.ref) and call.may_rename(effect)
+        ]
 
     def _may_repeat(self, call: NewCall, known: KnownEffect, effect: StartedEffect) -> bool:
         """Return True if a call needs an answer about an effect that it resembles."""
@@ -288,6 +323,8 @@ class Accounting:
         """Return the effect that is closest to the call, unless a human has compared one."""
         call = self._call
         if call is None or not (alike := list(filter(call.resembles, effects))):
+            return None
+        if any(map(call.may_rename, effects)):  # The human must see both candidates.
             return None
         if len(alike) > 1 and any(it.is_compared for it in self._catalog.answers_for(call.content)):
             return None

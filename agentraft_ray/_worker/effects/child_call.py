@@ -99,14 +99,18 @@ class ChildCall(StepCall):
 
     async def _perform_or_stop(self) -> CallOutcome:
         """Stop the child if step code cancels the call. A crash or suspension leaves it running."""
-        execution = self.execution
+        execution, history = self.execution, self._history
+        history.open_children += 1
         try:
             return await self._perform()
         except asyncio.CancelledError:
             if self.id and not execution.is_closed:
-                stop = execution.host.detach(self._stop())
+                history.stops.add(stop := execution.host.detach(self._stop()))
+                stop.add_done_callback(history.stops.discard)
                 await DeferredCancellation(lambda: execution.is_closed).wait(stop)
             raise
+        finally:
+            history.open_children -= 1
 
     async def _stop(self) -> None:
         """Stop the child and record that, so that its effects are unaccounted for."""
@@ -287,6 +291,8 @@ class ChildCall(StepCall):
         """Ask a human before a child with a new task could repeat an effect."""
         history, scope = self._history, self.scope
         name = f"a child run of {self._pipeline.name!r}"
+        await history.await_stops()
+        await history.refresh_if_stale()
         if self._replaces:
             # A loop reaches the other named children only after this child has ended.
             if history.unrequested_ids(scope) <= await self._siblings.named_ids():
@@ -377,7 +383,7 @@ class ChildCall(StepCall):
             replaced,
             hint,
             status.index,
-            self._history.has_dropped,
+            self._history.has_dropped or self._siblings.has_replaced_effects,
             self._child.note(hint),
         )
 

@@ -236,7 +236,13 @@ class EffectCall(StepCall):
             history.note_request(self.id, self.scope.path)
             return True
         await history.refresh()
-        is_in_use = history.has_requested(record.id) or record.id not in history.known
+        # A call with another name may have received the effect. A human then compares the calls.
+        is_passed_on = any(
+            it.effect and (it.effect.kind, it.effect.effect.key) == ("same", record.id)
+            for it in history.catalog.decided.decisions
+        )
+        is_requested = history.has_requested(record.id) and not is_passed_on
+        is_in_use = is_requested or record.id not in history.known
         self._identify(self._changed_id)
         if is_in_use and not self._same_effect():
             message = (
@@ -306,9 +312,10 @@ class EffectCall(StepCall):
 
     def _as_new_call(self) -> NewCall:
         effect, spec = self._effect, self.spec
-        once_name = spec.name if effect.kind == "named" and self.id != effect.key else ""
+        is_once = effect.kind == "named"
+        once_name = spec.name if is_once and self.id != effect.key else ""
         return NewCall(
-            self.id, self.public_name, spec.arguments, self.details, effect.key, once_name
+            self.id, self.public_name, spec.arguments, self.details, effect.key, once_name, is_once
         )
 
     def _accounting(self) -> Accounting:

@@ -23,6 +23,7 @@ from agentraft_ray._protocol.messages import (
 from agentraft_ray._protocol.records import CallRecorded, CallStage, HumanDecision
 from agentraft_ray._worker.effects.catalog import EffectCatalog
 from agentraft_ray._worker.effects.identity import EffectIds, EffectSpec
+from agentraft_ray._worker.journal.delivery import IDLE_TICK_S
 from agentraft_ray._worker.journal.execution import Execution
 from agentraft_ray._worker.journal.scopes import Scope
 from agentraft_ray.checkpoint._log.commands import cancel_command, push
@@ -31,6 +32,8 @@ from agentraft_ray.errors import RunExpired, RunNotFound
 __all__ = ["POLL_S", "EffectHistory"]
 
 _UNNAMED = "an earlier effect"
+# A cancellation needs one turn of the event loop for each wrapper, such as `asyncio.wait_for`.
+_CANCELLATION_TURNS = 8
 POLL_S = 0.1
 """The interval between checks on the effects of other steps and calls, in seconds."""
 
@@ -57,6 +60,8 @@ class EffectHistory:
         suspects: The known effects and child runs that a new call may repeat in other words.
         follows_dropped: Whether this is a child run whose ancestors may have given up effects.
         has_stopped: Whether this execution has cancelled a child run that has effects.
+        open_children: The number of calls of child runs in progress.
+        stops: The stops of cancelled child runs in progress.
         is_stale: Whether `known` lacks an effect of this execution that a question may need.
     """
 
@@ -73,6 +78,8 @@ class EffectHistory:
         self.catalog = EffectCatalog(execution, replay.decided)
         self.follows_dropped = replay.follows_dropped
         self.is_stale = self.has_stopped = False
+        self.open_children = 0
+        self.stops: set[asyncio.Future[None]] = set()
         self._ledger: LedgerView | None = None
         self._refreshing = asyncio.Lock()
         self._children: dict[bytes, _Child] = {}
@@ -208,6 +215,14 @@ class EffectHistory:
             settled.discard(child_id)
         self.is_stale = self.has_stopped = True
 
+    async def await_stops(self) -> None:
+        """Wait until cancelled child runs have stopped. Step code need not await their calls."""
+        if self.open_children:
+            for _ in range(_CANCELLATION_TURNS):
+                await asyncio.sleep(0)
+        while self.stops:
+            await self.execution.sleep(IDLE_TICK_S)
+
     def note_replay(self, path: bytes) -> bool:
         """Note that the step has repeated the effects at or inside the call `path`. Thread-safe.
 
@@ -311,6 +326,7 @@ class EffectHistory:
     async def prepare_to_return(self) -> None:
         """Bring the known effects up to date for a step that has returned."""
         execution = self.execution
+        await self.await_stops()
         if execution.host.ctx.keys_of and self._ledger is None:
             view = await self._read_ledger(reads_logs=False) or await execution.stop()
             if view.may_lack_effects:

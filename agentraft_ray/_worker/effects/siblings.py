@@ -51,6 +51,11 @@ class Siblings:
         await self._earlier_children()
         return self._replaced.get(_given_name(child), [])
 
+    @property
+    def has_replaced_effects(self) -> bool:
+        """Whether a replaced child has acted, so that a new child might repeat its effects."""
+        return any(it.has_acted for replaced in self._replaced.values() for it in replaced)
+
     async def named_ids(self) -> set[bytes]:
         """Return the ids of the earlier children that later calls can replace by name."""
         earlier = await self._earlier_children()

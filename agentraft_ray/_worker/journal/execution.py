@@ -668,16 +668,17 @@ class Execution:
         """Return the paths of the calls that the step must repeat after it raised `error`.
 
         A failed call is included if its exception is a cause of `error`, or if the step has made no
-        call since. If `is_outage` is set, only calls that hit an outage are included. Calls that
-        were cancelled after such a failure are included too. After `blame_results`, the paths
-        include `WHOLE_STEP`.
+        call since. If `is_outage` is set, only calls that hit an outage or timed out are included.
+        Calls that were cancelled after such a failure are included too. After `blame_results`, the
+        paths include `WHOLE_STEP`.
         """
         chain = cause_ids(error)
         paths: list[bytes] = []
         for index, failure in enumerate(self._failures):
             is_suspect = index >= self._handled or id(failure.error) in chain
+            has_timed_out = failure.error is None and isinstance(error, TimeoutError)
             if failure.path and (
-                (is_suspect and (failure.outage is not None or not is_outage))
+                (is_suspect and (failure.outage is not None or has_timed_out or not is_outage))
                 or (paths and failure.error is None)
             ):
                 paths += (*failure.inner_paths, failure.path)

@@ -116,11 +116,19 @@ async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[Star
             reader = CallReader(logs.store, logs.cipher, parent)
             answers = state.decisions.effect_answers
             taken |= _taken_by_others(state, own)
-            found += [
+            released = state.released_effects()
+            effects = [
                 _kept_if_passed_on(effect, answers)
-                for effect in await reader.started(state, state.released_effects())
-                if effect.ref.lineage not in own and effect.ref.id not in taken
+                for effect in await reader.started(state, released)
             ]
+            # A child that runs again may leave an effect to a sibling, as in a shifted list.
+            forked = {key for key, child in state.started_children.items() if child.generation}
+            effects += [
+                effect._replace(action=dataclasses.replace(effect.action, is_kept=False))
+                for effect in await reader.started(state, forked - released)
+                if not effect.is_held
+            ]
+            found += [it for it in effects if it.ref.lineage not in own and it.ref.id not in taken]
             own.add(state.lineage_root)
             parent = state.task.parent
     return found

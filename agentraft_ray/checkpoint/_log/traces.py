@@ -128,6 +128,22 @@ def traced_call(record: CallRecorded, depth: int, *, is_repeat: bool) -> TracedC
     )
 
 
+def _as_reported(effect: StartedEffect, state: RunState) -> Action:
+    """Return an effect of a run or its descendants with its final value of `Action.is_kept`."""
+    action, ref = effect.action, effect.ref
+    # `allow="changed_effects"` answers "continue" without recording a decision.
+    has_succeeded = state.finished is not None and state.finished.outcome == "succeeded"
+    is_unused = action.status == "succeeded" and not (effect.is_held or effect.within)
+    if not (action.is_kept or (state.skippable_before and has_succeeded and is_unused)):
+        return action
+    answers = [
+        it.kind
+        for it in state.decisions.effect_answers
+        if it.effect.id == ref.id and it.call not in ref.via
+    ]
+    return dataclasses.replace(action, is_kept=answers[-1:] != ["same"])
+
+
 def _action(record: CallRecorded, run_id: str, step: str, status: CallStatus) -> Action:
     call = traced_call(record, 0, is_repeat=False)
     return Action(
@@ -320,7 +336,7 @@ class CallReader:
     async def actions(self, state: RunState, cache: ActionCache | None = None) -> list[Action]:
         """Return the effects and blocked calls of the run and its descendants, by start time."""
         found = await self._with_descendants(await self._own_actions(state), cache)
-        started = [it.action for it in found.started if it.record.details is not None]
+        started = [_as_reported(it, state) for it in found.started if it.record.details is not None]
         return sorted([*found.unperformed, *started], key=lambda action: action.started_at)
 
     async def started(
@@ -391,13 +407,18 @@ class CallReader:
             if record.has_acted or has_actions or record.stage != "ended":
                 step = state.plan.name(record.step)
                 ref = EffectRef(state.lineage_root, record.id, step, self._run_id, position)
-                is_held = record.id in state.holders
+                is_held = record.id in state.holders or record.id in state.shown
                 started.append(StartedEffect.of(record, ref)._replace(is_held=is_held))
-        # An effect whose result a later call has received is in use again.
+        # An effect is in use again if a later call has received it, or if its successor is gone.
         answers = [
             it
             for it in answers
-            if it.is_compared or it.kind != "continue" or it.effect.id not in taken
+            if it.kind != "continue"
+            or (
+                it.call in state.holders or it.effect.key not in state.holders
+                if it.is_compared
+                else it.effect.id not in taken
+            )
         ]
         return _OwnActions(state.head, actions, started, answers, _Balance.of(state))
 
