@@ -92,10 +92,10 @@ async def _gather(ctx: StepContext) -> str:
 async def _convert(ctx: StepContext) -> str:
     inputs: dict[str, Any] = ctx.task.inputs
     call = (ctx.run_id, CONVERT, ctx.lineage, ctx.attempt)
-    note(inputs["tally"], BEGAN, *call, ctx.idempotency_key)
+    note(inputs["tally"], BEGAN, *call, ctx.attempt_key)
     await asyncio.sleep(CONVERT_S)
     is_broken = bool(inputs["broken"]) and os.access(inputs["broken"], os.F_OK)
-    note(inputs["tally"], ENDED, *call, ctx.idempotency_key)
+    note(inputs["tally"], ENDED, *call, ctx.attempt_key)
     return f"garbage {ctx.attempt_key}" if is_broken else f"converted: {ctx.outputs['gather']}"
 
 

@@ -50,7 +50,7 @@ __all__ = [
 # Each line is a single append, so a killed process never leaves a partial line. Times are
 # `time.time()` values, which are comparable because all processes run on one machine.
 
-BEGAN, ENDED = "began", "ended"  # For a step execution, `word` is its idempotency key.
+BEGAN, ENDED = "began", "ended"  # For a step execution, `word` is its attempt key.
 # For a verification, `word` is the verified value. `JUDGED` prefixes it with "pass:" or "reject:".
 JUDGING, JUDGED = "judging", "judged"
 TROUBLE = "trouble"  # For a simulated step fault, `word` is the kind of fault.
@@ -261,7 +261,7 @@ class _Body:
             self._step,
             ctx.lineage,
             ctx.attempt,
-            word or ctx.idempotency_key,
+            word or ctx.attempt_key,
         )
 
 

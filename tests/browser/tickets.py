@@ -19,7 +19,7 @@ class Reply:
 
 
 @Guard().effect(entity="order")
-async def book_pickup(order: int, carrier: str) -> str:
+async def book_pickup(order: int, carrier: str) -> str | None:
     if carrier == "drone":
         raise TimeoutError("The carrier did not respond")
     return "Booked for Monday"
