@@ -70,14 +70,18 @@ class Payables:
         self.stopped: list[str] = []
         self.features: set[str] = set()
         self.hung: set[tuple[int, int]] = set()
+        self._rollbacks = 0
         self._has_paid = False  # since the latest reading
 
     @property
     def is_misread(self) -> bool:
         return self.invoice.readings[-1] != self.invoice.total
 
-    def read(self, *, is_rollback: bool) -> int:
-        if is_rollback and self._has_paid and self.is_misread:
+    async def read(self) -> int:
+        """Read the invoice, and count a rollback if the previous reading has led to a payment."""
+        view = await self.client.view(self.run_id)
+        earlier, self._rollbacks = self._rollbacks, sum(view.graph[0].blamed_by.values())
+        if self._rollbacks > earlier and self._has_paid:
             is_second = ROLLBACKS[1] in self.features
             self.features.add("a second such rollback" if is_second else ROLLBACKS[1])
         self._has_paid = False

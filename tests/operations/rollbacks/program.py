@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from tests.operations.rollbacks.machine import Payables
 
 ROUTES = ("declared", "repeatable", "once", "once with key", "step key")
+# The names of "renamed children" change after the first misreading, and then stay.
 PLACES = (
     "step",
     "only child",
@@ -107,7 +108,7 @@ class Application:
 
         async def read(ctx: StepContext) -> int:
             await self._process.reach("reading")
-            return world.read(is_rollback=HINT in (ctx.hint or ""))
+            return await world.read()
 
         async def adds_up(read: int) -> bool:
             if read != world.invoice.total:
