@@ -60,7 +60,7 @@ async def test_answer_about_another_order_does_not_cover_the_reworded_call() -> 
     assert (result.output, bank.paid) == ("R-2 R-3 R-1", [3, 1, 2])
 
 
-@pytest.mark.parametrize("names", ["abc", "abb"])
+@pytest.mark.parametrize("names", ["abc", "abb", "aab", "aba"])
 async def test_result_that_a_child_has_taken_over_is_offered_to_its_successor(names: str) -> None:
     bank, calls = Bank(), list(enumerate(names))
 

@@ -90,16 +90,17 @@ def _taken_by_others(state: RunState, lineages: Iterable[str]) -> set[str]:
     }
 
 
-def _kept_if_passed_on(effect: StartedEffect, answers: Iterable[EffectAnswer]) -> StartedEffect:
-    """Mark an effect as kept if "same" has given it to a call outside of its own child run.
+def _kept_if_answered(effect: StartedEffect, answers: Iterable[EffectAnswer]) -> StartedEffect:
+    """Mark a released effect as kept if a human has let it stand, or has passed its result on.
 
-    That call is gone or runs again, so a similar call may be its successor.
+    `CallReader` regards an effect as in use after any "same". However, the call that has received
+    a released effect is gone or runs again, so a similar call may be its successor.
     """
-    ref = effect.ref
-    if any(
-        it.kind == "same" and it.call not in ref.via and it.effect.id == ref.id for it in answers
-    ):
-        return effect._replace(action=dataclasses.replace(effect.action, is_kept=True))
+    for answer in answers:
+        is_passed_on = answer.kind == "same" and answer.call not in effect.ref.via
+        is_left = answer.kind == "continue" and not effect.is_held
+        if (is_passed_on or is_left) and answer.effect.id == effect.ref.id:
+            return effect._replace(action=dataclasses.replace(effect.action, is_kept=True))
     return effect
 
 
@@ -117,7 +118,7 @@ async def dropped_effects(logs: RunLogs, parent: str, lineage: str) -> list[Star
             answers = state.decisions.effect_answers
             taken |= _taken_by_others(state, own)
             found += [
-                _kept_if_passed_on(effect, answers)
+                _kept_if_answered(effect, answers)
                 for effect in await reader.started(state, state.released_effects())
                 if effect.ref.lineage not in own and effect.ref.id not in taken
             ]
