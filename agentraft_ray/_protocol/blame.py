@@ -139,13 +139,14 @@ def started_effects(state: RunState, step: int, child: str = "") -> dict[bytes, 
     """Return the effects, used keys and child runs with effects of a step and its dependents.
 
     If one `child` is blamed, it asks about its own effects, and its siblings keep their results.
+    A dependent that is not ready may have acted before a fork or an earlier rollback.
     """
-    steps = set(state.cone(step))
     keys = {key: read for (key, _), read in state.key_reads.items()}
     return {
         key: effect
         for key, effect in (state.started_children | state.effects | keys).items()
-        if effect.step in steps
+        if effect.step is not None
+        and (effect.step == step or state.plan.depends_on(effect.step, step))
         and effect.has_acted
         and not (child and effect.is_child and effect.step == step)
     }

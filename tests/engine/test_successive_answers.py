@@ -8,7 +8,7 @@ import pytest
 
 from agentraft_ray import Guard, Step, StepContext
 from agentraft_ray.client import Decision
-from tests.engine.payable import Bank, answer, book, only_wait, read
+from tests.engine.payable import Bank, answer, blame_misreading, book, only_wait, read
 from tests.worker.helpers import TASK, coordinator_for, rejects_drafts
 
 pytestmark = pytest.mark.slow
@@ -87,3 +87,19 @@ async def test_fork_that_names_an_undone_effect_is_safe_to_repeat(route: str) ->
         for _ in range(2):
             await coordinator.fork("r", "pay", new_id="fork", undone=["pay"])
             assert (await coordinator.resume("fork")).output == "R-2"
+
+
+async def test_rollback_asks_about_a_key_of_a_step_that_has_yet_to_run_again() -> None:
+    bank = Bank()
+
+    def audit(ctx: StepContext) -> str:
+        if bank.paid:
+            blame_misreading(ctx)
+        return "audited"
+
+    async with coordinator_for(read, audit, bank.step("key")) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.resume(fork := await coordinator.fork("r", "audit"))
+        bank.payments.clear()
+        result = await answer(coordinator, "undone", run_id=fork)
+    assert (result.output, bank.paid) == ("R-2", [100])
