@@ -29,6 +29,8 @@ async def fork_child(
     at, recall, changed = plan.size - 1, None, set[int]()
     # Only an equal task completes an interrupted copy, and a new task has a random id.
     task = replace(child.record(compiled.limits), id=origin.task.id, follows_dropped=True)
+    if not task.note and origin.task.note in revision.parent_note:  # It has not been replaced.
+        task = replace(task, note=origin.task.note)
     has_new_note = child.note not in ("", origin.task.note)  # It needs no retry.
     # A rollback of the last step keeps its stage and its used retries.
     is_revised = (

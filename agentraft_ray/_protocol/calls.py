@@ -96,6 +96,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         key_id=_key_id(state, step) if state.decisions.undone else b"",
         key_number=history.key_number,
         follows_dropped=state.task.follows_dropped,
+        removed_keys=_removed_keys(state, step) if state.key_reads else (),
         blamed_child=state.of(step).blamed_child,
         only_child=history.only_child,
         note=note_for(state, step),
@@ -112,6 +113,17 @@ def _effect_decisions(state: RunState, step: int) -> EffectDecisions:
         return _NO_DECISIONS
     keys = tuple(read.position for read in state.key_reads.values())
     return EffectDecisions(state.decisions.on_effects, state.kept_effects(step), keys)
+
+
+def _removed_keys(state: RunState, step: int) -> tuple[int, ...]:
+    """Return `Replay.removed_keys`. A key that an effect has read is accounted for with it."""
+    reads = {key: read for (key, outer), read in state.key_reads.items() if not outer}
+    removed = {key: read for key, read in reads.items() if read.step is None}
+    if not removed or step_key_id(state.plan.name(step)) in reads:
+        return ()
+    names, undone = map(state.plan.name, range(state.plan.size)), state.undone_ids
+    restored = {current_id(step_key_id(name), undone) for name in names}
+    return tuple(read.position for key, read in removed.items() if key not in restored)
 
 
 def _key_id(state: RunState, step: int) -> bytes:

@@ -16,6 +16,7 @@ __all__ = [
     "differing",
     "earlier_effect_question",
     "meanings",
+    "removed_key_question",
     "rollback_question",
     "unknown_effect_question",
 ]
@@ -124,6 +125,17 @@ def earlier_effect_question(
         call=call,
         is_comparison=is_comparison,
     )
+
+
+def removed_key_question(keys: Sequence[ListedEffect]) -> Question:
+    """Return the question about the idempotency keys of steps that the pipeline no longer has."""
+    summary = (
+        "A step that has used its idempotency key was renamed or removed. A renamed step gets "
+        "another key, and will act again. To prevent that, let the run fail, and restore the name."
+    )
+    listed, options = tuple(keys[:MAX_LISTED_EFFECTS]), ("continue", "undone", "fail")
+    text = _text(summary, listed, None, options)
+    return Question(text, options, cause="unknown_effect", effects=listed)
 
 
 def unknown_effect_question(name: str, error: str) -> Question:

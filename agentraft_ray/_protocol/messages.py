@@ -748,6 +748,8 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         note: The reviewer's note in `feedback`, or "".
         noted_child: See `HumanDecision.only_child`.
         has_child_answers: Whether the step keeps answers that its new child runs must inherit.
+        removed_keys: The positions at which removed steps have read their idempotency keys. It is
+            empty if this step has read its own key, and so is not their successor.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -774,6 +776,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     note: str = ""
     noted_child: str = ""
     has_child_answers: bool = False
+    removed_keys: tuple[int, ...] = ()
 
 
 class RunStep(_Event, frozen=True):

@@ -11,6 +11,7 @@ did not commit on their first attempt.
 
 from __future__ import annotations
 
+import math
 import struct
 from array import array
 from collections import Counter
@@ -466,6 +467,16 @@ class RunState:
                 if (ref.id not in child.undone) if child else (user not in self.effects):
                     ids.add(user)
         return sorted({step for key in ids for step in self.receivers.get(key, ())})
+
+    def key_undone_at(self, step: int) -> float:
+        """Return the Unix time at which a step's idempotency key was last undone, or -inf."""
+        keys = {key for (key, _), read in self.key_reads.items() if read.step in (step, None)}
+        times = (
+            decision.at
+            for decision in self.decisions.on_effects
+            if (answer := decision.effect) and answer.kind == "undone" and answer.effect.key in keys
+        )
+        return max(times, default=-math.inf)
 
     def steps_to_redo(self) -> list[int]:
         """Return the steps that must run again, because they have received an undone effect."""

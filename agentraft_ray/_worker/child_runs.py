@@ -116,6 +116,7 @@ class Revision:
         keeps_hint: Whether the feedback that has repaired `origin` still applies.
         may_skip_effects: See `RunAdmitted`.
         undone: The decisions that have undone effects which the child may have received.
+        parent_note: The reviewer's note on the calling step, or "".
     """
 
     origin: str
@@ -128,6 +129,7 @@ class Revision:
     keeps_hint: bool
     may_skip_effects: bool
     undone: tuple[HumanDecision, ...] = ()
+    parent_note: str = ""
 
     @property
     def is_needed(self) -> bool:

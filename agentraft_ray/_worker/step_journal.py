@@ -538,8 +538,12 @@ class StepJournal:
 
     @property
     def has_children_to_settle(self) -> bool:
-        """Whether the step has cancelled a child run with effects, or may be cancelling one."""
-        return self.history.has_stopped or self.history.open_children > 0
+        """Whether the step has cancelled a child run with effects, or has left one running."""
+        return self.history.has_stopped or bool(self.history.open_children)
+
+    async def begin(self) -> None:
+        """Account for `Replay.removed_keys`, before the step's function starts."""
+        await Accounting(self.history, Scope(), None).begin(self.replay.removed_keys)
 
     async def finish(self) -> None:
         """Account for the earlier effects that the step has returned without."""

@@ -230,8 +230,8 @@ class RunningStep:
                 )
                 return StepReturned(self.call, substitute, self.bill(), *key)
             self._compiled.check_parameters(ctx.task)
-            if self._replay.budget is not None and ctx.task.parent:
-                await self.journal.execution.budget.check()
+            if self._replay.budget is not None or self._replay.removed_keys:
+                await self._check_before_start()
             if self.is_async:
                 self._began = time.perf_counter()
                 output = self._function.fn(ctx)
@@ -338,6 +338,14 @@ class RunningStep:
                 *(self._ctx.step_name, *voters, voter, model),
             )
         voters.add(voter)
+
+    async def _check_before_start(self) -> None:
+        """End or suspend the attempt if the step's function may not start."""
+        replay = self._replay
+        if replay.budget is not None and self._ctx.task.parent:
+            await self.journal.execution.budget.check()
+        if replay.removed_keys and replay.may_act:
+            await self.journal.begin()
 
     async def _wait_if_interrupted(self) -> None:
         """Block until the host stops the step, after `Execution.interrupt` or `reject`."""

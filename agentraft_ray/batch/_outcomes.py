@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -102,11 +103,19 @@ async def outcome_from(client: Client, state: RunState) -> RunOutcome:
     )
     await complete(result, state, CallReader(client.store, client.logs.cipher, state.run_id))
     waits = state.parked or () if state.finished is None else ()
-    return RunOutcome(
-        result,
-        waits,
-        any(question.until for it in state.progress.values() for question in it.questions.values()),
-    )
+    return RunOutcome(result, waits, await _has_default(client, state, waits))
+
+
+async def _has_default(client: Client, state: RunState, waits: tuple[Wait, ...]) -> bool:
+    """Return True if an open question of a run or of its descendants has a deadline."""
+    states = [state]
+    for child in {
+        wait.children[-1][0] for wait in waits if wait.kind == "answer" and wait.children
+    }:
+        with contextlib.suppress(RunNotFound, RunExpired):
+            states.append(await client.logs.fold(child))
+    steps = (step for run in states for step in run.progress.values())
+    return any(question.until for step in steps for question in step.questions.values())
 
 
 async def read_output(client: Client, state: RunState) -> bytes:

@@ -15,10 +15,12 @@ from agentraft_ray import (
     Step,
     StepContext,
     Task,
+    Vote,
 )
 from agentraft_ray._worker.effects.history import EffectHistory
 from agentraft_ray.client import Decision
 from agentraft_ray.errors import AgentRaftError, EffectNotPerformed, InvalidConfig
+from tests.engine.misread_invoice import nested
 from tests.engine.payable import ROUTES, Bank, answer, book, only_wait, read
 from tests.worker.helpers import TASK, coordinator_for, rejects_drafts
 
@@ -433,3 +435,38 @@ async def test_row_names_the_effect_that_its_result_does_not_use(route: str) -> 
             result = await coordinator.result(row.run_id)
             assert [effect.result for effect in result.effects if effect.is_kept] == kept
         assert "amount: 100)" in (await batch.rows())[0].reason
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+@pytest.mark.parametrize(
+    ("choice", "paid"), [("fail", ["R-1"]), ("undone", ["R-2"]), ("continue", ["R-1", "R-2"])]
+)
+async def test_renamed_step_asks_before_it_gets_another_key(
+    depth: int, choice: str, paid: list[str]
+) -> None:
+    bank, store = Bank(), InMemoryCheckpointStore()
+    old, new = (nested(Step(name, bank.step("key", 100).fn), depth) for name in ("pay", "send"))
+    async with (
+        coordinator_for(old, store=store) as first,
+        coordinator_for(new, store=store) as second,
+    ):
+        await first.run(TASK)
+        await second.resume(await second.fork("r", new.name, new_id="renamed"))
+        assert bank.paid == [100]
+        if choice == "undone":
+            bank.payments.clear()
+        await answer(second, choice, run_id="renamed")
+        last, step = (first, old) if choice == "fail" else (second, new)
+        assert (await last.resume(await last.fork("renamed", step.name))).output == paid[-1]
+    assert list(bank.payments) == paid
+
+
+@pytest.mark.parametrize("depth", [0, 1])
+async def test_vote_reuses_no_sample_with_an_undone_key(depth: int) -> None:
+    bank = Bank()
+    step = nested(bank.step("key", 100, vote=Vote([["small"], ["large"]])), depth)
+    async with coordinator_for(step) as coordinator:
+        await coordinator.run(TASK)
+        bank.payments.clear()
+        result = await coordinator.resume(await coordinator.fork("r", step.name, undone=["pay"]))
+    assert (result.output, bank.paid) == ("R-2", [100])

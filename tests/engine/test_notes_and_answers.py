@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import count
 from typing import Any
 
 import pytest
 
-from agentraft_ray import OutputRejected, Step, StepContext, Vote
+from agentraft_ray import InMemoryCheckpointStore, OutputRejected, Step, StepContext, Vote
 from tests.engine.misread_invoice import NOTE, Payables, nested
+from tests.worker.helpers import TASK, coordinator_for
 
 pytestmark = pytest.mark.usefixtures("fast_polling", "short_drain")
 
@@ -143,3 +145,29 @@ async def test_fork_knows_an_answer_that_its_origin_never_took(desk: Payables) -
     await desk.client.answer("r", "no")
     assert (await desk.then("result")).resume_at is None
     assert (await desk.then("fork", "release", discard="decisions")).resume_at is not None
+
+
+async def test_note_reaches_a_grandchild_in_a_fork(desk: Payables) -> None:
+    step = nested(drafting(desk), 2)
+    send = Step("send", lambda _: "sent", approve_before=True)
+    async with coordinator_for(step, send) as coordinator:
+        await coordinator.run(TASK)
+        await coordinator.reject("r", "send", blame=step.name, note=NOTE)
+        await coordinator.resume("r")
+        await coordinator.resume(await coordinator.fork("r", step.name))
+    assert desk.hints == [None, NOTE, NOTE]
+
+
+@pytest.mark.slow
+async def test_batch_applies_the_default_of_a_child() -> None:
+    store = InMemoryCheckpointStore()
+    step = nested(Step("ask", lambda ctx: str(ctx.ask("Where?", default="lost", timeout_s=1))), 2)
+    async with asyncio.timeout(30):
+        while True:
+            async with coordinator_for(step, store=store) as coordinator:
+                batch = coordinator.batch([{"parcel": 3}], name="june", goal="Track").aio
+                await batch.run()
+                if (row := (await batch.rows())[0]).status != "waiting":
+                    break
+            await asyncio.sleep(1)
+    assert row.output == "lost"

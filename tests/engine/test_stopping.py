@@ -210,7 +210,7 @@ async def test_child_that_a_retry_drops_leaves_the_inbox() -> None:
         assert (await only_wait(coordinator)).step == "end"
 
 
-@pytest.mark.parametrize("then", ["returns", "pays"])
+@pytest.mark.parametrize("then", ["returns", "pays", "abandons"])
 async def test_cancellation_that_is_not_awaited_stops_the_child(then: str) -> None:
     bank, has_paid = Bank(), asyncio.Event()
 
@@ -222,7 +222,8 @@ async def test_cancellation_that_is_not_awaited_stops_the_child(then: str) -> No
     async def ship(ctx: StepContext) -> str:
         call = asyncio.create_task(asyncio.wait_for(ctx.run(Step("express", express)), 600))
         await ctx.call(has_paid.wait, name="wait")
-        call.cancel()
+        if then != "abandons":
+            call.cancel()
         return await bank.pay(ctx, "declared", 5) if then == "pays" else "collected"
 
     async with coordinator_for(ship) as coordinator:

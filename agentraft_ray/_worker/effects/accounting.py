@@ -17,6 +17,7 @@ from agentraft_ray._protocol.effect_questions import (
     MAX_LISTED_EFFECTS,
     differing,
     earlier_effect_question,
+    removed_key_question,
     unknown_effect_question,
 )
 from agentraft_ray._protocol.messages import FindEffect, KnownEffect
@@ -164,6 +165,18 @@ class Accounting:
         if not await self._ask():
             for known in await self._unaccounted():
                 await history.waive(known)
+
+    async def begin(self, removed_keys: Sequence[int]) -> None:
+        """Ask about the keys of removed steps, before a renamed step can act with another key."""
+        catalog = self._catalog
+        while keys := [
+            listed(key)
+            for key in await catalog.keys(removed_keys)
+            if not catalog.answers_about(key.ref)
+        ]:
+            about = (b"removed", *(key.ref.id.encode() for key in keys))
+            await self._execution.ask_or_fail(self._scope, about, removed_key_question(keys))
+            await self._history.refresh()
 
     async def finish(self) -> None:
         """Ask about the effects that a step has returned without, and give them up.

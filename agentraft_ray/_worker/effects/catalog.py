@@ -77,9 +77,10 @@ class EffectCatalog:
         """Return an effect, or the effects and used keys of a child run."""
         return self._answered(await self._at(known.position))
 
-    async def keys(self) -> list[StartedEffect]:
-        """Return the idempotency keys that the run's steps have used."""
-        return self._answered([key for at in self.decided.keys for key in await self._at(at)])
+    async def keys(self, positions: Sequence[int] = ()) -> list[StartedEffect]:
+        """Return the idempotency keys that the run's steps have used, or those at `positions`."""
+        positions = positions or self.decided.keys
+        return self._answered([key for at in positions for key in await self._at(at)])
 
     async def dropped(self) -> list[StartedEffect]:
         """Return the effects that the ancestors of this child run may have given up."""

@@ -100,7 +100,7 @@ class ChildCall(StepCall):
     async def _perform_or_stop(self) -> CallOutcome:
         """Stop the child if step code cancels the call. A crash or suspension leaves it running."""
         execution, history = self.execution, self._history
-        history.open_children += 1
+        history.open_children[self.scope] = asyncio.current_task()
         try:
             return await self._perform()
         except asyncio.CancelledError:
@@ -110,7 +110,7 @@ class ChildCall(StepCall):
                 await DeferredCancellation(lambda: execution.is_closed).wait(stop)
             raise
         finally:
-            history.open_children -= 1
+            history.open_children.pop(self.scope, None)
 
     async def _stop(self) -> None:
         """Stop the child and record that, so that its effects are unaccounted for."""

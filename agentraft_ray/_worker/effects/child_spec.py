@@ -142,6 +142,7 @@ class ChildSpec:
             has_new_hint=bool(is_due and not feedback.blame),
             keeps_hint=bool(is_retry and old and old.feedback and not changed),
             may_skip_effects=known.may_be_skipped,
+            parent_note=self.replay.note,
         )
 
     def _outdated_steps(self, earlier: CallRecorded, rerun: Rerun) -> frozenset[str]:

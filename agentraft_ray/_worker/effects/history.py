@@ -60,7 +60,7 @@ class EffectHistory:
         suspects: The known effects and child runs that a new call may repeat in other words.
         follows_dropped: Whether this is a child run whose ancestors may have given up effects.
         has_stopped: Whether this execution has cancelled a child run that has effects.
-        open_children: The number of calls of child runs in progress.
+        open_children: The task of each call of a child run in progress.
         stops: The stops of cancelled child runs in progress.
         is_stale: Whether `known` lacks an effect of this execution that a question may need.
     """
@@ -78,7 +78,7 @@ class EffectHistory:
         self.catalog = EffectCatalog(execution, replay.decided)
         self.follows_dropped = replay.follows_dropped
         self.is_stale = self.has_stopped = False
-        self.open_children = 0
+        self.open_children: dict[Scope, asyncio.Task[Any] | None] = {}
         self.stops: set[asyncio.Future[None]] = set()
         self._ledger: LedgerView | None = None
         self._refreshing = asyncio.Lock()
@@ -324,8 +324,11 @@ class EffectHistory:
         return bool(has_waived) or self.follows_dropped
 
     async def prepare_to_return(self) -> None:
-        """Bring the known effects up to date for a step that has returned."""
+        """Stop the children that a returning step has left running, and read its effects again."""
         execution = self.execution
+        for scope, task in list(self.open_children.items()):
+            if task is not None and not scope.is_in_effect:
+                task.cancel()
         await self.await_stops()
         if execution.host.ctx.keys_of and self._ledger is None:
             view = await self._read_ledger(reads_logs=False) or await execution.stop()

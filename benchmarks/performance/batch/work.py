@@ -60,7 +60,7 @@ class Order:
     code: str
 
 
-def _pay(ledger: str, number: int) -> str:
+def _pay(ledger: str, number: int) -> str | None:
     with Path(ledger).open("a") as file:
         file.write(f"{number}\n")
     return "paid"
