@@ -159,23 +159,23 @@ class Sharing:
         """
         origin, plan = self._origin, self._plan
         present = origin.plan.index_of(plan.name(at))
-        needed: Iterable[int | None]
-        needed = (
-            origin.plan.parents(present)
-            if present is not None
-            else (origin.plan.index_of(plan.name(parent)) for parent in plan.parents(at))
+        names = (
+            map(plan.name, plan.parents(at))
+            if present is None
+            else map(origin.plan.name, origin.plan.parents(present))
         )
-        start = (
-            max(
-                (
-                    origin.position(entry)
-                    for entry in needed
-                    if entry is not None and origin.is_committed(entry)
-                ),
-                default=0,
+        parents = [step for step in map(origin.plan.index_of, names) if step is not None]
+        inputs = [origin.position(step) for step in parents if origin.is_committed(step)]
+        # Without its parents' commits, the step's records may precede the repair of an ancestor.
+        inputs += [
+            position
+            for position, record in enumerate(self._records)
+            if isinstance(record, RolledBack)
+            and any(
+                it == record.suspect or origin.plan.depends_on(it, record.suspect) for it in parents
             )
-            + 1
-        )
+        ]
+        start = max(inputs, default=0) + 1
         for position in range(start, len(self._records)):
             record = self._records[position]
             if (

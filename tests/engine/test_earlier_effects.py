@@ -470,3 +470,31 @@ async def test_vote_reuses_no_sample_with_an_undone_key(depth: int) -> None:
         bank.payments.clear()
         result = await coordinator.resume(await coordinator.fork("r", step.name, undone=["pay"]))
     assert (result.output, bank.paid) == ("R-2", [100])
+
+
+@pytest.mark.parametrize("failing", ["read", "pay"])
+async def test_fork_at_an_unreached_step_keeps_the_rollback(failing: str) -> None:
+    bank, outages = Bank(), []
+
+    def unless_down(step: str) -> None:
+        if step in outages:
+            raise NonRetryableError("down")
+
+    def reading(ctx: StepContext) -> int:
+        unless_down("read")
+        return read(ctx)
+
+    async def pay(ctx: StepContext) -> str:
+        unless_down("pay")
+        return await bank.pay(ctx, "once", ctx.outputs["read"])
+
+    async with coordinator_for(Step("read", reading), pay, book) as coordinator:
+        await coordinator.run(TASK)
+        bank.payments.clear()
+        outages.append(failing)
+        assert (await answer(coordinator, "undone")).status == "failed"
+        outages.clear()
+        result = await coordinator.resume(await coordinator.fork("r", "book"))
+        if result.status == "failed":  # The fork has copied the failure of the earlier step.
+            result = await coordinator.retry(result.run_id)
+    assert (result.output, bank.paid) == ("booked R-2", [100])

@@ -293,6 +293,8 @@ def rollback_respects_humans(log: LogModel, record: Record, tally: Tally) -> str
         and log.rollbacks < log.plan.policies.max_rollbacks
         and log.commits[step].position not in log.by_human
     )
+    if record.then == "review" and (step, record.certificate.output) in log.blamed:
+        return None  # An output that is blamed twice on the same evidence goes to a human.
     expected = "retry" if may_run else "review"
     return None if record.then == expected else f"the blamed step {step} needs a {expected}"
 
