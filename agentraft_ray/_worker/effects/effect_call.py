@@ -265,6 +265,10 @@ class EffectCall(StepCall):
                 f"the effect {self.public_name!r} was requested inside itself. Give each "
                 "effect its own name."
             )
+        # An equal `ctx.once` accounts for the effect, even if the step cancels this wait.
+        known = self._history.known.get(self.id)
+        if known and (await self.execution.read(known.position)).arguments == self.spec.arguments:
+            self._history.note_request(self.id, self.scope.path)
         is_ours = self.id in self._history.started
         await self.execution.wait_for_others(self.scope, POLL_S, is_ours=is_ours)
 

@@ -16,7 +16,7 @@ from tests.simulator.replay.mutants import BUGS
 from tests.simulator.replay.programs import Faults
 
 ROOT = Path(__file__).resolve().parents[3]
-SMOKE_SEEDS = range(200)
+SMOKE_SEEDS = (*range(200), 452, 669)
 SEEDS = range(1_000)
 
 # These seeds are tried first. A seed that is out of date only costs time;
