@@ -92,6 +92,7 @@ class History:
     def __init__(self, fail: Callable[[str, str], None], durable: set[str]) -> None:
         self.trace = Trace()
         self.has_retried = False
+        self.stopped_children: set[str] = set()
         self.waived = ""  # the questions about skipped effects before a new effect
         self.omitted = ""  # the same questions before the step returns
         self._fail = fail
@@ -250,6 +251,8 @@ class History:
             case StepCommitted() if self._output is not None:
                 due = self._performed | (self._earlier_effects - self._shown)
                 self._check_effects("the step commits", due, self.waived + self.omitted)
+            case CallRecorded(kind="run", stage="interrupted"):
+                self.stopped_children.add(record.name)
             case CallRecorded(stage="shown"):
                 self._shown.add(record.name)
             case CallRecorded(stage="waived"):

@@ -178,7 +178,8 @@ class Services:
             # A child also asks about an equal effect of a sibling that its parent has dropped.
             is_of_sibling = "." in run and "in the child run" in text
             asker = world.history(run.partition(".")[0]) if is_of_sibling else history
-            if not asker.has_retried:
+            is_of_stopped = any(child in text for child in asker.stopped_children)
+            if not (asker.has_retried or is_of_stopped):
                 world.fail("replay takes the same course", text)
         elif found := _UNKNOWN_OUTCOME.match(text):
             world.seen["question about an unknown outcome"] += 1
