@@ -161,7 +161,7 @@ async def test_running_child_is_stopped(cluster: Cluster, tmp_path: Path, cause:
         [wait] = await coordinator.client.waits(run_id)
         [deposit] = wait.effects
         assert (deposit.arguments, deposit.result) == ({"amount": "1000"}, "R-1")
-        assert (await coordinator.client.run(deposit.run_id)).status == "cancelled"
+        assert (await coordinator.result(deposit.run_id)).status == "cancelled"
         await coordinator.answer(run_id, "undone")
         assert (await coordinator.resume(run_id)).output == "R-2"
     assert bank.read_text().split() == ["1000", "100"]
@@ -239,7 +239,8 @@ async def test_effect_that_replaces_a_child_needs_an_answer(cluster: Cluster) ->
     async with wrap(pipeline, verifier=RulesVerifier(), cluster=cluster) as coordinator:
         origin = await coordinator.run(Task("Refund"))
         fork = await coordinator.fork(origin.run_id, "moved_refund")
-        assert "'refund' in the child run" in (await coordinator.resume(fork)).waiting_for[0]
+        [question] = (await coordinator.resume(fork)).waiting_for
+        assert re.search(r"Earlier: refund .*in the child run", question)
         await coordinator.answer(fork, "continue")
         assert (await coordinator.resume(fork)).success
 

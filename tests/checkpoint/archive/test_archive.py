@@ -211,7 +211,7 @@ async def check_retry_and_fork(store: RedisCheckpointStore, location: Path) -> N
         assert await counts(store) == (3, 0)
         await client.archive()
         assert ((await runner.result("good")).output, await counts(store)) == (7, (3, 0))
-        assert (await runner.resume(await client.fork("fork", "send"))).status == "waiting"
+        assert (await runner.resume(await client.fork("fork", "send"))).output == 7
 
 
 @pytest.mark.slow
