@@ -688,7 +688,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_human(self) -> bool:
-        """Whether a reviewer has sent the step back, which uses no retry and has no limit."""
+        """Whether the blame comes from a reviewer. Retry and rollback limits then do not apply."""
         return self.check.startswith(HUMAN)
 
     @property

@@ -133,7 +133,7 @@ class Revision:
 
     @property
     def is_needed(self) -> bool:
-        """Whether there is any reason."""
+        """Whether the child run must run again."""
         return bool(self.changed or self.outdated or self.blame or self.has_new_hint or self.undone)
 
 

@@ -56,7 +56,7 @@ class NewCall(NamedTuple):
 
     @property
     def content(self) -> bytes:
-        """See `EffectAnswer`."""
+        """The digest of the call's name and arguments, as in `EffectAnswer.content`."""
         return digest_of_parts(self.name.encode(), self.arguments)[:16]
 
     @property
@@ -104,7 +104,7 @@ class NewCall(NamedTuple):
 
 
 class Accounting:
-    """The earlier effects that stand between a step and a new call, or with None, its return.
+    """The earlier effects that a step must account for before a new call, or before it returns.
 
     The coroutines must run on the host's event loop.
     """
@@ -353,7 +353,7 @@ class Accounting:
                 found += await catalog.effects_of(known)
         if history.follows_dropped:
             found += await catalog.dropped()
-        return [effect for effect in found if effect.within or effect.is_key]
+        return [effect for effect in found if effect.may_be_nested]
 
     async def _stop_dropped_children(self) -> None:
         """Stop the children that no step waits for, so that the list of their effects is final."""

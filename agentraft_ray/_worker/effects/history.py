@@ -319,7 +319,7 @@ class EffectHistory:
 
     @property
     def has_dropped(self) -> bool:
-        """Whether this run or an ancestor may have given up an effect that a child could repeat."""
+        """Whether this run or an ancestor may have dropped an effect that a child could repeat."""
         has_waived = self.waived or self._has_waived or self.catalog.decided.kept
         return bool(has_waived) or self.follows_dropped
 

@@ -35,7 +35,7 @@ def _is_inside(inner: StartedEffect, outer: StartedEffect) -> bool:
 
 
 def _parts(outer: StartedEffect, effects: Iterable[StartedEffect]) -> list[StartedEffect]:
-    candidates = [it for it in effects if it.within or it.is_key]
+    candidates = [it for it in effects if it.may_be_nested]
     found = {outer.ref.id: outer}
     while new := {
         inner.ref.id: inner
@@ -49,7 +49,7 @@ def _parts(outer: StartedEffect, effects: Iterable[StartedEffect]) -> list[Start
 def outermost(effects: Sequence[StartedEffect]) -> list[StartedEffect]:
     """Return the effects that stand, except the parts of an effect that has happened."""
     performed = [it for it in effects if it.action.status == "succeeded" and not it.is_key]
-    nested = [it for it in effects if it.within or it.is_key]
+    nested = [it for it in effects if it.may_be_nested]
     parts = {part.ref.id for outer in performed for part in _parts(outer, nested)}
     return list({it.ref.id: it for it in effects if it.stands and it.ref.id not in parts}.values())
 
@@ -74,7 +74,7 @@ async def read_listed(
 ) -> tuple[ListedEffect, ...]:
     """Return a run's effects that stand. See `CallReader.started` for `ids`."""
     effects = await CallReader(logs.store, logs.cipher, state.run_id).started(state, ids)
-    nested = [it for it in effects if it.within or it.is_key]
+    nested = [it for it in effects if it.may_be_nested]
     return tuple(listed(effect, nested) for effect in outermost(effects))
 
 

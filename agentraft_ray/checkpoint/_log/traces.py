@@ -193,6 +193,11 @@ class StartedEffect(NamedTuple):
         return self.record.stage == "keyed"
 
     @property
+    def may_be_nested(self) -> bool:
+        """Whether another effect may contain this effect, or may have received this key."""
+        return bool(self.within) or self.is_key
+
+    @property
     def stands(self) -> bool:
         """Whether the effect may have happened, and is not undone."""
         return self.action.status in ("succeeded", "unknown")
