@@ -498,3 +498,16 @@ async def test_fork_at_an_unreached_step_keeps_the_rollback(failing: str) -> Non
         if result.status == "failed":  # The fork has copied the failure of the earlier step.
             result = await coordinator.retry(result.run_id)
     assert (result.output, bank.paid) == ("booked R-2", [100])
+
+
+@pytest.mark.parametrize("route", ["declared", "once", "child"])
+async def test_repeated_command_does_not_mark_the_new_payment(route: str) -> None:
+    bank = Bank()
+    async with coordinator_for(bank.step(route, 100)) as coordinator:
+        batch = coordinator.batch([{"id": "a"}], name="june", goal="Pay", id_column="id").aio
+        await batch.run()
+        bank.payments.clear()
+        await batch.retry(ids=["a"], undone=["pay"])
+        with pytest.raises(InvalidConfig, match="already undone"):
+            await batch.retry(ids=["a"], undone=["pay"])
+    assert bank.paid == [100]

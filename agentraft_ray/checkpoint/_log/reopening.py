@@ -169,7 +169,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
     """Record that a human has reversed effects of an ended run or of its descendants.
 
     A retry or fork then runs each step again that has received one of them. An effect that is
-    already undone is ignored, so the call is safe to repeat.
+    already undone is ignored, so a call with ids is safe to repeat.
 
     Args:
         logs: The store and its cipher.
@@ -179,7 +179,7 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
         by: The name to record in the log.
 
     Raises:
-        InvalidConfig: The run has not ended, or an effect is missing or has an unknown outcome.
+        InvalidConfig: The run has not ended, or an effect is missing, ambiguous or unknown.
     """
     state = await logs.fold(run_id)
     known = {ref.id for ref in state.decisions.undone}
@@ -188,6 +188,13 @@ async def mark_undone(logs: RunLogs, run_id: str, effects: Collection[str], by: 
     if known:
         started = await CallReader(logs.store, logs.cipher, run_id).started(state)
         reversed_names = {it.action.name for it in started if it.action.status == "undone"}
+        for effect in listed:  # A repeated command must not mark the replacement too.
+            name = effect.call.name
+            if effect.kind == "effect" and name in given and name in reversed_names:
+                raise InvalidConfig(
+                    f"run {run_id}: an effect named {name!r} is already undone. If you have also "
+                    "reversed another effect with that name, pass its id from `agentraft show`."
+                )
         known |= reversed_names - {it.call.name for it in listed}
     if given:  # The effects inside a given effect are undone with it.
         known |= {ref.id for effect in selected(listed, given) for ref in effect.inner}
