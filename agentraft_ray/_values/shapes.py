@@ -68,6 +68,23 @@ class Shape(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
         """The kind of input for the value."""
         return _KINDS.get(self.type, "text")
 
+    @property
+    def classes(self) -> list[Any]:
+        """The values of a literal, an enum or a boolean, or an empty list for any other type."""
+        values: list[Any] = [False, True] if self.type == "boolean" else [*self.options]
+        return [*values, None] if values and self.empty else values
+
+    def class_fields(self) -> dict[str, list[Any]]:
+        """Return the `classes` of each field by its path, such as ``a.b``. "" is the value."""
+        if self.classes:
+            return {"": self.classes}
+        fields = self.parts.items() if self.kind == "record" else ()
+        return {
+            f"{name}.{path}" if path else str(name): classes
+            for name, part in fields
+            for path, classes in part.class_fields().items()
+        }
+
     def part(self, name: Any = "") -> Shape:
         """Return the shape of a record's field, or of a list's items."""
         return self.parts.get(name, UNKNOWN)

@@ -185,6 +185,7 @@ class AuditReader:
                 row.content.hex(),
                 log.state.plan.spec.name,
                 AUDIT,
+                decode_output(row.correct) if row.correct else ...,
             )
             for data in outputs
             if data in verdicts

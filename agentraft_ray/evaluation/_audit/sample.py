@@ -194,6 +194,13 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
         added = self.answer[1] if self.answer and self.answer[0] == self.content else None
         return (added or self.known) if self.is_last_step else None
 
+    @property
+    def correct(self) -> bytes | None:
+        """The encoded output that an auditor has confirmed or entered, or else the known answer."""
+        if self.judgment is not None:
+            return self.outputs[self.shown] if self.judgment == "right" else None
+        return self.value or self.known_answer
+
     def verdicts(self) -> dict[bytes, bool]:
         """Return whether each encoded output is right, if that is known."""
         return {

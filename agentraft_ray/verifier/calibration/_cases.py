@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from agentraft_ray._values.shapes import kind_of
+from agentraft_ray._util.numbered_lines import numbered_lines
+from agentraft_ray._values.agreement import Comparer
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -15,7 +18,7 @@ from agentraft_ray.pipeline import Criticality, Step, StepContext, Task, Vote
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 
-__all__ = [
+__all__ = ["UNLABELLED", "numbered_cases", 
     "AUDIT",
     "LabelledCase",
     "placeholder_step",
@@ -26,10 +29,17 @@ __all__ = [
 AUDIT = "audit"
 """The origin of a label from an audit or a known answer."""
 
+UNLABELLED = "unlabelled"
+"""The origin of a line without a label. Only the training of a classifier uses such lines."""
+
+_IGNORED_KEYS = ("id", "set", "model", "spans")
+_LABEL_KEYS = ("label", "wrong", "answer")
+_LABEL_WORDS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
 _TEXTS = ("run", "pipeline", "step", "step_goal", "goal", "criticality", "group", "origin")
 _KEYS = {
     "output",
-    "label",
+    *_LABEL_KEYS,
+    "sources",
     "attempt",
     "inputs",
     "history",
@@ -53,6 +63,7 @@ class LabelledCase:
         origin: The source of the label:
             ``audit`` for an audit, or a value such as ``log:committed`` or
             ``log:rejected`` for a run's log.
+        answer: The correct output, or ``...`` if it is not known.
     """
 
     request: VerifyInput
@@ -60,6 +71,7 @@ class LabelledCase:
     group: str = ""
     pipeline: str = ""
     origin: str = ""
+    answer: Any = ...
 
     @property
     def is_right(self) -> bool:
@@ -69,7 +81,12 @@ class LabelledCase:
     @property
     def is_reviewed(self) -> bool:
         """Whether the label comes from a human, not only from the verdict in a log."""
-        return self.origin not in ("log:committed", "log:rejected", "log:rolled-back")
+        return self.origin not in ("log:committed", "log:rejected", "log:rolled-back", UNLABELLED)
+
+    @property
+    def is_representative(self) -> bool:
+        """Whether the label can measure a verifier. Reviews cover only the doubtful outputs."""
+        return self.origin != UNLABELLED and not self.origin.startswith("log:")
 
     @classmethod
     def of(
@@ -133,11 +150,9 @@ class LabelledCase:
             ValueError: A key is missing or unknown, or the label is unknown.
             TypeError: A value has the wrong type.
         """
-        if not isinstance(value, Mapping) or "output" not in value or "label" not in value:
-            raise ValueError(
-                'a case must be a JSON object with at least the keys "output" and "label"'
-            )
-        unknown = sorted(set(value) - _KEYS)
+        if not isinstance(value, Mapping) or "output" not in value:
+            raise ValueError('a case must be an object with the key "output".')
+        unknown = sorted(set(value) - _KEYS - set(_IGNORED_KEYS))
         if unknown:
             raise ValueError(
                 f"unknown keys {', '.join(unknown)}. Valid keys are {', '.join(sorted(_KEYS))}."
@@ -158,9 +173,11 @@ class LabelledCase:
             )
         history = [_pair(item) for item in value.get("history") or ()]
         calls = [TracedCall.from_dict(item) for item in value.get("calls") or ()]
-        return cls.of(
-            with_attributes(value["output"]), value["label"], history=history, calls=calls, **rest
-        )
+        if "sources" in value:
+            rest["inputs"] = _sources_of(value)
+        output, label = with_attributes(value["output"]), _label_of(value)
+        case = cls.of(output, label, history=history, calls=calls, **rest)
+        return case if value.get("answer") is None else replace(case, answer=value["answer"])
 
     def to_dict(self) -> dict[str, Any]:
         """Return the case in the format that `from_dict` reads, omitting empty fields."""
@@ -183,10 +200,12 @@ class LabelledCase:
             "is_typed": request.step.is_typed,
             "group": self.group,
         }
+        if self.answer is not ...:
+            found["answer"] = self.answer
         return {
             key: json_value(_with_numbers(value))
             for key, value in found.items()
-            if value or key in ("label", "output")
+            if value or key in ("label", "output", "answer")
         }
 
 
@@ -197,25 +216,84 @@ def label_named(name: ErrorType | str) -> ErrorType:
     except ValueError:
         raise ValueError(
             f"label must be one of {', '.join(ErrorType)}, got {name!r}. Use NONE for a correct "
-            "output."
+            'output, and "answer" for its correct class.'
         ) from None
 
 
 def read_cases(path: Path | str) -> list[LabelledCase]:
-    """Read labelled cases from a JSONL file, skipping blank lines.
+    """Read the labelled lines of a JSONL file, which may be compressed with gzip.
+
+    A line has an ``output``, its ``inputs``, and one of ``wrong`` (true or false), ``label`` (an
+    error type) and ``answer`` (the correct output). Lines without any of these three are skipped.
 
     Raises:
-        InvalidConfig: A line is invalid. The message gives its number.
+        InvalidConfig: A line is invalid, or the file has only lines without labels.
+        OSError: The file cannot be read.
     """
-    cases = []
-    with Path(path).open(encoding="utf-8") as lines:
-        for number, line in enumerate(lines, 1):
-            if line.strip():
-                try:
-                    cases.append(LabelledCase.from_dict(strict_json(line)))
-                except (ValueError, TypeError) as problem:
-                    raise InvalidConfig(f"{path}, line {number}: {problem}") from problem
+    cases, has_unlabelled = [], False
+    for _, case in numbered_cases(Path(path)):
+        if case.origin == UNLABELLED:
+            has_unlabelled = True
+        else:
+            cases.append(case)
+    if has_unlabelled and not cases:
+        raise InvalidConfig(f'{path} must have lines with "wrong", "label" or "answer", got none.')
     return cases
+
+
+def numbered_cases(path: Path) -> Iterator[tuple[int, LabelledCase]]:
+    """Yield the number and case of each line, including the lines without labels."""
+    for number, line in numbered_lines(path):
+        try:
+            fields = strict_json(line.decode("utf-8-sig"))
+            if _is_unlabelled(fields):
+                fields |= {"label": ErrorType.NONE, "origin": UNLABELLED}
+            case = LabelledCase.from_dict(fields)
+        except (ValueError, TypeError) as problem:
+            raise InvalidConfig(f"{path}, line {number}: {problem}") from None
+        yield number, case
+
+
+def _is_unlabelled(fields: Any) -> bool:
+    if not isinstance(fields, dict) or fields.keys().isdisjoint({"inputs", "sources", "history"}):
+        return False
+    return all(fields.get(key) is None for key in _LABEL_KEYS)
+
+
+def _label_of(fields: Mapping[str, Any]) -> ErrorType:
+    """Return the label of a line. An error without a type counts as a hallucination."""
+    label, is_wrong, answer = map(fields.get, _LABEL_KEYS)
+    if label is not None and is_wrong is not None:
+        raise ValueError('a case must have either "label" or "wrong", got both.')
+    if label is not None:
+        return label_named(_LABEL_WORDS.get(str(label), label))
+    if is_wrong is None and answer is None:
+        raise ValueError('a case must have one of the keys "wrong", "label" and "answer".')
+    if is_wrong is None:
+        is_wrong = _differs(fields["output"], answer)
+    if not isinstance(is_wrong, bool):
+        raise TypeError(f'"wrong" must be true or false, got {is_wrong!r:.40}.')
+    return ErrorType.HALLUCINATION if is_wrong else ErrorType.NONE
+
+
+def _differs(output: Any, answer: Any) -> bool:
+    """Return True if an output and its answer would disagree in a vote."""
+    if output is not None and kind_of(output) != kind_of(answer):
+        raise TypeError(
+            f'"answer" must have the type of the output {output!r:.40}, got {answer!r:.40}.'
+        )
+    compared = Comparer(Task(""), is_typed=False).of_output
+    return bool(compared(output).key != compared(answer).key)
+
+
+def _sources_of(fields: Mapping[str, Any]) -> dict[str, Any]:
+    sources = fields["sources"]
+    if "inputs" in fields or not sources:
+        raise ValueError(
+            '"sources" must be a non-empty text, list or object, and cannot be combined with '
+            '"inputs".'
+        )
+    return sources if isinstance(sources, dict) else {"sources": sources}
 
 
 def _pair(item: Any) -> tuple[str, Any]:

@@ -1,0 +1,95 @@
+"""Classes: outputs and fields whose value is one of a few alternatives."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from enum import Enum
+from typing import Any
+
+from agentraft_ray._values.content import fields_of
+
+__all__ = ["ClassNames", "are_classes", "class_of", "value_at"]
+
+_MAX_CLASS_CHARS = 80
+_MIN_MEAN_REPEATS = 4
+
+
+def value_at(value: Any, path: str) -> Any:
+    """Return the field at a path such as ``a.b``, or the value itself for "".
+
+    Raises:
+        KeyError: The field does not exist.
+    """
+    if not path:
+        return value
+    fields = fields_of(value) or {}
+    if path in fields:
+        return fields[path]
+    first, _, rest = path.partition(".")
+    return value_at(fields[first], rest)
+
+
+def class_of(output: Any, field: str = "") -> str | None:
+    """Return the class in an output as JSON text, or None if the output holds no class there.
+
+    >>> class_of("refund"), class_of({"urgent": True}, "urgent"), class_of([1])
+    ('"refund"', 'true', None)
+    """
+    try:
+        value = value_at(output, field)
+    except KeyError:
+        return None
+    value = value.value if isinstance(value, Enum) else value
+    if value is None or isinstance(value, str | int):
+        return json.dumps(value, ensure_ascii=False)
+    return None
+
+
+def are_classes(outputs: Sequence[Any]) -> bool:
+    """Return True if outputs of an unknown type are a few short values that repeat."""
+    names = set(map(class_of, outputs))
+    is_short = all(name is not None and len(name) <= _MAX_CLASS_CHARS for name in names)
+    return is_short and 0 < _MIN_MEAN_REPEATS * len(names) <= len(outputs)
+
+
+class ClassNames:
+    """A reader of the classes in known answers, whose spelling depends on the user's table.
+
+    Args:
+        known: The results of `class_of` for the known classes.
+        field: The path of the class in an output.
+        is_closed: Whether no further class exists.
+
+    >>> names = ClassNames(['"refund"', "true"], "", is_closed=True)
+    >>> names.of_answer(" Refund"), names.of_answer("TRUE"), names.of_answer("other")
+    ('"refund"', 'true', None)
+    """
+
+    def __init__(self, known: Iterable[str], field: str, *, is_closed: bool) -> None:
+        self._known, self._field, self._is_closed = set(known), field, is_closed
+        self._by_spelling = {_spelling(json.loads(name)): name for name in sorted(self._known)}
+        self._types = {type(json.loads(name)) for name in self._known}
+
+    def of_answer(self, answer: Any) -> str | None:
+        """Return the class that an answer names, or None."""
+        if self._field and isinstance(answer, str):
+            with suppress(ValueError, RecursionError):
+                answer = json.loads(answer)
+        try:
+            value = value_at(answer, self._field)
+        except KeyError:
+            return None
+        if (name := class_of(value)) in self._known:
+            return name
+        if name and not self._is_closed and type(value) in self._types and _spelling(value):
+            return self._by_spelling.setdefault(_spelling(value), name)
+        return self._by_spelling.get(_spelling(value))
+
+
+def _spelling(value: Any) -> str:
+    if isinstance(value, float) and value.is_integer():
+        value = int(value)
+    text = " ".join(str(value).casefold().split())
+    return {"true": "1", "false": "0"}.get(text, text)
