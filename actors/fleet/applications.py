@@ -29,7 +29,7 @@ from agentraft_ray.actors.fleet.replica import Replica
 from agentraft_ray.actors.fleet.status import ModelStatus
 from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm._command import is_cpu_build
 
 if TYPE_CHECKING:
@@ -93,7 +93,7 @@ class Applications:
                 )
         return tuple(models)
 
-    async def send(self, engine: EngineSettings, batch: list[Sequence[Input]]) -> list[Result]:
+    async def send(self, engine: EngineSettings, batch: list[Sequence[str]]) -> list[Result]:
         """Score a batch on one replica, after waiting for the replica to start if necessary."""
         async with self._connecting:
             if engine not in self._handles:

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import Input, Scores
+from agentraft_ray.verifier._engine_settings import Scores
 
 __all__ = ["Batcher", "Result"]
 
 Result = Scores | VerifierFault
-_Request = tuple[Sequence[Input], "asyncio.Future[Result]"]
+_Request = tuple[Sequence[str], "asyncio.Future[Result]"]
 
 _MAX_BATCH = 16
 _LINGER_S = 0.02  # How long a request waits for others while the model is busy.
@@ -33,14 +33,14 @@ class Batcher:
         depth: The number of waiting and running requests.
     """
 
-    def __init__(self, send: Callable[[list[Sequence[Input]]], Awaitable[list[Result]]]) -> None:
+    def __init__(self, send: Callable[[list[Sequence[str]]], Awaitable[list[Result]]]) -> None:
         self.depth = 0
         self._send = send
         self._waiting: list[_Request] = []
         self._timer: asyncio.TimerHandle | None = None
         self._batches: set[asyncio.Task[None]] = set()
 
-    async def score(self, inputs: Sequence[Input]) -> Result:
+    async def score(self, inputs: Sequence[str]) -> Result:
         """Score the inputs. A batch is aborted once all its requests are cancelled."""
         self.depth += 1
         try:
@@ -53,7 +53,7 @@ class Batcher:
         finally:
             self.depth -= 1
 
-    def _enqueue(self, inputs: Sequence[Input]) -> asyncio.Future[Result]:
+    def _enqueue(self, inputs: Sequence[str]) -> asyncio.Future[Result]:
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Result] = loop.create_future()
         self._waiting.append((inputs, future))

@@ -27,7 +27,7 @@ from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.limits import Limits
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
+from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier.base import GIVEN, Spending, Verifier, VerifyInput, ask
 
 __all__ = ["REFRESH_S", "FleetMember", "load_verifier"]
@@ -64,7 +64,7 @@ class FleetMember:
         self._reporter: asyncio.Task[None] | None = None
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[Input]
+        self, settings: EngineSettings, inputs: Sequence[str]
     ) -> Scores | VerifierFault:
         """Score the inputs on a replica of the model."""
         if settings not in self._batchers:

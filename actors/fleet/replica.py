@@ -13,7 +13,7 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.fleet.batching import Result
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input
+from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm._server import SupervisedServer
 
 __all__ = ["Replica"]
@@ -50,9 +50,7 @@ class Replica:
             raise InvalidConfig(fault.message)
         self._monitor = asyncio.create_task(self._exit_with_server())
 
-    async def __call__(
-        self, settings: EngineSettings, batch: list[Sequence[Input]]
-    ) -> list[Result]:
+    async def __call__(self, settings: EngineSettings, batch: list[Sequence[str]]) -> list[Result]:
         """Score each request separately, so that an invalid one fails no other."""
         self._change_depth(len(batch))
         try:

@@ -40,7 +40,6 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "report": ("jinja2",),
     "schema": ("jsonschema", "referencing"),
     "bench": ("numpy", "scipy"),
-    "judge": ("torch", "transformers", *_GROUNDING),
     "train": ("sklearn", "torch", "transformers", *_GROUNDING),
     "lora": ("datasets", "peft", "torch", "transformers", "trl", *_GROUNDING),
     "vllm": ("vllm",),

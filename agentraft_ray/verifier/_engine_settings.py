@@ -17,17 +17,13 @@ __all__ = [
     "EngineOptions",
     "EngineSettings",
     "Engines",
-    "Input",
     "Mode",
     "Scaling",
     "Scores",
 ]
 
-Mode = Literal["classify", "generate", "head", "score"]
+Mode = Literal["classify", "generate", "head"]
 """The kind of request. See `EngineSettings`."""
-
-Input = str | tuple[str, str]
-"""A text, or a pair of texts in mode "score"."""
 
 MAX_PROMPT_TOKENS = 8_192
 """The default limit on the length of a prompt, for models that accept longer ones."""
@@ -91,7 +87,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         model: A directory, or the id of a model in the local Hugging Face cache. For an adapter,
             its base model.
-        mode: "classify" for texts, "score" for pairs of texts, "generate" for an instruct model,
+        mode: "classify" for texts, "generate" for an instruct model,
             or "head" for a token classifier whose logits are averaged over the output.
         form: The name of a published judge's prompt format, or "".
         revision: The revision of a model from the hub.
@@ -208,7 +204,7 @@ class Engines(Protocol):
     """The servers of a process or a cluster. A server starts when it is first needed."""
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[Input]
+        self, settings: EngineSettings, inputs: Sequence[str]
     ) -> Scores | VerifierFault:
         """Score the inputs.
 

@@ -1,8 +1,4 @@
-"""Splits an output into sentences, and selects the source lines relevant to each.
-
-A sentence-pair classifier receives ``(Evidence.of(request).select(sentence.text), sentence.text)``
-both in training and at run time.
-"""
+"""Splits an output into sentences, and indexes the lines of its sources."""
 
 from __future__ import annotations
 
@@ -19,9 +15,8 @@ from agentraft_ray.verifier._terms import CAMEL_CASE, WORD, stem, terms, words
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.grounding import given_to
 
-__all__ = ["MAX_EVIDENCE_CHARS", "Evidence", "Sentence", "sentences"]
+__all__ = ["Evidence", "Sentence", "sentences"]
 
-MAX_EVIDENCE_CHARS = 600
 
 _MAX_LINE_CHARS = 500
 _MAX_LABEL_KEYS = 3
@@ -118,14 +113,6 @@ class Evidence(SearchIndex):
         return _cached_index(
             tuple(value for source in sources if source is not None for value in _values(source))
         )
-
-    def select(self, sentence: str, max_chars: int = MAX_EVIDENCE_CHARS) -> str:
-        """Return up to `max_chars` characters of the lines most relevant to `sentence`.
-
-        The lines keep their original order.
-        """
-        chosen = self.choose(sentence, max_chars + 1, gap_chars=1)
-        return "\n".join(self.lines[at] for at in chosen)[:max_chars]
 
 
 def _stemmed_lines(label: str, text: str) -> list[tuple[str, list[str]]]:

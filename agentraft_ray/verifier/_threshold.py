@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-from typing import Self
-
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier.base import Verifier
 
@@ -29,9 +26,3 @@ class ThresholdVerifier(Verifier):
     def pass_threshold(self) -> float:
         """The lowest confidence that passes."""
         return self._threshold
-
-    def at_threshold(self, threshold: float) -> Self:
-        """Return a copy with another `pass_threshold`."""
-        other = copy.copy(self)
-        other._set_threshold(threshold)
-        return other

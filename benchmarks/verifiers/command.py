@@ -75,7 +75,6 @@ _LEGEND = (
     metavar="MODULE:NAME",
     help="Also measure this verifier. Repeatable.",
 )
-@click.option("--model", help="Also measure FaithfulnessVerifier with this model name or folder.")
 def main(
     data: Path | None,
     part: str,
@@ -84,14 +83,13 @@ def main(
     max_rows: int | None,
     only: Sequence[str],
     paths: Sequence[str],
-    model: str | None,
 ) -> Results:
     """Measure verifiers on real outputs with human labels (--data), or on invented pairs."""
-    verifiers = _verifiers(only, paths, model)
+    verifiers = _verifiers(only, paths)
     if data is None:
         pairs = _QUICK_PAIRS if is_quick() else _PAIRS
         return Results({"scores": _measure_pairs(verifiers, *pairs)})
-    rows = _selected_rows(data, part, sets, skip_sets, max_rows, model)
+    rows = _selected_rows(data, part, sets, skip_sets, max_rows)
     verdicts = {
         name: asyncio.run(verify_rows(name, verifier, rows)) for name, verifier in verifiers.items()
     }
@@ -101,11 +99,9 @@ def main(
     return Results({"verdicts": verdicts})
 
 
-def _verifiers(only: Sequence[str], paths: Sequence[str], model: str | None) -> dict[str, Verifier]:
+def _verifiers(only: Sequence[str], paths: Sequence[str]) -> dict[str, Verifier]:
     """Return the selected verifiers by column name."""
     selected = {name: create() for name, create in _BUILT_IN.items() if name in only}
-    if model:
-        selected["with model"] = FaithfulnessVerifier(model=model)
     for verifier in map(verifier_at, paths):
         selected[
             verifier.name
@@ -113,7 +109,7 @@ def _verifiers(only: Sequence[str], paths: Sequence[str], model: str | None) -> 
             else f"{verifier.name} {len(selected) + 1}"
         ] = verifier
     if not selected:
-        raise InvalidConfig("--only must name a verifier, unless --model or --verifier is given.")
+        raise InvalidConfig("--only must name a verifier, unless --verifier is given.")
     return selected
 
 
@@ -123,20 +119,11 @@ def _selected_rows(
     sets: Sequence[str],
     skip_sets: Sequence[str],
     max_rows: int | None,
-    model: str | None,
 ) -> list[Row]:
     def matches(row: Row, patterns: Sequence[str]) -> bool:
         return any(fnmatchcase(row.set, pattern) for pattern in patterns)
 
     rows = [row for row in load_rows(data) if matches(row, sets) and not matches(row, skip_sets)]
-    if seen := training_documents(Path(model)) if model else set():
-        print(
-            paragraph(
-                f"Leaving out {sum(row.group in seen for row in rows)} outputs of documents that "
-                "the model was trained on."
-            )
-        )
-        rows = [row for row in rows if row.group not in seen]
     parts = grouped(
         (f"{row.set} {is_tuning(row.group)}", row)
         for row in rows

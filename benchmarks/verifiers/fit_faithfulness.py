@@ -1,4 +1,4 @@
-"""Fit the weights of the first stage of `FaithfulnessVerifier`.
+"""Fit the weights of `FaithfulnessVerifier`.
 
 The weights are printed as code for ``agentraft_ray/verifier/faithfulness/_lexical.py``.
 

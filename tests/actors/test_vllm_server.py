@@ -8,16 +8,14 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from agentraft_ray import Task
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
-from agentraft_ray.verifier import FaithfulnessVerifier, VLLMPairClassifier, VLLMVerifier
+from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm import _command, _server
 from agentraft_ray.verifier.vllm._server import SupervisedServer, local_engines
@@ -175,25 +173,6 @@ async def test_adapters_share_a_server_and_are_reloaded_after_a_restart(
     (tmp_path / "plum" / "adapter_model.safetensors").write_bytes(weights(3))
     with pytest.raises(InvalidConfig, match="plum must have the same files"):
         await plum.start()
-
-
-@pytest.mark.slow
-async def test_faithfulness_verifier_uses_a_served_pair_classifier(tmp_path: Path) -> None:
-    path = model(
-        tmp_path / "pear", id2label={"0": "supported", "1": "unsupported"}, model_type="roberta"
-    )
-    (path / "tokenizer_config.json").write_text('{"sep_token": "</s>"}')
-    classifier = VLLMPairClassifier(path, command=COMMAND)
-    verifier = FaithfulnessVerifier(model=classifier)
-    assert verifier.engines() == classifier.engines()
-    task = Task("Summarize.", {"text": "Ann bought an apple at the market in Oslo."})
-    right, wrong = [
-        await verifier.verify(
-            replace(request(f"Ann bought {fruit} at the market in Oslo."), task=task)
-        )
-        for fruit in ("an apple", "a pear")
-    ]
-    assert (right.kind, wrong.kind) == (VerdictKind.PASS, VerdictKind.REJECT)
 
 
 @pytest.mark.parametrize(

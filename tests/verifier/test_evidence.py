@@ -64,11 +64,8 @@ def test_evidence_covers_all_parts_of_a_sentence() -> None:
     evidence = Evidence.of_sources(
         [f"The bridge opened in 1932. {FILLER} Tolls were abolished later."]
     )
-    selected = evidence.select("The bridge, opened in 1932, has no tolls.", 120)
+    chosen = evidence.choose("The bridge, opened in 1932, has no tolls.", 120, gap_chars=1)
+    selected = "\n".join(evidence.lines[at] for at in chosen)
     assert len(selected) <= 120
     assert selected.startswith("The bridge opened in 1932.")
     assert selected.endswith("Tolls were abolished later.")
-
-
-def test_short_sources_are_selected_whole() -> None:
-    assert Evidence.of_sources(["One. Two.", {"a": 3}]).select("Unrelated") == "One.\nTwo.\na: 3"

@@ -19,7 +19,6 @@ from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.vllm._prompts import LABEL_SYSTEM, LETTERS
 
 _BUILT = Path(__file__).resolve().parents[2] / "build" / "models"
-_ENCODER = "sentence-transformers/all-MiniLM-L6-v2"
 _INSTRUCT = "HuggingFaceTB/SmolLM2-135M-Instruct"
 _HEAD_STD = 0.5  # a freshly initialized head gives nearly the same scores for all texts
 
@@ -62,12 +61,6 @@ def encoder(path: Path) -> None:
     config = transformers.RobertaConfig(id2label=dict(enumerate(LABELS)), **size, **inputs)
     transformers.RobertaForSequenceClassification(config).save_pretrained(path)
     tokenizer.save_pretrained(path)
-
-
-@_built
-def cross_encoder(path: Path) -> None:
-    """A BERT with one label and token types."""
-    _save_classifier(path, _ENCODER, ["unsupported"])
 
 
 @_built
@@ -130,7 +123,7 @@ def reference_scores(
         logits = torch.cat(
             [model(**tokenizer(*texts, return_tensors="pt")).logits for texts in inputs]
         )
-    return (logits.softmax(-1) if logits.shape[1] > 1 else logits.sigmoid()).numpy()
+    return logits.softmax(-1).numpy()
 
 
 def reference_letters(path: Path, text: str) -> np.ndarray:

@@ -19,14 +19,15 @@ from ray.serve.context import _get_global_client
 from agentraft_ray import Limits, RunResult, Task, Verifier, wrap
 from agentraft_ray._cli.cluster import status as status_command
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMPairClassifier, VLLMVerifier
+from agentraft_ray.verifier import FleetVerifier, Scaling, VLLMVerifier
+from agentraft_ray.verifier.vllm._served_model import ServedModel
 from benchmarks.harness.runs import map_blocking
 from tests.fake_vllm import alive
 from tests.lean_ray import lean_ray
 from tests.ray.conftest import running_ray
 from tests.vllm import models
-from tests.vllm.conftest import DEADLINE_S, PAIRS, SMALL, assert_same, command_line, until
-from tests.vllm.verifiers import PIPELINE, PairScores
+from tests.vllm.conftest import DEADLINE_S, SMALL, TEXTS, assert_same, command_line, until
+from tests.vllm.verifiers import PIPELINE, TextScores
 
 pytestmark = [pytest.mark.vllm, pytest.mark.ray]
 
@@ -82,16 +83,19 @@ def run_until(
     return results
 
 
-def test_pair_classifiers_share_a_gpu_and_match_transformers(cluster: Cluster) -> None:
-    for path, scaling in ((models.encoder(), Scaling()), (models.cross_encoder(), FROM_ZERO)):
+def test_classifiers_share_a_gpu_and_match_transformers(cluster: Cluster) -> None:
+    for path, scaling in ((models.encoder(), Scaling()), (models.encoder(1), FROM_ZERO)):
         result = wrap(
             PIPELINE,
-            verifier=PairScores(VLLMPairClassifier(path, **SHARE, scaling=scaling), PAIRS),
+            verifier=TextScores(
+                ServedModel(path, "classify", {**SHARE, "scaling": scaling}), TEXTS
+            ),
             cluster=cluster,
         ).run_sync(Task("the sea"))
         assert result.success, result.error
         assert_same(
-            PairScores.parse(result.steps[0].verification), models.reference_scores(path, PAIRS)
+            TextScores.parse(result.steps[0].verification),
+            models.reference_scores(path, [(text,) for text in TEXTS]),
         )
         (server,) = servers(path)
         assert "--gpu-memory-utilization 0.36 " in command_line(server.pid)
@@ -151,6 +155,6 @@ def test_killed_replica_loses_no_verdict_and_leaves_no_process(cluster: Cluster)
 
 
 def test_idle_model_has_scaled_back_to_zero(cluster: Cluster) -> None:
-    classifier = VLLMPairClassifier(models.cross_encoder(), **SHARE, scaling=FROM_ZERO)
-    wrap(PIPELINE, verifier=PairScores(classifier, PAIRS), cluster=cluster)
-    until(lambda: not servers(models.cross_encoder()) and ray.available_resources()["GPU"] > 0.59)
+    classifier = ServedModel(models.encoder(1), "classify", {**SHARE, "scaling": FROM_ZERO})
+    wrap(PIPELINE, verifier=TextScores(classifier, TEXTS), cluster=cluster)
+    until(lambda: not servers(models.encoder(1)) and ray.available_resources()["GPU"] > 0.59)

@@ -6,22 +6,24 @@ import asyncio
 
 import pytest
 
-from agentraft_ray.verifier import VLLMPairClassifier
+from agentraft_ray.verifier.vllm._served_model import ServedModel
 from tests.vllm import models
-from tests.vllm.conftest import DEADLINE_S, PAIRS, assert_same, needs_gpu
+from tests.vllm.conftest import DEADLINE_S, TEXTS, assert_same, needs_gpu
 
 pytestmark = [pytest.mark.vllm, pytest.mark.gpu, needs_gpu]
 
 
 async def test_two_models_share_a_gpu() -> None:
-    paths = [models.encoder(), models.cross_encoder()]
-    classifiers = [VLLMPairClassifier(path, dtype="float32", gpus=0.5) for path in paths]
+    paths = [models.encoder(), models.encoder(1)]
+    classifiers = [
+        ServedModel(path, "classify", {"dtype": "float32", "gpus": 0.5}) for path in paths
+    ]
     try:
         found = await asyncio.gather(
-            *(classifier.classify(PAIRS, DEADLINE_S) for classifier in classifiers)
+            *(classifier.score(TEXTS, DEADLINE_S) for classifier in classifiers)
         )
     finally:
         for classifier in classifiers:
             classifier.close()
     for scores, path in zip(found, paths, strict=True):
-        assert_same(scores, models.reference_scores(path, PAIRS), 1e-2)
+        assert_same(scores, models.reference_scores(path, [(text,) for text in TEXTS]), 1e-2)

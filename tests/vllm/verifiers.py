@@ -6,24 +6,24 @@ import json
 from collections.abc import Sequence
 
 from agentraft_ray import Pipeline, Step, VerificationResult, Verifier, VerifyInput
-from agentraft_ray.verifier import VLLMPairClassifier
 from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
+from agentraft_ray.verifier.vllm._served_model import ServedModel
 
 PIPELINE = Pipeline([Step("write", lambda ctx: f"Some words about {ctx.task.goal}.")])
 
 
-class PairScores(Verifier):
-    """Passes every output, and reports the scores of fixed pairs as its reasoning."""
+class TextScores(Verifier):
+    """Passes every output, and reports the scores of fixed texts as its reasoning."""
 
-    def __init__(self, classifier: VLLMPairClassifier, pairs: Sequence[tuple[str, str]]) -> None:
-        self.identity = classifier.identity
-        self._classifier, self._pairs = classifier, pairs
+    def __init__(self, classifier: ServedModel, texts: Sequence[str]) -> None:
+        self.identity = classifier.name
+        self._classifier, self._texts = classifier, texts
 
     def engines(self) -> tuple[EngineSettings, ...]:
         return self._classifier.engines()
 
     async def verify(self, request: VerifyInput) -> VerificationResult:
-        scores = await self._classifier.classify(self._pairs, 600)
+        scores = await self._classifier.score(self._texts, 600)
         assert isinstance(scores, Scores), scores
         return VerificationResult.ok(
             reasoning=json.dumps(

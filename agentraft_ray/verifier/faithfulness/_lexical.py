@@ -1,4 +1,4 @@
-"""The first stage of `FaithfulnessVerifier`: a logistic regression on word overlap."""
+"""The scores of `FaithfulnessVerifier`: a logistic regression on word overlap."""
 
 from __future__ import annotations
 
@@ -28,7 +28,6 @@ __all__ = [
     "WEIGHTS",
     "Features",
     "ScoredSentence",
-    "edit_risk",
     "is_translation",
     "output_score",
     "score_sentences",
@@ -295,27 +294,3 @@ _index_of = functools.lru_cache(maxsize=8)(_Index)
 
 def _share(flags: Sequence[bool]) -> float:
     return sum(flags) / (len(flags) + _SMOOTHING)
-
-
-def edit_risk(text: str, evidence: Evidence) -> float:
-    """Score how much a sentence looks like a source line whose meaning was altered.
-
-    Examples are a dropped "not" or a swapped name, which the word overlap regression misses.
-    """
-    content = content_terms(text)
-    line = next((evidence.lines[at] for at in evidence.ranked(content)), "")
-    own, other, shared = words(text), words(line), content_terms(line)
-    common = [term for term in dict.fromkeys(content) if term in shared]
-    values = {
-        stem(word)
-        for at, word in enumerate(own)
-        if word[0].isdecimal() or (at and word[0].isupper())
-    }
-    signs = (
-        2 * (_is_negated(own) != _is_negated(other)),
-        # A number or name from another line.
-        2 * any(term in evidence.postings for term in values.difference(map(stem, other))),
-        common != sorted(common, key=shared.index),
-        len(common) < len(set(content)),
-    )
-    return sum(signs) * len(common) / (len(set(content)) + _SMOOTHING)

@@ -1,4 +1,4 @@
-"""Verifiers and classifiers that run on a vLLM server.
+"""Verifiers that run on a vLLM server.
 
 AgentRaft starts the server as a child process and never imports vLLM.
 """
@@ -11,15 +11,13 @@ from agentraft_ray._util.exports import exports
 from agentraft_ray.verifier._engine_settings import Scaling
 
 if TYPE_CHECKING:
-    from agentraft_ray.verifier.vllm._served_model import VLLMPairClassifier
     from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
 else:
     __getattr__, __dir__ = exports(
         __name__,
         {
-            "_served_model": "VLLMPairClassifier",
             "_verifier": "VLLMVerifier",
         },
     )
 
-__all__ = ["Scaling", "VLLMPairClassifier", "VLLMVerifier"]
+__all__ = ["Scaling", "VLLMVerifier"]

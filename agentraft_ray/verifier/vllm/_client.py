@@ -13,7 +13,7 @@ from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
+from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request, output_start
 from agentraft_ray.verifier.vllm._published import FORMS, JudgeForm
 
@@ -90,7 +90,7 @@ class ServerClient:
         self,
         model: str,
         settings: EngineSettings,
-        inputs: Sequence[Input],
+        inputs: Sequence[str],
         engine: str,
     ) -> Scores | VerifierFault:
         """Score the inputs without truncating them.
@@ -100,14 +100,12 @@ class ServerClient:
         Args:
             model: The server's name for the model or adapter.
             settings: Their mode and form select the endpoint.
-            inputs: Texts, or pairs of texts in mode "score".
+            inputs: The texts.
             engine: The value of `Scores.engine`.
         """
         try:
             if settings.mode == "classify":
                 return await self._classify(model, inputs, engine)
-            if settings.mode == "score":
-                return await self._score_pairs(model, inputs, engine)
             if settings.mode == "head":
                 return await self._average_logits(model, inputs, engine)
             return await self._generate(model, inputs, engine, FORMS.get(settings.form))
@@ -131,7 +129,7 @@ class ServerClient:
             return self._fault(error)
         return None
 
-    async def _classify(self, model: str, texts: Sequence[Input], engine: str) -> Scores:
+    async def _classify(self, model: str, texts: Sequence[str], engine: str) -> Scores:
         response = await self._request("POST", "/classify", {"model": model, "input": list(texts)})
         rows = _rows(response)
         probabilities = [[float(share) for share in row["probs"]] for row in rows]
@@ -139,22 +137,11 @@ class ServerClient:
             probabilities, _tokens(response), engine, tuple(str(row["label"]) for row in rows)
         )
 
-    async def _score_pairs(self, model: str, pairs: Sequence[Input], engine: str) -> Scores:
-        # The activation depends on the model's configuration, so request the logit.
-        texts = {"queries": [pair[0] for pair in pairs], "documents": [pair[1] for pair in pairs]}
-        response = await self._request(
-            "POST", "/score", {"model": model, "use_activation": False, **texts}
-        )
-        return Scores(
-            [[_sigmoid(float(row["score"]))] for row in _rows(response)], _tokens(response), engine
-        )
-
     async def _generate(
-        self, model: str, texts: Sequence[Input], engine: str, form: JudgeForm | None
+        self, model: str, texts: Sequence[str], engine: str, form: JudgeForm | None
     ) -> Scores:
         bodies = (
-            json.loads(text) if form else letter_request(text) | _ONE_LETTER
-            for text in map(str, texts)
+            json.loads(text) if form else letter_request(text) | _ONE_LETTER for text in texts
         )
         responses = await self._post_all(
             "/v1/chat/completions", ({"model": model, **body, **_SAMPLING} for body in bodies)
@@ -168,7 +155,7 @@ class ServerClient:
         ]
         return Scores(probabilities, sum(map(_tokens, responses)), engine)
 
-    async def _average_logits(self, model: str, texts: Sequence[Input], engine: str) -> Scores:
+    async def _average_logits(self, model: str, texts: Sequence[str], engine: str) -> Scores:
         """Apply a linear head to the mean of the output's tokens, by averaging their logits."""
         options = {"task": "token_classify", "use_activation": False}
         response = await self._request(
@@ -254,10 +241,6 @@ def _rows(response: Mapping[str, Any]) -> list[Mapping[str, Any]]:
 
 def _tokens(response: Mapping[str, Any]) -> int:
     return int(response["usage"]["total_tokens"])
-
-
-def _sigmoid(logit: float) -> float:
-    return 0.5 * (1.0 + math.tanh(logit / 2))  # This form of the sigmoid cannot overflow.
 
 
 def _error_message(body: Mapping[str, Any]) -> str:

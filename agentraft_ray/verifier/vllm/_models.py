@@ -48,8 +48,8 @@ _LORA_WEIGHT = re.compile(r"base_model\.model\.(.+)\.lora_(?:[AB]\.weight|embedd
 _OTHER_WEIGHTS = (".score.weight", ".base_layer.weight")
 _UNSUPPORTED_LORA = ("use_dora", "alora_invocation_tokens", "lora_bias", "trainable_token_indices")
 
-Kind = Literal["classify", "generate", "head", "pairs"]
-"""An error classifier, an instruct model, a trained head or a pair classifier."""
+Kind = Literal["classify", "generate", "head"]
+"""An error classifier, an instruct model or a trained head."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +72,7 @@ class ModelFiles:
         kind: The kind of model.
         labels: The label of each output of the model.
         max_prompt_tokens: The default limit on the length of a prompt.
-        separator: For a head or a pair classifier with several labels, the text that joins a pair.
+        separator: For a head, the text that joins the sources and the output.
         trained_prompt: For a model of ``agentraft verifier train``, the version of its prompt.
         adapter: The adapter, if any.
     """
@@ -97,14 +97,13 @@ def open_model(
         model: A directory, or the ID of a model in the local Hugging Face cache.
         kind: The required kind of model, or None for the kind that its files describe.
         revision: The revision of a model from the hub.
-        is_remote: Whether another machine serves the model. A hub ID then needs no local files,
-            except for a pair classifier.
+        is_remote: Whether another machine serves the model. A hub ID then needs no local files.
 
     Raises:
         InvalidConfig: The files are missing or truncated, or the model is of another kind.
     """
     name = os.fspath(model)
-    if is_remote and kind != "pairs" and not Path(name).expanduser().is_dir():
+    if is_remote and not Path(name).expanduser().is_dir():
         _check_hub_id(name)
         return ModelFiles(
             name,
@@ -256,7 +255,7 @@ def _plain(path: Path, name: str, model: str, kind: Kind | None) -> ModelFiles:
     kind = kind or (
         "classify" if architecture.endswith(("Classification", "Model")) else "generate"
     )
-    if kind in ("classify", "pairs") and not architecture.endswith("ForSequenceClassification"):
+    if kind == "classify" and not architecture.endswith("ForSequenceClassification"):
         raise InvalidConfig(
             f"{path} must be a sequence classifier, got {architecture}. Use mode='generate', or "
             "train a classification head."
@@ -279,8 +278,7 @@ def _plain(path: Path, name: str, model: str, kind: Kind | None) -> ModelFiles:
             f"{path} has no classification head for the {len(labels)} labels in its config.json. "
             "Export the model again."
         )
-    is_joined = kind in ("pairs", "head") and len(labels) > 1
-    separator = _pair_separator(path, config) if is_joined else ""
+    separator = _pair_separator(path, config) if kind == "head" else ""
     digest = digest_of_model(path)
     return ModelFiles(model, name, digest, kind, labels, _context_tokens(config), separator)
 
@@ -297,25 +295,20 @@ def _context_tokens(config: dict[str, Any]) -> int:
 def _pair_separator(path: Path, config: dict[str, Any]) -> str:
     """Return the separator that joins two texts so that they tokenize like a text pair.
 
-    vLLM accepts pairs only for models with one label. Other models receive a single text, in which
-    all token types are 0.
+    A head receives a single text, in which all token types are 0.
     """
     tokenizer = _json(path / "tokenizer_config.json")
     if int(config.get("type_vocab_size") or 0) > 1 and "token_type_ids" in tokenizer.get(
         "model_input_names", ["token_type_ids"]
     ):
         raise InvalidConfig(
-            f"{path} must have one label or use no token types, because vLLM passes token types "
-            "only to models with one label. Replace the two labels with one label whose "
-            "weights are their difference, or train without token types "
+            f"{path} must use no token types, because vLLM does not pass them. Train without them "
             '(model_input_names=["input_ids", "attention_mask"] in the tokenizer).'
         )
     separator = tokenizer.get("sep_token")
     separator = separator.get("content") if isinstance(separator, dict) else separator
     if not separator:
-        raise InvalidConfig(
-            f"{path} must name a sep_token in tokenizer_config.json, or have one label."
-        )
+        raise InvalidConfig(f"{path} must name a sep_token in tokenizer_config.json.")
     return str(separator) * (2 if config.get("model_type") in _ROBERTA_TYPES else 1)
 
 

@@ -7,7 +7,7 @@ import math
 import os
 import time
 from collections.abc import Sequence
-from typing import Any, Unpack
+from typing import Any
 from urllib.parse import urlsplit
 
 from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope
@@ -20,8 +20,6 @@ from agentraft_ray.verifier._engine_settings import (
     EngineOptions,
     Engines,
     EngineSettings,
-    Input,
-    Mode,
     Scores,
 )
 from agentraft_ray.verifier._prompt import PASS
@@ -36,7 +34,7 @@ from agentraft_ray.verifier.vllm._models import (
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, Prompter
 from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
 
-__all__ = ["ServedModel", "VLLMPairClassifier"]
+__all__ = ["ServedModel"]
 
 _SOURCE = "vllm"
 _DEFAULT_MAX_LORA_RANK = 64
@@ -65,7 +63,7 @@ class ServedModel:
         api_key: str | None = None,
         limits: ProviderLimits | None = None,
     ) -> None:
-        self.form = None if kind == "pairs" else published_form(model)
+        self.form = published_form(model)
         kind = "generate" if self.form else kind
         self.files = open_model(
             model, kind, options.get("revision", ""), is_remote=base_url is not None
@@ -142,7 +140,7 @@ class ServedModel:
         if not self._base_url:
             local_engines().close(self.settings)
 
-    async def score(self, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
+    async def score(self, inputs: Sequence[str], timeout_s: float) -> Scores | VerifierFault:
         """Return valid probabilities for every input, or a fault."""
         scope = current_verdict_scope()
         with scope.waiting():
@@ -153,7 +151,7 @@ class ServedModel:
         return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
 
     async def _score_on_engines(
-        self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
+        self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float
     ) -> Scores | VerifierFault:
         engines: Engines = scope.connections.engines or local_engines()
         try:
@@ -169,7 +167,7 @@ class ServedModel:
             )
 
     async def _score_remotely(
-        self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
+        self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float
     ) -> Scores | VerifierFault:
         """Score the inputs on the user's server, with rate limits and a circuit breaker."""
         connections, started, endpoint = (
@@ -211,7 +209,7 @@ class ServedModel:
             # This comparison also rejects NaN.
             if len(row) != len(self.labels) or not all(0.0 <= share < math.inf for share in row):
                 return f"the model must return {len(self.labels)} probabilities, got {row}"
-            if len(row) > 1 and abs(sum(row) - 1) > _SUM_TOLERANCE:
+            if abs(sum(row) - 1) > _SUM_TOLERANCE:
                 return (
                     f"the model's probabilities must sum to 1, got {sum(row):.3f}. Use a head "
                     "with a softmax."
@@ -223,67 +221,6 @@ class ServedModel:
                     "serves this model."
                 )
         return ""
-
-
-class VLLMPairClassifier(ServedModel):
-    """A sequence classifier for pairs of texts, such as (evidence, sentence), served by vLLM.
-
-    vLLM passes token types only to models with a single label, whose probability is the sigmoid of
-    the logit. A model with several labels must not depend on token types: RoBERTa, ModernBERT, or a
-    BERT whose tokenizer omits ``token_type_ids`` from ``model_input_names``.
-
-    Args:
-        model: A directory, or the id of a model in the local Hugging Face cache. The files are
-            needed with `base_url` too.
-        base_url: The address of a server that you run. By default, AgentRaft runs the server.
-        served_name: That server's name for the model. By default, `model`.
-        api_key: That server's API key.
-        limits: Limits on the requests to that server.
-        **options: See `EngineSettings`.
-
-    Raises:
-        InvalidConfig: The model is incomplete or cannot be served exactly, or an option is invalid.
-    """
-
-    def __init__(
-        self,
-        model: str | os.PathLike[str],
-        *,
-        base_url: str | None = None,
-        served_name: str | None = None,
-        api_key: str | None = None,
-        limits: ProviderLimits | None = None,
-        **options: Unpack[EngineOptions],
-    ) -> None:
-        super().__init__(model, "pairs", options, base_url, served_name, api_key, limits)
-
-    @property
-    def identity(self) -> str:
-        """The name and all settings that can change a score."""
-        return (
-            f"{self.name}({self.settings.flags}{f', served at {self.host}' if self.host else ''})"
-        )
-
-    async def classify(
-        self, pairs: Sequence[tuple[str, str]], timeout_s: float
-    ) -> Scores | VerifierFault:
-        """Classify pairs of texts in one request.
-
-        Args:
-            pairs: The pairs. They are never truncated: a pair that is too long causes a fault of
-                kind `TOO_LONG`.
-            timeout_s: The time limit, in seconds.
-
-        Returns:
-            For each pair, the probability of each of `labels`. A fault if the server gave no valid
-            response.
-        """
-        if not pairs:
-            return Scores([], 0, "")
-        separator = self.files.separator
-        return await self.score(
-            [separator.join(pair) for pair in pairs] if separator else pairs, timeout_s
-        )
 
 
 def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSettings:
@@ -311,11 +248,10 @@ def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSet
                 f"max_lora_rank must be at least {adapter.rank} for {adapter.path}, got "
                 f"{values['max_lora_rank']}."
             )
-    if (kind := files.kind) == "head":
+    if files.kind == "head":
         values.setdefault("dtype", "float32")  # The head was fitted to exact vectors.
-    mode: Mode = kind if kind != "pairs" else "classify" if files.separator else "score"
     settings = EngineSettings(
-        model=files.model, mode=mode, form=form, digest=files.digest, **values
+        model=files.model, mode=files.kind, form=form, digest=files.digest, **values
     )
     settings.check()
     return settings

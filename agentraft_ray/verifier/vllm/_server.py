@@ -1,7 +1,7 @@
 """Supervises ``vllm serve`` as a child of a local program or of a Ray Serve replica.
 
 A server listens on a Unix socket in a private directory, because vLLM's
-``--api-key`` does not protect ``/classify`` and ``/score``.
+``--api-key`` does not protect ``/classify`` and ``/pooling``.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from agentraft_ray._util.private_files import private_folder
 from agentraft_ray._util.retries import retry
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
+from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._command import (
     BASE_MODEL,
@@ -87,12 +87,11 @@ class _ServerError(AgentRaftError):
     """The server has exited, hangs, or returns invalid scores."""
 
 
-def probe_inputs(settings: EngineSettings) -> list[Input]:
+def probe_inputs(settings: EngineSettings) -> list[str]:
     """Return the inputs of a health check, which every working model can score."""
-    pair = ("Numbers: 3 and 8.", "8 is larger.")
     if settings.form:
-        return [FORMS[settings.form].text(*pair)]
-    return [pair if settings.mode == "score" else "request: Numbers: 3 and 8. Larger: answer: 8"]
+        return [FORMS[settings.form].text("Numbers: 3 and 8.", "8 is larger.")]
+    return ["request: Numbers: 3 and 8. Larger: answer: 8"]
 
 
 class SupervisedServer:
@@ -122,7 +121,7 @@ class SupervisedServer:
         return state.fault
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[Input]
+        self, settings: EngineSettings, inputs: Sequence[str]
     ) -> Scores | VerifierFault:
         """Score the inputs, after waiting for startup and loading the adapter if needed."""
         if (fault := await self.ready()) is not None:
@@ -342,7 +341,7 @@ class LocalEngines:
         self._servers: dict[EngineSettings, SupervisedServer] = {}
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[Input]
+        self, settings: EngineSettings, inputs: Sequence[str]
     ) -> Scores | VerifierFault:
         """Score the inputs on the server for `settings`, starting it if necessary."""
         return await self.server(settings).score(settings, inputs)

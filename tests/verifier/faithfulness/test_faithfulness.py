@@ -1,24 +1,17 @@
-"""Tests for `FaithfulnessVerifier` without a neural network.
-
-The tests with real models are in tests/evaluation/training/with_torch.
-"""
+"""Tests for `FaithfulnessVerifier`."""
 
 from __future__ import annotations
 
 import asyncio
-import pickle
-from collections.abc import Sequence
-from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
 
 from agentraft_ray import ErrorType, Step, Task, VerificationResult, VerifyInput
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerifierFault
+from agentraft_ray.taxonomy import VerdictKind
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier, FaithfulnessVerifier, TieredVerifier
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier._trace_sources import without_hints
 from agentraft_ray.verifier.calibration._measurement import score_of
 
@@ -53,32 +46,6 @@ def score(
 ) -> float:
     verdict = verify(output, sources, verifier, **more)
     return score_of(verdict)
-
-
-@dataclass
-class FixedClassifier:
-    """Returns the same result for every pair, and records the pairs."""
-
-    labels: tuple[str, ...] = ("supported", "unsupported")
-    result: list[float] | VerifierFault = field(default_factory=lambda: [0.5, 0.5])
-    pairs: list[tuple[str, str]] = field(default_factory=list)
-    identity: str = "fixed"
-
-    def missing(self) -> tuple[str, ...]:
-        return ()
-
-    def engines(self) -> tuple[EngineSettings, ...]:
-        return ()
-
-    async def classify(
-        self, pairs: Sequence[tuple[str, str]], timeout_s: float
-    ) -> Scores | VerifierFault:
-        self.pairs += pairs
-        return (
-            self.result
-            if isinstance(self.result, VerifierFault)
-            else Scores([self.result] * len(pairs), 7, "fixed")
-        )
 
 
 def test_invented_sentence_is_rejected_and_quoted() -> None:
@@ -189,61 +156,9 @@ def test_output_without_words_does_not_pass() -> None:
     assert verify("---").kind is VerdictKind.ABSTAIN
 
 
-@pytest.mark.parametrize(
-    "edited", ["The ferry will run in winter.", "Work starts in spring and takes 8 years."]
-)
-def test_invented_and_altered_sentences_are_sent_to_the_model(edited: str) -> None:
-    model = FixedClassifier()
-    paraphrases = (
-        "Locals were thanked warmly by their mayor. Councillors backed a crossing. Construction "
-        "begins shortly."
-    )
-    verify(
-        f"Summary:\n{paraphrases} {edited} {INVENTED}",
-        verifier=FaithfulnessVerifier(model, max_sentences=2),
-    )
-    assert model.pairs == [(model.pairs[0][0], INVENTED), (model.pairs[1][0], edited)]
-    assert "ferry will not run" in model.pairs[1][0]
-
-
-@pytest.mark.parametrize(
-    ("labels", "row", "error_type"),
-    [
-        (("supported", "unsupported"), [1.0, 0.0], ErrorType.NONE),
-        (("unsupported", "supported"), [1.0, 0.0], ErrorType.HALLUCINATION),
-        (("supported",), [0.0], ErrorType.HALLUCINATION),
-        (("CONTRADICTION", "NEUTRAL", "ENTAILMENT"), [1.0, 0.0, 0.0], ErrorType.CONTRADICTION),
-    ],
-)
-def test_classifier_labels_are_matched_by_name(
-    labels: tuple[str, ...], row: list[float], error_type: ErrorType
-) -> None:
-    verdict = verify(FAITHFUL, verifier=FaithfulnessVerifier(FixedClassifier(labels, row)))
-    assert (verdict.error_type, verdict.cost.tokens) == (error_type, 7)
-
-
-def test_unknown_labels_are_an_error() -> None:
-    with pytest.raises(InvalidConfig, match="got LABEL_0, LABEL_1"):
-        FaithfulnessVerifier(FixedClassifier(("LABEL_0", "LABEL_1")))
-
-
-def test_model_failure_never_passes() -> None:
-    fault = VerifierFault(FaultKind.TIMEOUT, "too slow", "fixed")
-    verdict = verify(FAITHFUL, verifier=FaithfulnessVerifier(FixedClassifier(result=fault)))
-    assert (verdict.passed, verdict.failure) == (False, fault)
-
-
-@pytest.mark.parametrize(
-    "arguments", [{"model": "./no/such/folder"}, {"max_sentences": 0}, {"pass_threshold": 2}]
-)
-def test_invalid_arguments_are_rejected(arguments: dict[str, Any]) -> None:
+def test_invalid_threshold_is_rejected() -> None:
     with pytest.raises(InvalidConfig):
-        FaithfulnessVerifier(**arguments)
-
-
-def test_identity_names_the_model_and_survives_pickling() -> None:
-    verifier = FaithfulnessVerifier("owner/model@v2")
-    assert "owner/model@v2" in pickle.loads(pickle.dumps(verifier)).identity
+        FaithfulnessVerifier(pass_threshold=2)
 
 
 @pytest.mark.parametrize("output", ["", None, [], {"issues": []}, {"city": None}])

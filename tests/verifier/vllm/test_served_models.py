@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
-from agentraft_ray.verifier import Scaling, VLLMPairClassifier, VLLMVerifier
+from agentraft_ray.verifier import Scaling, VLLMVerifier
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.vllm._models import open_model, servable_path
@@ -333,21 +333,15 @@ def test_invalid_lora_adapter_is_rejected(
         VLLMVerifier(adapter(tmp_path / "adapter", model(tmp_path / "base"), **config))
 
 
-def test_pair_classifier_with_several_labels_must_not_use_token_types(tmp_path: Path) -> None:
-    path = model(tmp_path / "pairs", id2label={"0": "yes", "1": "no"}, type_vocab_size=2)
+def test_head_must_not_use_token_types(tmp_path: Path) -> None:
+    path = model(tmp_path / "head", architectures=["BertForTokenClassification"], type_vocab_size=2)
     (path / "tokenizer_config.json").write_text('{"sep_token": "[SEP]"}')
-    with pytest.raises(InvalidConfig, match="must have one label or use no token types"):
-        VLLMPairClassifier(path)
+    with pytest.raises(InvalidConfig, match="must use no token types"):
+        VLLMVerifier(path)
     (path / "tokenizer_config.json").write_text(
         '{"sep_token": "[SEP]", "model_input_names": ["input_ids"]}'
     )
-    assert VLLMPairClassifier(path).labels == ("yes", "no")
-    assert (
-        VLLMPairClassifier(
-            model(tmp_path / "single", id2label={"0": "no"}, type_vocab_size=2)
-        ).settings.mode
-        == "score"
-    )
+    assert VLLMVerifier(path).engines()[0].mode == "head"
 
 
 @pytest.mark.parametrize(

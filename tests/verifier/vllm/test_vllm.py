@@ -109,6 +109,10 @@ def judge(tmp_path: Path) -> VLLMVerifier:
     return VLLMVerifier(model(tmp_path / "judge"))
 
 
+def with_threshold(judge: VLLMVerifier, threshold: float) -> VLLMVerifier:
+    return VLLMVerifier(judge.engines()[0].model, pass_threshold=threshold)
+
+
 def test_pass_probability_becomes_the_confidence(judge: VLLMVerifier) -> None:
     verdict = ask(judge, scores(shares(0.8)))
     assert verdict.kind is VerdictKind.PASS
@@ -128,9 +132,9 @@ def test_low_pass_probability_rejects_with_top_error_type(judge: VLLMVerifier) -
 
 
 def test_threshold_changes_verdict_and_identity(judge: VLLMVerifier) -> None:
-    strict = judge.at_threshold(0.9)
+    strict = with_threshold(judge, 0.9)
     assert ask(strict, scores(shares(0.8))).kind is VerdictKind.REJECT
-    assert ask(judge.at_threshold(0.0), scores(shares(0.0))).passed
+    assert ask(with_threshold(judge, 0.0), scores(shares(0.0))).passed
     assert strict.identity != judge.identity
     assert strict.name == judge.name
     assert strict.engines() == judge.engines()  # the threshold does not need another engine
@@ -187,7 +191,7 @@ def test_classifier_text_has_context_and_whole_output() -> None:
     ids=["none", "too many", "too few labels", "NaN", "negative"],
 )
 def test_invalid_scores_are_a_fault(judge: VLLMVerifier, answer: Scores) -> None:
-    verdict = ask(judge.at_threshold(0.0), answer)
+    verdict = ask(with_threshold(judge, 0.0), answer)
     assert verdict.kind is VerdictKind.FAULT
     assert verdict.failure is not None
     assert verdict.failure.kind is FaultKind.MALFORMED
@@ -235,9 +239,9 @@ def test_verifier_survives_pickling(judge: VLLMVerifier) -> None:
 def test_composite_verifiers_list_member_engines(judge: VLLMVerifier) -> None:
     (engine,) = judge.engines()
     for composite in (
-        TieredVerifier(l2=judge, l3=judge.at_threshold(0.9)),
+        TieredVerifier(l2=judge, l3=with_threshold(judge, 0.9)),
         AllOf(RulesVerifier(), judge),
-        QuorumVerifier([judge, judge.at_threshold(0.7)], rule="k_of_n"),
+        QuorumVerifier([judge, with_threshold(judge, 0.7)], rule="k_of_n"),
     ):
         assert composite.engines() == (engine,)
     assert RulesVerifier().engines() == ()

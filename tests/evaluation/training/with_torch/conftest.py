@@ -1,4 +1,4 @@
-"""Skips the training tests unless `pip install '.[judge,train]'` has been run."""
+"""Skips the training tests unless `pip install '.[train]'` has been run."""
 
 from __future__ import annotations
 
@@ -15,6 +15,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if "tests/evaluation/training/with_torch" in str(item.path) and missing:
             item.add_marker(
                 pytest.mark.skip(
-                    reason=f"{', '.join(missing)} missing: pip install 'agentraft-ray[judge,train]'"
+                    reason=f"{', '.join(missing)} missing: pip install 'agentraft-ray[train]'"
                 )
             )
