@@ -7,6 +7,7 @@ model becomes an instance of the step's declared class.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import enum
 import functools
 import inspect
@@ -65,6 +66,28 @@ _NEVER_KEPT = {
 _ABSTRACT = {"collections", "collections.abc", "numbers", "typing", "typing_extensions"}
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True, eq=False)
+class TypedFunction:
+    """The base of callable objects whose output type differs between instances.
+
+    Attributes:
+        run: The function whose return annotation is the type.
+        schema_shape: The shape of the output's JSON Schema, or None if it has none.
+        schema_problem: A function that returns the reason why data violates that schema, or "".
+    """
+
+    run: Callable[..., Any] = dataclasses.field(repr=False)
+    schema_shape: Shape | None = dataclasses.field(repr=False)
+    schema_problem: Callable[[Any], str] = dataclasses.field(repr=False)
+
+
+def annotated_part(fn: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the part of a partial or a callable object that declares its output type."""
+    while isinstance(fn, functools.partial):
+        fn = fn.func
+    return fn if isinstance(fn, TypedFunction) or is_routine(fn) else type(fn).__call__
+
+
 class OutputType:
     """The output type that a step's function declares.
 
@@ -81,9 +104,9 @@ class OutputType:
         Set `votes` if the step votes among several samples. A sample of the wrong type is then
         discarded.
         """
-        while isinstance(fn, functools.partial):
-            fn = fn.func
-        self._fn: Any = inspect.unwrap(fn if is_routine(fn) else type(fn).__call__)
+        inner = inspect.unwrap(annotated_part(fn))
+        self._typed = inner if isinstance(inner, TypedFunction) else None
+        self._fn: Any = self._typed.run if self._typed else inner
         self.step = step
         self.votes = votes
         # An agent framework has already passed its output through the type's validators.
@@ -167,8 +190,7 @@ class OutputType:
 
         The annotation has only the schema's types, and the prompt checks only its own replies.
         """
-        schema_problem = getattr(self._fn, "schema_problem", None)
-        if schema_problem is not None and (problem := schema_problem(value)):
+        if self._typed and (problem := self._typed.schema_problem(value)):
             wanted = format_annotation(self.annotation)
             raise OutputMismatch(problem, step=self.step, type=wanted, flaws=(problem,))
 
@@ -180,13 +202,13 @@ class OutputType:
     @property
     def shape(self) -> Shape:
         """The types of the output's fields, from its JSON Schema or else its annotation."""
-        declared: Shape | None = getattr(self._fn, "schema_shape", None)
+        declared = self._typed.schema_shape if self._typed else None
         return declared or shape_of_type(self.annotation, self._types)
 
     @property
     def has_schema(self) -> bool:
         """True if the output type is defined by a JSON Schema."""
-        return getattr(self._fn, "schema_shape", None) is not None
+        return self._typed is not None and self._typed.schema_shape is not None
 
     @property
     def choices(self) -> set[str]:

@@ -218,12 +218,13 @@ class CompiledPipeline:
         if (inputs := frozenset(task.inputs)) in self._valid_inputs:
             return
         plan, block = self.plan, self.pipeline.block
-        marks = [getattr(step.fn, "__dict__", {}) for step in block]
+        types = [step.prompt.output if step.prompt else None for step in block]
         for position, verifier in enumerate(self.verifiers):
-            checks = [check.check_names for check in checks_in(verifier)]
-            checks += filter(None, [marks[position].get("check_names")])
+            checks: list[Callable[..., None]] = [check.check_names for check in checks_in(verifier)]
+            if prompt := block[position].prompt:
+                checks.append(prompt.check_names)
             earlier = sorted(plan.ancestors(position)) if checks else ()
-            steps = {plan.name(it): marks[it].get("prompt_output") for it in earlier}
+            steps = {plan.name(it): types[it] for it in earlier}
             try:
                 for check in checks:
                     check(steps, task.inputs)

@@ -34,6 +34,7 @@ from agentraft_ray.checkpoint._log.outputs import output_types
 from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._pipeline import child_pipeline
+from agentraft_ray.pipeline._prompt import Prompt
 from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
 
@@ -97,9 +98,7 @@ def child_versions(pipeline: Pipeline) -> dict[str, tuple[str, str]]:
 
 def runs_code(step: Step) -> bool:
     """Return True if the user's code produces a step's output or its prompt."""
-    if not step.is_prompt or len(_layers(step.fn)) > 1:
-        return True
-    return callable(vars(step.fn)["declared_settings"]()["prompt"])
+    return not isinstance(step.fn, Prompt) or step.fn.function is not None
 
 
 def _body_of(item: object) -> object:
@@ -295,6 +294,8 @@ class _Survey:
             return None
         if isinstance(value, partial):
             return inner((value.func, value.args, value.keywords))
+        if isinstance(value, Prompt):
+            value = value.run
         if callable(value) and not isinstance(value, FieldKeys):
             self._note(value)
             is_own = is_application(_module_of(value), self._packages)
@@ -311,12 +312,12 @@ class _Survey:
 
     def function(self, function: object) -> object:
         """Note a step's function, and return the settings that `llm` or an adapter declares."""
-        *wrappers, innermost = _layers(function)
-        marks = getattr(innermost, "__dict__", {})
-        settings = marks.get("declared_settings", dict)()
-        # Only the function of `llm` is known to contain none of the user's code.
-        is_prompt = "declared_settings" in marks and "defined_at" not in marks
-        for layer in wrappers if is_prompt else (*wrappers, innermost):
+        layers = _layers(function)
+        if isinstance(innermost := layers[-1], Prompt):  # It contains none of the user's code.
+            settings, layers = innermost.settings, layers[:-1]
+        else:
+            settings = getattr(innermost, "__dict__", {}).get("declared_settings", dict)()
+        for layer in layers:
             if isinstance(layer, partial):
                 bound = (*layer.args, *layer.keywords.values())
                 self.names += [item for item in bound if isinstance(item, _SCALARS)]

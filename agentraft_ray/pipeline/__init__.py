@@ -7,6 +7,7 @@ from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import CallOptions
 from agentraft_ray.pipeline._pipeline import Pipeline
+from agentraft_ray.pipeline._prompt import Prompt
 from agentraft_ray.pipeline._rejection import Rejection
 from agentraft_ray.pipeline._step import (
     Criticality,
@@ -25,6 +26,7 @@ __all__ = [
     "Criticality",
     "ErrorBound",
     "Pipeline",
+    "Prompt",
     "Rejection",
     "Step",
     "StepContext",

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 
 from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.limits import OnUndecided
+from agentraft_ray.pipeline._prompt import prompt_in
 from agentraft_ray.pipeline._step import AnyStepFunction, Step, function_name
 
 
@@ -261,9 +262,11 @@ def _names_goal(code: object) -> bool:
         return "goal" in code.co_names or _names_goal(code.co_consts)
     if isinstance(code, list | tuple):
         return any(map(_names_goal, code))
+    if prompt := prompt_in(code):
+        return "goal" in prompt.placeholders or _names_goal(prompt.function)
     marks = getattr(code, "__dict__", {})
-    if "declared_settings" in marks:  # Agents send the goal, and `llm` may do so.
-        return marks.get("reads_goal", True) or _names_goal(marks["declared_settings"]()["prompt"])
+    if "declared_settings" in marks:  # Agents send the goal.
+        return True
     if isinstance(code, partial | Step):
         return _names_goal(code.fn if isinstance(code, Step) else code.func)
     return callable(code) and _names_goal(

@@ -20,6 +20,7 @@ from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import Child, VerifierLike
+from agentraft_ray.pipeline._prompt import Prompt, prompt_in
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]
@@ -252,8 +253,9 @@ class Step:
                 'version="2", for example.'
             )
         self._check_limits()
-        if self.vote is None and (models := getattr(self.fn, "__dict__", {}).get("prompt_models")):
-            self.vote = Vote([[model] for model in models])
+        prompt = self.prompt
+        if self.vote is None and prompt and prompt.escalates:
+            self.vote = Vote([[model] for model in prompt.models])
         if self.vote is not None and not isinstance(self.vote, Vote):
             raise InvalidPipeline(
                 f"step {self.name!r}: vote must be a Vote, got {self.vote!r}. Write "
@@ -264,10 +266,8 @@ class Step:
                 f"step {self.name!r}: max_retries must not be set with Vote(voters=) or a list of "
                 "models, because stages replace retries. Repeat a stage instead."
             )
-        if inspect.isfunction(self.fn) and (
-            check := vars(self.fn).get("check_voters")
-        ):  # see `llm`
-            check(self.vote.stages if self.vote else ())
+        if prompt:
+            prompt.check_voters(self.vote.stages if self.vote else ())
         self.calibration = _loaded(self.calibration, "Step")
         self.criticality = Criticality(self.criticality)
         if isinstance(self.after, str):
@@ -303,9 +303,14 @@ class Step:
         return self.vote.bound if self.vote else None
 
     @property
+    def prompt(self) -> Prompt | None:
+        """The step's function without its decorators if `llm` created it, or else None."""
+        return prompt_in(self.fn)
+
+    @property
     def is_prompt(self) -> bool:
         """Whether the step's function was created by `llm`."""
-        return "prompt_output" in getattr(self.fn, "__dict__", ())
+        return self.prompt is not None
 
     @cached_property
     def is_typed(self) -> bool:
@@ -313,8 +318,8 @@ class Step:
 
         The type then decides which outputs are valid, and the rules for prose do not apply.
         """
-        if self.is_prompt:
-            return vars(self.fn)["prompt_output"] is not str
+        if prompt := self.prompt:
+            return prompt.output is not str
         return bool(self.vote) and bare(OutputType(self.fn).annotation) not in (str, Any, object)
 
     @cached_property

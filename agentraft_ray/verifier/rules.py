@@ -396,11 +396,10 @@ def _remnant(text: str, request: VerifyInput) -> _Failure | None:
 
 def _is_requested(marker: str, request: VerifyInput) -> bool:
     """Return whether a marker in a prompt's reply masks a value, or was shown to the model."""
-    if not request.step.is_prompt:
+    if (prompt := request.step.prompt) is None:
         return False
-    settings = vars(request.step.fn)["declared_settings"]()
     sources = chain(
-        [f"{settings['instructions']} {settings['prompt']}", request.task.inputs], request.history
+        [prompt.instructions, prompt.template or "", request.task.inputs], request.history
     )
     return bool(_MASK.fullmatch(marker)) or any(marker in render(source) for source in sources)
 

@@ -52,10 +52,10 @@ from agentraft_ray.errors import (
     OutputRejected,
 )
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
 from agentraft_ray.taxonomy import FaultKind
 
 _Parts = Sequence[str | File]
-Prompt = str | Callable[[StepContext], str | _Parts | Awaitable[str | _Parts]]
 
 _MAX_CONNECTIONS = 1_000  # The limit on the threads and connections of a Bedrock client.
 _MAX_PREPARED = 256
@@ -67,7 +67,7 @@ class ModelUnavailable(AgentRaftError):
 
 
 def llm(
-    prompt: Prompt,
+    prompt: str | PromptFunction,
     *,
     model: str | Sequence[str] | None = None,
     output: object = str,
@@ -79,7 +79,7 @@ def llm(
     api_key: str | Mapping[str, str] | None = None,
     region: str | None = None,
     timeout_s: float = 600.0,
-) -> Callable[[StepContext], Awaitable[Any]]:
+) -> Prompt:
     """Return a step function that sends one prompt to a model and returns the typed reply.
 
     The call is recorded, metered and rate limited. A reply that does not match `output` is
@@ -181,9 +181,10 @@ def llm(
         text = "".join(it if isinstance(it, str) else f"<file {it.digest}>" for it in parts)
         reply = await ctx.call(_with_files(ask, parts), instructions, text, name=name, kind="model")
         data = form.parse(reply, system + text)
-        return data if output is str else _validated(data, step, ctx)
+        return data if output is str else _validated(data, declared, ctx)
 
-    for name in models if default is None else [default]:
+    named = models if default is None else (default,)
+    for name in named:
         config_of(name)
     settings = {
         "prompt": prompt,
@@ -195,18 +196,27 @@ def llm(
         "servers": servers.addresses(),
         "region": region,
     }
-    vars(step).update(
-        check_voters=check_voters, declared_settings=lambda: settings, prompt_output=output
-    )
-    vars(step).update(
-        schema_problem=form.schema_problem, schema_shape=form.shape, prompt_models=models
-    )
-    vars(step)["reads_goal"] = isinstance(prompt, str) and "goal" in names_in(prompt)
-    vars(step)["check_names"] = partial(check_names, prompt) if isinstance(prompt, str) else None
     step.__annotations__["return"] = form.annotation
     # A cluster looks for the pipeline in the modules of its steps.
     step.__module__ = sys._getframe(1).f_globals.get("__name__", __name__)
-    return step
+    template, function = (prompt, None) if isinstance(prompt, str) else (None, prompt)
+    declared = Prompt(
+        template=template,
+        function=function,
+        system=system,
+        output=output,
+        models=named,
+        placeholders=names_in(template or ""),
+        escalates=bool(models),
+        instructions=instructions,
+        settings=settings,
+        check_voters=check_voters,
+        check_names=partial(check_names, template or ""),
+        run=step,
+        schema_shape=form.shape,
+        schema_problem=form.schema_problem,
+    )
+    return declared
 
 
 def _check_prompt(prompt: object) -> None:
@@ -279,7 +289,7 @@ def _paragraphs(*texts: str | None) -> str:
     return "\n\n".join(filter(None, texts))
 
 
-async def _parts_of(prompt: Prompt, ctx: StepContext) -> _Parts:
+async def _parts_of(prompt: str | PromptFunction, ctx: StepContext) -> _Parts:
     given = render(prompt, ctx) if isinstance(prompt, str) else await in_thread(prompt, ctx)
     parts = given if isinstance(given, list | tuple) else [given]
     is_valid = all(isinstance(part, str | File) for part in parts)

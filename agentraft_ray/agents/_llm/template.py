@@ -33,9 +33,9 @@ def check_template(template: str) -> None:
         )
 
 
-def names_in(template: str) -> set[str]:
-    """Return the contents of a template's placeholders."""
-    return {found[3] for found in _PLACEHOLDER.finditer(template) if not found[1]}
+def names_in(template: str) -> tuple[str, ...]:
+    """Return the distinct contents of a template's placeholders, in order."""
+    return tuple(dict.fromkeys(it[3] for it in _PLACEHOLDER.finditer(template) if not it[1]))
 
 
 def render(template: str, ctx: StepContext) -> list[str | File]:

@@ -12,7 +12,7 @@ from agentraft_ray._providers.hooks import current_recorder
 from agentraft_ray._util.blocking import is_async, run_blocking
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.throttled_log import ThrottledWarning
-from agentraft_ray._values.annotations import is_routine
+from agentraft_ray._values.output_type import annotated_part
 from agentraft_ray._worker.journal.scopes import agent_step
 from agentraft_ray.agents._hosted_tools import read_only_names
 from agentraft_ray.agents._recorded.recorder import StepRecorder
@@ -60,12 +60,7 @@ def recorded(fn: F, *, read_only: Collection[str] = ()) -> F:
         run_blocking(recorder.finish())
         return output
 
-    inner: Callable[..., Any] = fn
-    while isinstance(inner, functools.partial):
-        inner = inner.func
-    step = functools.wraps(inner if is_routine(inner) else type(inner).__call__)(
-        async_step if is_async(fn) else sync_step
-    )
+    step = functools.wraps(annotated_part(fn))(async_step if is_async(fn) else sync_step)
     vars(step)["__signature__"] = inspect.signature(fn)
     vars(step)["recorded_function"] = fn  # All wrappers share their code; see `ChildDefinitions`.
     return cast("F", step)
