@@ -8,13 +8,15 @@ publishes a partial object if its writer raises.
 from __future__ import annotations
 
 import contextlib
+import io
 import os
 import secrets
+import shutil
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import IO, Any, NamedTuple
 
 from agentraft_ray._util.extras import importing_extra
 from agentraft_ray._util.private_files import open_private, private_folder, sync_folder
@@ -28,11 +30,15 @@ _S3_MAX_ATTEMPTS = 3
 
 
 class FileInfo(NamedTuple):
-    """A file's name relative to its location, its size in bytes, and its modification time."""
+    """A file's name relative to its location, its size in bytes, and its modification time.
+
+    In an object store, `tag` changes whenever the content does.
+    """
 
     name: str
     size: int
     modified_s: float
+    tag: str = ""
 
 
 class Location(ABC):
@@ -64,6 +70,14 @@ class Location(ABC):
     @abstractmethod
     def read(self, name: str, start: int = 0, length: int | None = None) -> bytes:
         """Return `length` bytes of a file from offset `start`, or all that follow it."""
+
+    @abstractmethod
+    def upload(self, name: str, source: Path) -> None:
+        """Like `write`, for a local file of any size."""
+
+    @abstractmethod
+    def download(self, name: str, target: Path) -> None:
+        """Copy a file of any size to a local path."""
 
     @abstractmethod
     def delete(self, name: str) -> None:
@@ -113,7 +127,7 @@ class _Directory(Location):
         self.url = str(path)
 
     def create(self, name: str, data: bytes) -> bool:
-        with self._staged(name, data) as staged:
+        with self._staged(name, io.BytesIO(data)) as staged:
             try:
                 os.link(staged, self._path / name)
             except FileExistsError:
@@ -121,18 +135,25 @@ class _Directory(Location):
         return True
 
     def write(self, name: str, data: bytes) -> None:
-        with self._staged(name, data) as staged:
+        with self._staged(name, io.BytesIO(data)) as staged:
             staged.replace(self._path / name)
 
+    def upload(self, name: str, source: Path) -> None:
+        with source.open("rb") as data, self._staged(name, data) as staged:
+            staged.replace(self._path / name)
+
+    def download(self, name: str, target: Path) -> None:
+        shutil.copyfile(self._path / name, target)
+
     @contextlib.contextmanager
-    def _staged(self, name: str, data: bytes) -> Iterator[Path]:
+    def _staged(self, name: str, data: IO[bytes]) -> Iterator[Path]:
         """Write `data` to a hidden file beside `name`, yield its path, then sync the folder."""
         target = self._path / name
         self._make_folder(target.parent)
         staged = target.with_name(f".{secrets.token_hex(8)}.tmp")
         try:
             with open_private(staged, "xb") as file:
-                file.write(data)
+                shutil.copyfileobj(data, file)
                 file.flush()
                 os.fsync(file.fileno())
             yield staged
@@ -196,6 +217,7 @@ class _S3Prefix(Location):
     def _calling(self, name: str) -> Iterator[Any]:
         """Yield the S3 client, and convert its errors to `OSError`."""
         client = self._client
+        from boto3.exceptions import Boto3Error  # noqa: PLC0415
         from botocore.exceptions import BotoCoreError, ClientError  # noqa: PLC0415
 
         try:
@@ -210,7 +232,7 @@ class _S3Prefix(Location):
             raise kinds.get(error.response.get("Error", {}).get("Code"), OSError)(
                 f"{self.url}/{name}: {error}"
             ) from error
-        except BotoCoreError as error:
+        except (BotoCoreError, Boto3Error) as error:
             raise OSError(f"{self.url}/{name}: {error}") from error
 
     def create(self, name: str, data: bytes) -> bool:
@@ -237,6 +259,14 @@ class _S3Prefix(Location):
             return bytes(response["Body"].read())
         return b""  # S3 rejects a range that starts at the end, even for an empty object.
 
+    def upload(self, name: str, source: Path) -> None:
+        with self._calling(name) as client:
+            client.upload_file(str(source), self._bucket, self._prefix + name)
+
+    def download(self, name: str, target: Path) -> None:
+        with self._calling(name) as client:
+            client.download_file(self._bucket, self._prefix + name, str(target))
+
     def delete(self, name: str) -> None:
         with self._calling(name) as client:
             client.delete_object(Bucket=self._bucket, Key=self._prefix + name)
@@ -258,6 +288,7 @@ class _S3Prefix(Location):
                 entry["Key"].removeprefix(self._prefix),
                 entry["Size"],
                 entry["LastModified"].timestamp(),
+                entry.get("ETag", ""),
             )
             for entry in objects
         )

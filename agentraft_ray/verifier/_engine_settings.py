@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
+import json
 import math
-from collections.abc import Sequence
-from typing import Literal, Protocol, TypedDict
+from collections.abc import Mapping, Sequence
+from typing import Any, Literal, Protocol, TypedDict
 
 import msgspec
 
@@ -20,6 +22,7 @@ __all__ = [
     "Mode",
     "Scaling",
     "Scores",
+    "encode_ray_options",
 ]
 
 Mode = Literal["classify", "generate", "head"]
@@ -29,6 +32,15 @@ MAX_PROMPT_TOKENS = 8_192
 """The default limit on the length of a prompt, for models that accept longer ones."""
 
 _MIN_PROMPT_TOKENS = 128
+_RAY_OPTIONS = (
+    "accelerator_type",
+    "fallback_strategy",
+    "label_selector",
+    "memory",
+    "num_cpus",
+    "resources",
+    "runtime_env",
+)
 
 
 class Scaling(msgspec.Struct, frozen=True, kw_only=True):
@@ -72,6 +84,7 @@ class EngineOptions(TypedDict, total=False):
     quantization: str
     eager: bool
     gpus: float
+    ray_options: Mapping[str, Any]
     max_requests: int
     kv_bytes: int
     max_lora_rank: int
@@ -85,23 +98,27 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     """A model and the server that runs it. Settings with the same `key` share a server.
 
     Attributes:
-        model: A directory, or the id of a model in the local Hugging Face cache. For an adapter,
-            its base model.
+        model: A folder, a Hugging Face id, or the URL of an object store. For an adapter, its base
+            model.
         mode: "classify" for texts, "generate" for an instruct model,
             or "head" for a token classifier whose logits are averaged over the output.
         form: The name of a published judge's prompt format, or "".
-        revision: The revision of a model from the hub.
+        revision: The branch, tag or commit of a model from the hub.
         digest: The digest of the model's files. A server that finds other files does not start. ""
             accepts any.
-        adapter: The directory of a LoRA adapter, or "" for the model itself.
+        adapter: The address of a LoRA adapter, or "" for the model itself.
+        adapter_revision: The commit of an adapter from the hub.
         adapter_digest: The digest of the adapter's files.
         max_prompt_tokens: The maximum length of a prompt.
         dtype: As in vLLM. On a CPU, "auto" selects the fastest type that the processor supports.
         quantization: As in vLLM.
-        eager: Whether to skip compilation. The server starts in a third of the time, and runs
-            somewhat slower.
+        eager: Whether to skip compilation and CUDA graphs. The server then starts sooner and needs
+            less memory, but runs slower. By default, only a server on whole GPUs compiles.
         gpus: GPUs per replica: a fraction of one GPU, or a whole number of GPUs on one machine.
             Use 0 if the server, but not this program, has the CPU build of vLLM.
+            Defaults to 0.25 for a trained encoder of up to 1 GiB, and to 1 otherwise.
+        ray_options: Ray's options for each replica, such as `accelerator_type`, `resources`,
+            `label_selector` and `runtime_env`. They are stored as JSON.
         max_requests: The maximum number of prompts in a batch.
         kv_bytes: The size of the KV cache. By default, the rest of the GPU share, or 1 GiB on a
             CPU.
@@ -120,12 +137,14 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     revision: str = ""
     digest: str = ""
     adapter: str = ""
+    adapter_revision: str = ""
     adapter_digest: str = ""
     max_prompt_tokens: int = MAX_PROMPT_TOKENS
     dtype: str = "auto"
     quantization: str = ""
-    eager: bool = True
+    eager: bool | None = None
     gpus: float = 1.0
+    ray_options: str = "{}"
     max_requests: int = 256
     kv_bytes: int | None = None
     max_lora_rank: int = 0
@@ -156,32 +175,51 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def flags(self) -> str:
-        """All settings that can change a score, in one line."""
+        """The settings that belong to a step's version, in one line.
+
+        Placement, scaling, memory, timeouts and `eager` change a score only by rounding.
+        """
         return ", ".join([self.mode, self.dtype, *self.details])
 
     @property
     def details(self) -> list[str]:
-        """The settings that can change a score, other than the mode and dtype, as strings."""
-        parallel = f"{self.whole_gpus} GPUs" if self.gpus > 1 else ""
-        parts = [
-            f"{self.max_prompt_tokens} tokens",
-            "eager" if self.eager else "compiled",
-            self.quantization,
-            parallel,
-        ]
-        return [part for part in (*parts, *self.server_args) if part]
+        """The parts of `flags` other than the mode and dtype."""
+        parts = [f"{self.max_prompt_tokens} tokens", self.quantization, *self.server_args]
+        return [part for part in parts if part]
 
     @property
     def server(self) -> EngineSettings:
-        """The settings that identify the server, without the adapter and scaling fields."""
-        return msgspec.structs.replace(self, adapter="", adapter_digest="", scaling=Scaling())
+        """The settings of the server, without the adapter and scaling fields."""
+        return msgspec.structs.replace(
+            self, adapter="", adapter_revision="", adapter_digest="", scaling=Scaling()
+        )
 
     @property
     def key(self) -> str:
         """A short hash of the settings that identify the server."""
-        # Normalize the numbers, so that gpus=1 and gpus=1.0 name the same server.
-        canonical = msgspec.convert(msgspec.to_builtins(self.server), EngineSettings)
-        return hashlib.sha256(msgspec.msgpack.encode(canonical)).hexdigest()[:12]
+        return _key(self)
+
+
+@functools.lru_cache(maxsize=1_024)
+def _key(settings: EngineSettings) -> str:
+    fields = msgspec.to_builtins(settings.server)
+    del fields["revision"], fields["startup_timeout_s"]  # The digest identifies the files.
+    # Normalize the numbers, so that gpus=1 and gpus=1.0 name the same server.
+    canonical = msgspec.convert(fields, EngineSettings)
+    return hashlib.sha256(msgspec.msgpack.encode(canonical)).hexdigest()[:12]
+
+
+def encode_ray_options(options: Mapping[str, Any]) -> str:
+    """Return the value of `EngineSettings.ray_options`, or raise `InvalidConfig`."""
+    if unknown := options.keys() - _RAY_OPTIONS:
+        raise InvalidConfig(
+            f"The ray_options of a model must be among {', '.join(_RAY_OPTIONS)}, got "
+            f"{', '.join(sorted(unknown))}. Set its GPUs with gpus=."
+        )
+    try:
+        return json.dumps(options, sort_keys=True)
+    except TypeError as error:
+        raise InvalidConfig(f"ray_options must contain only JSON values: {error}.") from None
 
 
 class Scores(msgspec.Struct, frozen=True, array_like=True):

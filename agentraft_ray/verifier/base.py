@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
-from agentraft_ray._util.blocking import awaited, in_thread, user_threads
+from agentraft_ray._util.blocking import awaited, in_thread
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.tracebacks import described, text_of
 from agentraft_ray._util.verdicts import finding_id
@@ -405,7 +405,7 @@ def _adapted(verify: Callable[..., Any]) -> Callable[..., Any]:
     async def call(self: Any, request: VerifyInput) -> Any:
         if is_async:
             return await verify(self, listed(request))
-        return await awaited(await user_threads.run(verify, self, listed(request)))
+        return await in_thread(verify, self, listed(request))
 
     return call
 

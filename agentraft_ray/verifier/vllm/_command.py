@@ -8,6 +8,7 @@ import sys
 from functools import cache
 from pathlib import Path
 
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm._models import is_quantized
 
@@ -35,7 +36,12 @@ _BFLOAT16_FLAGS = frozenset({"amx_bf16", "avx512_bf16", "bf16"})
 
 def serve_command(settings: EngineSettings, path: str) -> list[str]:
     """Return the command that serves the model in `path`, without a listen address."""
-    is_cpu = is_cpu_build() or not settings.gpus
+    is_cpu = _is_on_cpu(settings)
+    if settings.max_lora_rank and settings.dtype in ("float", "float32") and not is_cpu:
+        raise InvalidConfig(
+            f"dtype must be float16 or bfloat16 for LoRA adapters on a GPU, got {settings.dtype}. "
+            "Omit dtype=."
+        )
     options: dict[str, object] = {
         "served-model-name": BASE_MODEL,
         "dtype": dtype_of(settings, path),
@@ -59,11 +65,9 @@ def serve_command(settings: EngineSettings, path: str) -> list[str]:
             "tensor-parallel-size": settings.whole_gpus,
             "distributed-executor-backend": "mp",
         }
-    switches = [
-        "--disable-log-stats",
-        "--disable-uvicorn-access-log",
-        *["--enforce-eager"] * settings.eager,
-    ]
+    switches = ["--disable-uvicorn-access-log"]
+    if _is_eager(settings):
+        switches.append("--enforce-eager")
     if settings.max_lora_rank:
         switches.append("--enable-lora")
         options |= {"max-lora-rank": settings.max_lora_rank, "max-loras": _ADAPTERS_PER_BATCH}
@@ -77,9 +81,20 @@ def serve_command(settings: EngineSettings, path: str) -> list[str]:
     return [*executable, "serve", path, *values, *switches, *settings.server_args]
 
 
+def _is_on_cpu(settings: EngineSettings) -> bool:
+    return is_cpu_build() or not settings.gpus
+
+
+def _is_eager(settings: EngineSettings) -> bool:
+    if settings.eager is not None:
+        return settings.eager
+    # CUDA graphs need memory that a share of a GPU may not have.
+    return _is_on_cpu(settings) or settings.gpus < 1
+
+
 def serve_environment(settings: EngineSettings, folder: Path) -> dict[str, str]:
     """Return the environment of a server. May write files to the server's private `folder`."""
-    environment = {"VLLM_LOGGING_LEVEL": "WARNING", **os.environ}
+    environment = dict(os.environ)
     environment |= {
         "HF_HUB_OFFLINE": "1",
         "VLLM_NO_USAGE_STATS": "1",
@@ -114,11 +129,13 @@ def describe(settings: EngineSettings, path: str, version: str) -> str:
     parts = [
         "vllm",
         version.partition("+")[0],
-        *["cpu"] * is_cpu_build(),
+        "cpu" if is_cpu_build() else "",
         dtype_of(settings, path),
         *settings.details,
+        "eager" if _is_eager(settings) else "compiled",
+        f"{settings.whole_gpus} GPUs" if settings.gpus > 1 else "",
     ]
-    return "-".join(parts).replace(" ", "")
+    return "-".join(filter(None, parts)).replace(" ", "")
 
 
 def dtype_of(settings: EngineSettings, path: str) -> str:

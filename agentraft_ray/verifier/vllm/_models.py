@@ -1,19 +1,16 @@
-"""Validates the files of a model or adapter, without torch or the network."""
+"""Validates the files of a model or adapter, without torch and without downloading weights."""
 
 from __future__ import annotations
 
-import functools
-import hashlib
 import json
 import os
 import re
-import struct
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier._addresses import ModelVersion, is_hub_id, local_directory, resolve
 from agentraft_ray.verifier._engine_settings import MAX_PROMPT_TOKENS, EngineSettings
 from agentraft_ray.verifier._prompt import LABELS, PASS
 from agentraft_ray.verifier.vllm._published import JudgeForm, form_of
@@ -23,12 +20,10 @@ __all__ = [
     "Adapter",
     "Kind",
     "ModelFiles",
-    "check_adapter",
-    "digest_of_model",
+    "adapter_path",
     "is_quantized",
     "label_of",
     "open_model",
-    "published_form",
     "servable_path",
 ]
 
@@ -36,9 +31,6 @@ TRAINING_RECORD = "training.json"
 
 _MAX_HEADER_BYTES = 100 * 1024 * 1024
 _TOKENIZERS = ("tokenizer.json", "tokenizer.model", "vocab.txt", "vocab.json")
-# The digest covers these files, the weights and the first of `_TOKENIZERS`.
-# Requests override the settings of generation_config.json that could change a score.
-_COUNTED = ("config.json", "tokenizer_config.json", "chat_template.jinja")
 _PASSES = {PASS, "NONE", "OK"}
 _ADAPTER_CONFIG = "adapter_config.json"
 _ADAPTER_WEIGHTS = "adapter_model.safetensors"
@@ -56,8 +48,7 @@ Kind = Literal["classify", "generate", "head"]
 class Adapter:
     """A LoRA adapter in PEFT's format."""
 
-    path: str
-    digest: str
+    version: ModelVersion
     rank: int
 
 
@@ -66,7 +57,7 @@ class ModelFiles:
     """A model whose files are complete.
 
     Attributes:
-        model: The directory or hub id. For an adapter, that of its base model.
+        model: The model's address. For an adapter, that of its base model.
         name: The name of the model or adapter in verdicts.
         digest: The digest of `model`'s files, or "" if only a remote server has them.
         kind: The kind of model.
@@ -75,6 +66,8 @@ class ModelFiles:
         separator: For a head, the text that joins the sources and the output.
         trained_prompt: For a model of ``agentraft verifier train``, the version of its prompt.
         adapter: The adapter, if any.
+        base: The files of `model`, or None if only a remote server has them.
+        form: The prompt format of a known third-party judge, or None.
     """
 
     model: str
@@ -86,6 +79,13 @@ class ModelFiles:
     separator: str = ""
     trained_prompt: str = ""
     adapter: Adapter | None = None
+    base: ModelVersion | None = None
+    form: JudgeForm | None = None
+
+    @property
+    def version(self) -> ModelVersion | None:
+        """The files at the address that was opened, such as its training record."""
+        return self.adapter.version if self.adapter else self.base
 
 
 def open_model(
@@ -94,7 +94,7 @@ def open_model(
     """Validate a model or a LoRA adapter in Hugging Face's format.
 
     Args:
-        model: A directory, or the ID of a model in the local Hugging Face cache.
+        model: A folder, a Hugging Face id, or the URL of an object store.
         kind: The required kind of model, or None for the kind that its files describe.
         revision: The revision of a model from the hub.
         is_remote: Whether another machine serves the model. A hub ID then needs no local files.
@@ -103,67 +103,56 @@ def open_model(
         InvalidConfig: The files are missing or truncated, or the model is of another kind.
     """
     name = os.fspath(model)
-    if is_remote and not Path(name).expanduser().is_dir():
-        _check_hub_id(name)
-        return ModelFiles(
-            name,
-            f"{name}@{revision}" if revision else name,
-            "",
-            kind or "classify",
-            LABELS,
-            MAX_PROMPT_TOKENS,
-        )
-    path = _directory(name, revision)
-    is_local = Path(name).expanduser().is_dir()
-    location, title = (str(path), path.name) if is_local else (name, name)
-    if (path / _ADAPTER_CONFIG).exists():
-        files = replace(_adapted(path, kind, revision), name=title)
-    else:
-        files = _plain(path, title, location, kind)
-    record = _json(path / TRAINING_RECORD) if (path / TRAINING_RECORD).exists() else {}
+    if is_remote and is_hub_id(name):
+        title, form = f"{name}@{revision}" if revision else name, form_of(name)
+        kind = "generate" if form else kind or "classify"
+        return ModelFiles(name, title, "", kind, LABELS, MAX_PROMPT_TOKENS, form=form)
+    source = resolve(name, revision)
+    form = _published_form(name, source)
+    kind = "generate" if form else kind
+    files = _adapted(source, kind) if _ADAPTER_CONFIG in source else _plain(source, kind)
+    record = source.json(TRAINING_RECORD) if TRAINING_RECORD in source else {}
     return replace(
         files,
+        form=form,
         max_prompt_tokens=record.get("max_prompt_tokens", files.max_prompt_tokens),
         trained_prompt=record.get("prompt", ""),
     )
 
 
-def _adapted(path: Path, kind: Kind | None, revision: str) -> ModelFiles:
-    config = _json(path / _ADAPTER_CONFIG)
+def _adapted(source: ModelVersion, kind: Kind | None) -> ModelFiles:
+    config = source.json(_ADAPTER_CONFIG)
     base = str(config.get("base_model_name_or_path") or "")
     if config.get("peft_type") != "LORA" or not base:
         raise InvalidConfig(
-            f"{path} must be a LoRA adapter that names its base model. Check peft_type and "
+            f"{source} must be a LoRA adapter that names its base model. Check peft_type and "
             f"base_model_name_or_path in {_ADAPTER_CONFIG}."
         )
-    if revision:
-        raise InvalidConfig(
-            f"revision must be omitted for an adapter, got {revision!r}. Pass the adapter's "
-            "directory."
-        )
+    if _ADAPTER_WEIGHTS not in source:
+        raise InvalidConfig(f"{source} must contain {_ADAPTER_WEIGHTS}. Copy the adapter again.")
     rank = max([int(config.get("r", 8)), *(config.get("rank_pattern") or {}).values()])
-    adapter = Adapter(str(path), _adapter_digest(path), rank)
     try:
-        base_path = _directory(base, "")
+        files = open_model(base, kind, config.get("revision") or "")
     except InvalidConfig as error:
         raise InvalidConfig(
-            f"The adapter needs the base_model_name_or_path in {path / _ADAPTER_CONFIG}: {error}"
+            f"The adapter needs the base_model_name_or_path in {source}/{_ADAPTER_CONFIG}: {error}"
         ) from None
-    if flaw := _adapter_flaw(path, config, base_path):
+    assert files.base is not None
+    if flaw := _adapter_flaw(source, config, files.base):
         raise InvalidConfig(
-            f"vLLM cannot apply the adapter {path}, because {flaw}. Train a plain LoRA adapter on "
-            "the whole model, or merge this one with merge_and_unload() in float32."
+            f"vLLM cannot apply the adapter {source}, because {flaw}. Train a plain LoRA adapter "
+            "on the whole model, or merge this one with merge_and_unload() in float32."
         )
-    return replace(open_model(base, kind), adapter=adapter)
+    return replace(files, name=source.name, adapter=Adapter(source, rank))
 
 
-def _adapter_flaw(path: Path, config: dict[str, Any], base: Path) -> str:
+def _adapter_flaw(source: ModelVersion, config: dict[str, Any], base: ModelVersion) -> str:
     """Return the reason why vLLM 0.32 would reject or silently ignore an adapter, or ""."""
     if options := [option for option in _UNSUPPORTED_LORA if config.get(option)]:
         return f"it uses {options[0]}"
-    modules = {name.rpartition(".")[0] for file in _weights(base) for name in _shapes(file)}
+    modules = {name.rpartition(".")[0] for file in base.weights for name in _shapes(base, file)}
     modules.add("lm_head")  # It is not saved if it shares the embeddings' weights.
-    names = _shapes(path / _ADAPTER_WEIGHTS)
+    names = _shapes(source, _ADAPTER_WEIGHTS)
     for name in names:
         match = _LORA_WEIGHT.fullmatch(name)
         if not match and not name.endswith(_OTHER_WEIGHTS):
@@ -175,67 +164,39 @@ def _adapter_flaw(path: Path, config: dict[str, Any], base: Path) -> str:
     return "" if any(map(_LORA_WEIGHT.fullmatch, names)) else "it has no LoRA matrices"
 
 
-def published_form(model: str | os.PathLike[str]) -> JudgeForm | None:
+def _published_form(given: str, source: ModelVersion) -> JudgeForm | None:
     """Return the prompt format of a published judge, by its id, folder name or configuration."""
-    path = Path(model).expanduser().absolute()
-    if not path.is_dir():
-        return form_of(os.fspath(model))
-    if (path / TRAINING_RECORD).exists():
+    if TRAINING_RECORD in source:
         return None
-    config = _json(path / (_ADAPTER_CONFIG if (path / _ADAPTER_CONFIG).exists() else "config.json"))
+    config = source.json(_ADAPTER_CONFIG if _ADAPTER_CONFIG in source else "config.json")
     origin = Path(config.get("base_model_name_or_path") or config.get("_name_or_path") or "")
     # In the Hugging Face cache, a model's folder is named after its commit.
     names = [
         folder.parents[1].name if folder.parent.name == "snapshots" else folder.name
-        for folder in (path, path.resolve(), origin)
+        for folder in (Path(given).absolute(), Path(source.address), origin)
     ]
     return form_of(" ".join(names))
 
 
 def servable_path(settings: EngineSettings) -> str:
-    """Return the directory of the model on this machine.
+    """Return the directory of the model on this machine, after downloading it if necessary.
 
     Raises:
-        InvalidConfig: Its files differ from those that the verifier was created with.
+        InvalidConfig: Its files cannot be read, or differ from those that the client resolved.
     """
-    path = _directory(settings.model, settings.revision)
-    _check_digest(settings.model, digest_of_model(path), settings.digest)
-    return str(path)
+    return str(local_directory(settings.model, settings.revision, settings.digest))
 
 
-def check_adapter(settings: EngineSettings) -> None:
-    """Raise InvalidConfig if the adapter's files on this machine differ from the verifier's."""
-    _check_digest(
-        settings.adapter, _adapter_digest(Path(settings.adapter)), settings.adapter_digest
+def adapter_path(settings: EngineSettings) -> str:
+    """Like `servable_path`, for the adapter."""
+    return str(
+        local_directory(settings.adapter, settings.adapter_revision, settings.adapter_digest)
     )
-
-
-def _check_digest(name: str, found: str, expected: str) -> None:
-    if expected not in ("", found):
-        raise InvalidConfig(
-            f"{name} must have the same files on every machine, got digest {found[:12]} instead "
-            f"of {expected[:12]}. Copy it again."
-        )
-
-
-def _check_hub_id(name: str) -> None:
-    if name.startswith(("/", ".", "~")) or name.count("/") != 1:
-        raise InvalidConfig(
-            f"model must be a directory or a Hugging Face model ID (owner/name), got {name}."
-        )
-
-
-def _directory(name: str, revision: str) -> Path:
-    path = Path(name).expanduser()
-    if path.is_dir():
-        return path.resolve()
-    _check_hub_id(name)
-    return _fetched(name, revision)
 
 
 def is_quantized(path: str) -> bool:
     """Return whether the model in a directory is quantized, which restricts its dtype."""
-    return bool(_json(Path(path) / "config.json").get("quantization_config"))
+    return bool(resolve(path).json("config.json").get("quantization_config"))
 
 
 def label_of(name: str) -> str:
@@ -247,8 +208,8 @@ def label_of(name: str) -> str:
     return PASS if name.upper() in _PASSES else name.upper()
 
 
-def _plain(path: Path, name: str, model: str, kind: Kind | None) -> ModelFiles:
-    config = _json(path / "config.json")
+def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
+    config = source.json("config.json")
     architecture = str((config.get("architectures") or ["none"])[0])
     if architecture.endswith("ForTokenClassification") and kind in (None, "classify"):
         kind = "head"
@@ -257,30 +218,33 @@ def _plain(path: Path, name: str, model: str, kind: Kind | None) -> ModelFiles:
     )
     if kind == "classify" and not architecture.endswith("ForSequenceClassification"):
         raise InvalidConfig(
-            f"{path} must be a sequence classifier, got {architecture}. Use mode='generate', or "
-            "train a classification head."
+            f"{source} must be a sequence classifier, got {architecture}. Use mode='generate', "
+            "or train a classification head."
         )
     if kind == "generate" and architecture.endswith(("Classification", "Model")):
         raise InvalidConfig(
-            f"{path} must be a model that generates text, got {architecture}. Use mode='classify'."
+            f"{source} must be a model that generates text, got {architecture}. "
+            "Use mode='classify'."
         )
-    if _tokenizer_file(path) == "tokenizer.json":
-        _json(path / "tokenizer.json")
-    if kind == "generate" and not _has_chat_template(path):
+    if _tokenizer_file(source) == "tokenizer.json":
+        source.json("tokenizer.json")
+    if kind == "generate" and not _has_chat_template(source):
         raise InvalidConfig(
-            f"{path} has no chat template. mode='generate' requires an instruct model."
+            f"{source} has no chat template. mode='generate' requires an instruct model."
         )
-    labels = LABELS if kind == "generate" else _head_labels(path, config)
-    labels = _error_labels(path, labels) if kind in ("classify", "head") else labels
-    shapes = [shape for file in _weights(path) for shape in _shapes(file).values()]
+    labels = LABELS if kind == "generate" else _head_labels(source, config)
+    labels = _error_labels(source, labels) if kind in ("classify", "head") else labels
+    shapes = [shape for file in source.weights for shape in _shapes(source, file).values()]
     if kind != "generate" and not any(shape[:1] == [len(labels)] for shape in shapes):
         raise InvalidConfig(
-            f"{path} has no classification head for the {len(labels)} labels in its config.json. "
+            f"{source} has no classification head for the {len(labels)} labels in its config.json. "
             "Export the model again."
         )
-    separator = _pair_separator(path, config) if kind == "head" else ""
-    digest = digest_of_model(path)
-    return ModelFiles(model, name, digest, kind, labels, _context_tokens(config), separator)
+    separator = _pair_separator(source, config) if kind == "head" else ""
+    tokens = _context_tokens(config)
+    return ModelFiles(
+        source.address, source.name, source.digest, kind, labels, tokens, separator, base=source
+    )
 
 
 def _context_tokens(config: dict[str, Any]) -> int:
@@ -292,36 +256,36 @@ def _context_tokens(config: dict[str, Any]) -> int:
     return min(longest, MAX_PROMPT_TOKENS)
 
 
-def _pair_separator(path: Path, config: dict[str, Any]) -> str:
+def _pair_separator(source: ModelVersion, config: dict[str, Any]) -> str:
     """Return the separator that joins two texts so that they tokenize like a text pair.
 
     A head receives a single text, in which all token types are 0.
     """
-    tokenizer = _json(path / "tokenizer_config.json")
+    tokenizer = source.json("tokenizer_config.json")
     if int(config.get("type_vocab_size") or 0) > 1 and "token_type_ids" in tokenizer.get(
         "model_input_names", ["token_type_ids"]
     ):
         raise InvalidConfig(
-            f"{path} must use no token types, because vLLM does not pass them. Train without them "
-            '(model_input_names=["input_ids", "attention_mask"] in the tokenizer).'
+            f"{source} must use no token types, because vLLM does not pass them. Train without "
+            'them (model_input_names=["input_ids", "attention_mask"] in the tokenizer).'
         )
     separator = tokenizer.get("sep_token")
     separator = separator.get("content") if isinstance(separator, dict) else separator
     if not separator:
-        raise InvalidConfig(f"{path} must name a sep_token in tokenizer_config.json.")
+        raise InvalidConfig(f"{source} must name a sep_token in tokenizer_config.json.")
     return str(separator) * (2 if config.get("model_type") in _ROBERTA_TYPES else 1)
 
 
-def _tokenizer_file(path: Path) -> str:
+def _tokenizer_file(source: ModelVersion) -> str:
     for name in _TOKENIZERS:
-        if (path / name).exists():
+        if name in source:
             return name
     raise InvalidConfig(
-        f"{path} has no tokenizer file ({', '.join(_TOKENIZERS)}). Copy the model again."
+        f"{source} has no tokenizer file ({', '.join(_TOKENIZERS)}). Copy the model again."
     )
 
 
-def _head_labels(path: Path, config: dict[str, Any]) -> tuple[str, ...]:
+def _head_labels(source: ModelVersion, config: dict[str, Any]) -> tuple[str, ...]:
     # Transformers omits id2label if it has the default value.
     labels = config.get("id2label") or {0: "LABEL_0", 1: "LABEL_1"}
     try:
@@ -330,11 +294,11 @@ def _head_labels(path: Path, config: dict[str, Any]) -> tuple[str, ...]:
         )
     except (AttributeError, TypeError, ValueError):
         raise InvalidConfig(
-            f"id2label in the config.json of {path} must map integers to labels, got {labels!r}."
+            f"id2label in the config.json of {source} must map integers to labels, got {labels!r}."
         ) from None
 
 
-def _error_labels(model: Path, named: tuple[str, ...]) -> tuple[str, ...]:
+def _error_labels(model: ModelVersion, named: tuple[str, ...]) -> tuple[str, ...]:
     found = tuple(map(label_of, named))
     if (
         len(set(found)) != len(found)
@@ -349,59 +313,29 @@ def _error_labels(model: Path, named: tuple[str, ...]) -> tuple[str, ...]:
     return found
 
 
-def _has_chat_template(path: Path) -> bool:
-    if (path / "chat_template.jinja").exists():
+def _has_chat_template(source: ModelVersion) -> bool:
+    if "chat_template.jinja" in source or "chat_template.json" in source:
         return True
-    file = path / "tokenizer_config.json"
-    return file.exists() and bool(_json(file).get("chat_template"))
+    name = "tokenizer_config.json"
+    return name in source and bool(source.json(name).get("chat_template"))
 
 
-def _json(file: Path) -> dict[str, Any]:
-    try:
-        found = json.loads(file.read_text(encoding="utf-8"))
-    except FileNotFoundError:
-        raise InvalidConfig(
-            f"{file} is missing. Check that the directory contains a complete model."
-        ) from None
-    except (OSError, ValueError) as problem:
-        raise InvalidConfig(f"{file} cannot be read: {problem}. Copy the model again.") from None
-    if not isinstance(found, dict):
-        raise InvalidConfig(f"{file} must contain a JSON object. Copy the model again.")
-    return found
-
-
-def _weights(path: Path) -> list[Path]:
-    index = path / "model.safetensors.index.json"
-    if index.exists():
-        named = sorted(set(map(str, (_json(index).get("weight_map") or {}).values())))
-        files = [path / name for name in named]
-    else:
-        files = sorted(path.glob("*.safetensors"))
-    missing = [file.name for file in files if not file.exists()]
-    if missing or not files:
-        raise InvalidConfig(
-            f"{path} is missing weight files: {', '.join(missing) or '*.safetensors'}. Copy or "
-            "export the model again."
-        )
-    return files
-
-
-def _shapes(file: Path) -> dict[str, list[int]]:
+def _shapes(source: ModelVersion, weights: str) -> dict[str, list[int]]:
     """Return the tensor shapes in a safetensors file, after checking the file's length.
 
     The format is that of huggingface/safetensors 0.x.
     """
-    size = file.stat().st_size
+    file, size = f"{source}/{weights}", source.sizes[weights]
+    length = int.from_bytes(source.read_start(weights, 8), "little")
+    data = source.read_start(weights, 8 + length) if length <= _MAX_HEADER_BYTES else b""
     try:
-        with file.open("rb") as data:
-            (length,) = struct.unpack("<Q", data.read(8))
-            header = json.loads(data.read(min(length, _MAX_HEADER_BYTES)))
+        header = json.loads(data[8:])
         tensors = {name: tensor for name, tensor in header.items() if name != "__metadata__"}
         ends = (
             8 + length + max((tensor["data_offsets"][1] for tensor in tensors.values()), default=0)
         )
         shapes = {name: tensor["shape"] for name, tensor in tensors.items()}
-    except (OSError, ValueError, struct.error, LookupError, TypeError, AttributeError) as problem:
+    except (ValueError, LookupError, TypeError, AttributeError) as problem:
         raise InvalidConfig(
             f"{file} is not a valid safetensors file ({problem}). Copy or export the model again."
         ) from None
@@ -411,63 +345,3 @@ def _shapes(file: Path) -> dict[str, list[int]]:
             "export the model again."
         )
     return shapes
-
-
-def digest_of_model(path: Path) -> str:
-    """Return a digest of a model's configuration, tokenizer and weights."""
-    files = [path / name for name in (*_COUNTED, _tokenizer_file(path)) if (path / name).exists()]
-    return _digest_of_files([*files, *_weights(path)])
-
-
-def _adapter_digest(path: Path) -> str:
-    weights = path / _ADAPTER_WEIGHTS
-    if not weights.exists() or not (path / _ADAPTER_CONFIG).exists():
-        raise InvalidConfig(
-            f"{path} must contain {_ADAPTER_CONFIG} and {weights.name}. Copy the adapter to every "
-            "machine."
-        )
-    _shapes(weights)
-    return _digest_of_files([path / _ADAPTER_CONFIG, weights])
-
-
-def _digest_of_files(files: list[Path]) -> str:
-    digests = [(file.name, _digest_of_file(str(file), *_stamp(file))) for file in files]
-    return hashlib.sha256(json.dumps(digests).encode()).hexdigest()[:16]
-
-
-def _stamp(file: Path) -> Iterator[int]:
-    found = file.stat()
-    yield found.st_size
-    yield found.st_mtime_ns
-
-
-@functools.lru_cache(maxsize=1_024)
-def _digest_of_file(file: str, _size: int, _changed_at: int) -> str:
-    with Path(file).open("rb") as data:
-        return hashlib.file_digest(data, "sha256").hexdigest()
-
-
-def _fetched(name: str, revision: str) -> Path:
-    """Return a model's directory in the local Hugging Face cache.
-
-    Raises:
-        InvalidConfig: The model has not been downloaded.
-    """
-    home = Path(
-        os.environ.get("HF_HOME")
-        or Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "huggingface"
-    )
-    cache = Path(os.environ.get("HF_HUB_CACHE") or home / "hub").expanduser()
-    folder = cache / f"models--{name.replace('/', '--')}"
-    reference = folder / "refs" / (revision or "main")
-    commit = reference.read_text().strip() if reference.is_file() else revision
-    found = folder / "snapshots" / commit
-    if not commit or not any(
-        (found / file_name).exists() for file_name in ("config.json", _ADAPTER_CONFIG)
-    ):
-        command = f"hf download {name}{f' --revision {revision}' if revision else ''}"
-        raise InvalidConfig(
-            f"{name} is neither a directory nor a model in the Hugging Face cache at {cache}. To "
-            f"download it, run: {command}"
-        )
-    return found

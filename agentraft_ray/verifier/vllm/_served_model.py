@@ -21,6 +21,7 @@ from agentraft_ray.verifier._engine_settings import (
     Engines,
     EngineSettings,
     Scores,
+    encode_ray_options,
 )
 from agentraft_ray.verifier._prompt import PASS
 from agentraft_ray.verifier.vllm._client import ServerClient
@@ -29,7 +30,6 @@ from agentraft_ray.verifier.vllm._models import (
     ModelFiles,
     label_of,
     open_model,
-    published_form,
 )
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, Prompter
 from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
@@ -38,6 +38,8 @@ __all__ = ["ServedModel"]
 
 _SOURCE = "vllm"
 _DEFAULT_MAX_LORA_RANK = 64
+# Such weights fit this share of a 16 GB GPU, even after their conversion to float32.
+_SMALL_ENCODER_BYTES, _SMALL_ENCODER_GPUS = 1024**3, 0.25
 _SUM_TOLERANCE = 0.02
 
 
@@ -63,15 +65,15 @@ class ServedModel:
         api_key: str | None = None,
         limits: ProviderLimits | None = None,
     ) -> None:
-        self.form = published_form(model)
-        kind = "generate" if self.form else kind
         self.files = open_model(
             model, kind, options.get("revision", ""), is_remote=base_url is not None
         )
+        self.form = self.files.form
         self.labels = (PASS, self.form.error_type.value) if self.form else self.files.labels
         self.settings = _settings(self.files, self.form.name if self.form else "", options)
         self._base_url = "" if base_url is None else _checked_url(base_url)
         self._served_name = served_name or os.fspath(model)
+        self._alias = served_name
         self._api_key = api_key
         self._limits = limits or ProviderLimits()
 
@@ -87,6 +89,13 @@ class ServedModel:
     def host(self) -> str:
         """The host and port of the user's server, or "" if AgentRaft runs the server."""
         return urlsplit(self._base_url).netloc.rpartition("@")[2]
+
+    @property
+    def flags(self) -> str:
+        """The settings that belong to a step's version, which exclude the server's location."""
+        if self._base_url and self._alias:
+            return f"{self.settings.flags}, served as {self._alias}"
+        return self.settings.flags
 
     def prompter(self, max_windows: int = MAX_WINDOWS) -> Prompter:
         """Return the builder of the model's inputs.
@@ -236,16 +245,26 @@ def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSet
                 f"{name} must be a list of arguments, got the string {values[name]!r}."
             )
         values[name] = tuple(map(str, values[name]))
+    ray_options = dict(values.get("ray_options") or {})
+    if "num_gpus" in ray_options and "gpus" not in values:
+        values["gpus"] = ray_options.pop("num_gpus")
+    values["ray_options"] = encode_ray_options(ray_options)
+    if base := files.base:
+        values["revision"] = base.revision
+        is_small = sum(base.sizes[name] for name in base.weights) <= _SMALL_ENCODER_BYTES
+        if is_small and files.kind not in ("classify", "generate"):
+            values.setdefault("gpus", _SMALL_ENCODER_GPUS)
     if adapter := files.adapter:
         values = {
-            "adapter": adapter.path,
-            "adapter_digest": adapter.digest,
+            "adapter": adapter.version.address,
+            "adapter_revision": adapter.version.revision,
+            "adapter_digest": adapter.version.digest,
             "max_lora_rank": _DEFAULT_MAX_LORA_RANK,
             **values,
         }
         if values["max_lora_rank"] < adapter.rank:
             raise InvalidConfig(
-                f"max_lora_rank must be at least {adapter.rank} for {adapter.path}, got "
+                f"max_lora_rank must be at least {adapter.rank} for {adapter.version}, got "
                 f"{values['max_lora_rank']}."
             )
     if files.kind == "head":

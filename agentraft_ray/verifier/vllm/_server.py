@@ -40,7 +40,7 @@ from agentraft_ray.verifier.vllm._command import (
     serve_command,
     serve_environment,
 )
-from agentraft_ray.verifier.vllm._models import check_adapter, servable_path
+from agentraft_ray.verifier.vllm._models import adapter_path, servable_path
 from agentraft_ray.verifier.vllm._published import FORMS
 
 __all__ = ["LocalEngines", "ServerState", "SupervisedServer", "local_engines", "probe_inputs"]
@@ -237,10 +237,10 @@ class SupervisedServer:
 
 async def _load_adapter(client: ServerClient, settings: EngineSettings) -> VerifierFault | None:
     try:
-        await runtime_threads.run(check_adapter, settings)
+        path = await runtime_threads.run(adapter_path, settings)
     except InvalidConfig as error:
         return VerifierFault(FaultKind.UNAVAILABLE, str(error), _SOURCE)
-    fault = await client.load_adapter(settings.adapter_digest, settings.adapter)
+    fault = await client.load_adapter(settings.adapter_digest, path)
     if fault is None or not fault.status:
         return fault
     return VerifierFault(
@@ -338,7 +338,7 @@ class LocalEngines:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._servers: dict[EngineSettings, SupervisedServer] = {}
+        self._servers: dict[str, SupervisedServer] = {}
 
     async def score(
         self, settings: EngineSettings, inputs: Sequence[str]
@@ -349,7 +349,7 @@ class LocalEngines:
     def server(self, settings: EngineSettings) -> SupervisedServer:
         """Return the server for these settings, and start it if necessary."""
         with self._lock:
-            if (key := settings.server) not in self._servers:
+            if (key := settings.key) not in self._servers:
                 self._servers[key] = SupervisedServer(settings)
             return self._servers[key]
 
@@ -359,7 +359,7 @@ class LocalEngines:
             servers = [
                 self._servers.pop(key)
                 for key in list(self._servers)
-                if settings is None or key == settings.server
+                if settings is None or key == settings.key
             ]
         for server in servers:
             server.close()

@@ -62,8 +62,8 @@ class VLLMVerifier(ThresholdVerifier):
     output, and the verdict's evidence says so.
 
     Args:
-        model: The directory of a model or LoRA adapter, or the id of one in the local Hugging Face
-            cache. Defaults to AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names
+        model: The folder, Hugging Face id or object store URL of a model or LoRA adapter.
+            Defaults to AGENTRAFT_VERIFIER_MODEL, unless AGENTRAFT_VERIFIER_PROVIDER names
             another provider.
         mode: "classify" for a classifier whose labels are ``PASS`` and error classes, or
             "generate" for an instruct model. By default, the model's files decide.
@@ -118,12 +118,10 @@ class VLLMVerifier(ThresholdVerifier):
     def identity(self) -> str:
         """The name and all settings that can change a verdict."""
         facts = [
-            self._settings.flags,
+            self._model.flags,
             f"prompt={self._prompter.version}",
             f"pass_threshold={self._threshold:g}",
         ]
-        if self._model.host:
-            facts.append(f"served at {self._model.host}")
         return f"{self.name}({', '.join(facts)})"
 
     def engines(self) -> tuple[EngineSettings, ...]:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import struct
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from agentraft_ray.errors import InvalidConfig, VerifierUnavailable
+from agentraft_ray.errors import InvalidConfig, MissingExtra, VerifierUnavailable
 from agentraft_ray.verifier import Scaling, VLLMVerifier
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._prompt import LABELS
@@ -153,6 +154,7 @@ def test_classifier_may_use_reordered_subset_of_labels(tmp_path: Path) -> None:
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
     """Return a function that adds a model to an empty Hugging Face cache, like `hf download`."""
     monkeypatch.setenv("HF_HUB_CACHE", str(tmp_path / "hub"))
+    monkeypatch.setitem(sys.modules, "huggingface_hub", None)
 
     def fetch(revision: str = "main", **config: Any) -> Path:
         folder = tmp_path / "hub" / "models--owner--name"
@@ -163,26 +165,24 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., Path]:
     return fetch
 
 
-def test_hub_model_must_be_downloaded_first(
+def test_downloaded_hub_model_needs_no_hub(
     hub: Callable[..., Path],
 ) -> None:
-    with pytest.raises(
-        InvalidConfig, match="nor a model in the Hugging Face cache.*run: hf download owner/name$"
-    ):
+    with pytest.raises(MissingExtra, match="vllm-client"):
         VLLMVerifier("owner/name")
     there = hub()
     assert (
         VLLMVerifier("owner/name").name
         == f"vllm:owner/name@{open_model(there, 'classify').digest[:12]}"
     )
-    with pytest.raises(InvalidConfig, match="run: hf download owner/name --revision v2$"):
+    with pytest.raises(MissingExtra):
         VLLMVerifier("owner/name", revision="v2")
     hub("v2", id2label={"0": "hallucination", "1": "none"})
     assert open_model("owner/name", "classify", "v2").labels == ("HALLUCINATION", "PASS")
     (there / "model.safetensors").unlink()
-    with pytest.raises(InvalidConfig, match="is missing weight files"):
+    with pytest.raises(MissingExtra):
         VLLMVerifier("owner/name")
-    with pytest.raises(InvalidConfig, match="must be a directory or a Hugging Face model ID"):
+    with pytest.raises(InvalidConfig, match="must be a folder on this machine"):
         open_model("/nowhere/at/all", "classify")
 
 
@@ -194,7 +194,7 @@ def test_engine_serves_hub_model_from_local_cache(hub: Callable[..., Path]) -> N
     with pytest.raises(InvalidConfig, match="must have the same files"):
         servable_path(settings)
     (there / "config.json").unlink()
-    with pytest.raises(InvalidConfig, match="hf download owner/name"):
+    with pytest.raises(InvalidConfig, match="must have the same files"):
         servable_path(settings)
 
 
@@ -260,6 +260,7 @@ def test_model_defaults_to_environment_variable(
         ({"max_prompt_tokens": -1}, "max_prompt_tokens must be positive"),
         ({"gpus": -1}, "gpus must be a fraction"),
         ({"gpus": 1.5}, "a fraction of one GPU or a whole number"),
+        ({"ray_options": {"max_restarts": 1}}, "must be among .* got max_restarts"),
         ({"command": "vllm"}, "command must be a list"),
         ({"nonsense": 1}, "nonsense. Valid options are revision, max_prompt_tokens"),
         ({"pass_threshold": 1.5}, "pass_threshold must be .* got 1.5"),
@@ -277,10 +278,29 @@ def test_invalid_settings_are_rejected(
 def test_engine_identity_covers_settings_that_affect_scores() -> None:
     plain = EngineSettings(model="m")
     assert plain.key != EngineSettings(model="m", max_prompt_tokens=128).key
-    assert plain.flags == "classify, auto, 8192 tokens, eager"
-    assert EngineSettings(model="m", gpus=2, quantization="fp8").flags.endswith(
-        "eager, fp8, 2 GPUs"
-    )
+    assert plain.flags == "classify, auto, 8192 tokens"
+    assert EngineSettings(model="m", quantization="fp8").flags.endswith("tokens, fp8")
+
+
+@pytest.mark.parametrize(
+    ("options", "is_new_version"),
+    [
+        ({"dtype": "float16"}, True),
+        ({"quantization": "fp8"}, True),
+        ({"max_prompt_tokens": 200}, True),
+        ({"server_args": ["--seed", "1"]}, True),
+        ({"base_url": "http://a:8000", "served_name": "other"}, True),
+        ({"base_url": "http://a:8000"}, False),
+        ({"gpus": 2, "ray_options": {"accelerator_type": "L4"}}, False),
+        ({"scaling": Scaling(max_replicas=3), "max_requests": 8, "kv_bytes": 1024}, False),
+        ({"eager": False, "startup_timeout_s": 5}, False),
+    ],
+)
+def test_tuning_and_placement_keep_the_version(
+    tmp_path: Path, options: dict[str, Any], is_new_version: bool
+) -> None:
+    path = model(tmp_path / "judge")
+    assert (VLLMVerifier(path, **options).identity != VLLMVerifier(path).identity) is is_new_version
 
 
 def test_server_key_ignores_scaling_and_int_versus_float() -> None:
@@ -384,6 +404,7 @@ def test_trained_model_is_served_only_with_its_prompt(tmp_path: Path) -> None:
     (path / "training.json").write_text('{"prompt": "head-1", "max_prompt_tokens": 200}')
     [settings] = VLLMVerifier(path).engines()
     assert (settings.mode, settings.dtype, settings.max_prompt_tokens) == ("head", "float32", 200)
+    assert settings.gpus == 0.25
     (path / "training.json").write_text('{"prompt": "head-0"}')
     with pytest.raises(InvalidConfig, match="Train it again"):
         VLLMVerifier(path)

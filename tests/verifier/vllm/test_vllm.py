@@ -281,7 +281,7 @@ def test_detect_selects_vllm_only_when_explicit(
     assert isinstance(found, VLLMVerifier)
     assert found.name.startswith("vllm:judge@")
     assert detect({"AGENTRAFT_VERIFIER_MODEL": chosen["AGENTRAFT_VERIFIER_MODEL"]}) is None
-    with pytest.raises(InvalidConfig, match="must be a directory"):
+    with pytest.raises(InvalidConfig, match="must be a folder"):
         detect({**chosen, "AGENTRAFT_VERIFIER_MODEL": "/nowhere/at/all"})
     for name, value in chosen.items():
         monkeypatch.setenv(name, value)

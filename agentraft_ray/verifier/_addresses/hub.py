@@ -1,0 +1,111 @@
+"""Models on the Hugging Face Hub, which `huggingface_hub` downloads into its own cache."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
+
+from agentraft_ray._util.extras import importing_extra
+from agentraft_ray._util.tracebacks import brief
+from agentraft_ray.errors import InvalidConfig, MissingExtra
+from agentraft_ray.verifier._addresses.folders import FolderVersion, cache_home, sha256_of
+from agentraft_ray.verifier._addresses.version import ModelVersion
+
+__all__ = ["is_hub_id", "resolve_on_hub"]
+
+_TIMEOUT_S = 30.0
+_HUB_ID = re.compile(r"\w[\w.-]*/[\w.-]+")
+
+
+def is_hub_id(address: str) -> bool:
+    """Return whether an address has the form owner/name, and is not an existing folder."""
+    return bool(_HUB_ID.fullmatch(address)) and not Path(address).is_dir()
+
+
+def resolve_on_hub(repository: str, revision: str) -> ModelVersion:
+    """Return the hub's version of a model or, without access to the hub, a downloaded version."""
+    try:
+        return _HubVersion(repository, revision)
+    except (InvalidConfig, MissingExtra):
+        reference = _folder(repository) / "refs" / (revision or "main")
+        commit = reference.read_text().strip() if reference.is_file() else revision
+        snapshot = _folder(repository) / "snapshots" / commit
+        if not commit or not any(snapshot.glob("*.safetensors")):
+            raise
+    return FolderVersion(snapshot, repository, commit)
+
+
+class _HubVersion(ModelVersion):
+    def __init__(self, repository: str, revision: str) -> None:
+        with _calling_hub(repository) as hub:
+            commit = hub.model_info(repository, revision=revision or None, timeout=_TIMEOUT_S).sha
+            entries = hub.list_repo_tree(repository, revision=commit, recursive=True)
+            files = [entry for entry in entries if isinstance(entry, hub.RepoFile)]
+        super().__init__(repository, {file.path: file.size for file in files}, commit)
+        self._large: dict[str, str] = {file.path: file.lfs.sha256 for file in files if file.lfs}
+
+    @property
+    def _snapshot(self) -> Path:
+        return _folder(self.address) / "snapshots" / self.revision
+
+    def directory(self) -> Path:
+        for name in self.model_files:
+            if sha256_of(file := self._download(name)) != self._checksum(name):
+                raise InvalidConfig(
+                    f"{file} differs from the file on the Hugging Face Hub. Delete "
+                    f"{_folder(self.address)} to download the model again."
+                )
+        return self._snapshot
+
+    def _checksum(self, name: str) -> str:
+        return self._large.get(name) or sha256_of(self._download(name))
+
+    def _read(self, name: str) -> bytes:
+        return self._download(name).read_bytes()
+
+    def _read_start(self, name: str, length: int) -> bytes:
+        with contextlib.suppress(FileNotFoundError), (self._snapshot / name).open("rb") as file:
+            return file.read(length)
+        with _calling_hub(self.address) as hub:
+            response = hub.get_session().get(
+                hub.hf_hub_url(self.address, name, revision=self.revision),
+                headers={**hub.utils.build_hf_headers(), "Range": f"bytes=0-{length - 1}"},
+                timeout=_TIMEOUT_S,
+            )
+            hub.utils.hf_raise_for_status(response)
+        return bytes(response.content[:length])
+
+    def _download(self, name: str) -> Path:
+        with _calling_hub(self.address) as hub:
+            return Path(
+                hub.hf_hub_download(self.address, name, revision=self.revision, cache_dir=_cache())
+            )
+
+
+@contextlib.contextmanager
+def _calling_hub(repository: str) -> Iterator[ModuleType]:
+    """Yield `huggingface_hub`, and convert its errors to `InvalidConfig`."""
+    with importing_extra(f"The model {repository}", "vllm-client"):
+        hub = importlib.import_module("huggingface_hub")
+    try:
+        yield hub
+    except Exception as error:  # The errors of its HTTP and Xet clients share no base class.
+        raise InvalidConfig(
+            f"{repository} is not a folder, and cannot be read from the Hugging Face Hub. Check "
+            "the id and revision. For a private or gated model, set HF_TOKEN on every node. "
+            f"({brief(error)})"
+        ) from error
+
+
+def _cache() -> Path:
+    home = Path(os.environ.get("HF_HOME") or cache_home() / "huggingface")
+    return Path(os.environ.get("HF_HUB_CACHE") or home / "hub").expanduser()
+
+
+def _folder(repository: str) -> Path:
+    return _cache() / f"models--{repository.replace('/', '--')}"
