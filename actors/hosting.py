@@ -25,6 +25,7 @@ from agentraft_ray._protocol.records import (
     decode_record,
 )
 from agentraft_ray._protocol.state import RunState
+from agentraft_ray._providers.connections import join_fleet
 from agentraft_ray._providers.permits import Permits
 from agentraft_ray._providers.process_permits import process_permits
 from agentraft_ray._util.blocking import runtime_threads
@@ -37,6 +38,7 @@ from agentraft_ray.actors.checkpoint_store import StoreSpec, open_store
 from agentraft_ray.actors.control import ControlledActor, Statistics
 from agentraft_ray.actors.controller.client import changed_sources
 from agentraft_ray.actors.definitions import load_compiled
+from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.load import LagMeter
 from agentraft_ray.actors.pipelines import forget_oldest
 from agentraft_ray.actors.rpc import names
@@ -64,6 +66,7 @@ from agentraft_ray.errors import AgentRaftError, InvalidPipeline, LogCorrupted, 
 from agentraft_ray.telemetry import semantics
 from agentraft_ray.telemetry._tracing import tracing
 from agentraft_ray.telemetry.metrics import PipelineCounter, counter_of
+from agentraft_ray.verifier._engine_settings import Engines
 
 __all__ = ["LoadDefinition", "LoggedOutputs", "LoggedRuns", "OpenStore", "Request", "RequestActor"]
 
@@ -376,6 +379,7 @@ class RequestSettings(msgspec.Struct, frozen=True):
         breaker: The name of the breaker actor. If empty, rate limits and provider breakers apply to
             this process alone, and no permits are requested from shared budgets.
         controller: The name of the controller, if pipelines must match the deployment's code.
+        fleet: The fleet that serves models, or None to run them as child processes.
     """
 
     store: bytes | None = None
@@ -383,6 +387,14 @@ class RequestSettings(msgspec.Struct, frozen=True):
     encryption_key: bytes | None = None
     breaker: str = ""
     controller: str = ""
+    fleet: FleetSettings | None = None
+
+
+def _fleet_member(settings: FleetSettings) -> Engines:
+    # Most workers never use a model of the fleet, and must start quickly.
+    from agentraft_ray.actors.fleet.member import FleetMember, shared_applications  # noqa: PLC0415
+
+    return FleetMember(shared_applications(settings))
 
 
 class RequestActor(ControlledActor):
@@ -405,6 +417,8 @@ class RequestActor(ControlledActor):
     ) -> None:
         super().__init__(observing)
         self._settings = settings
+        if settings.fleet is not None:
+            join_fleet(partial(_fleet_member, settings.fleet))
         self._peer = cache(peer or ray_peer)
         self._server: RequestServer[Request] = RequestServer(
             self.message_class, self._accept, self._forget

@@ -19,9 +19,6 @@ from agentraft_ray._providers.endpoint import EndpointGuard
 from agentraft_ray._util.throttled_log import ThrottledWarning
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.actors.breaker.provider_guard import ClusterGuard
-from agentraft_ray.actors.fleet.applications import Applications
-from agentraft_ray.actors.fleet.member import FleetMember
-from agentraft_ray.actors.fleet.table import FleetSettings
 from agentraft_ray.actors.hosting import (
     LoadDefinition,
     LoggedOutputs,
@@ -59,11 +56,9 @@ class VerifierSettings(RequestSettings, frozen=True):
     Attributes:
         slots: The maximum number of concurrent verifications, not counting those that are waiting
             for a provider.
-        fleet: The fleet that serves models, or None to run them as child processes.
     """
 
     slots: int | None = 256
-    fleet: FleetSettings | None = None
 
 
 class VerifierActor(RequestActor):
@@ -92,7 +87,6 @@ class VerifierActor(RequestActor):
             "Raise the cluster setting verifiers."
         )
         self._jobs.on_full = partial(ThrottledWarning().log, message, config.slots)
-        self._fleet = FleetMember(Applications(config.fleet)) if config.fleet else None
         self._breaker_timings = timings
         self._connections: ProviderConnections | None = None
 
@@ -173,7 +167,7 @@ class VerifierActor(RequestActor):
                 )
             else:
                 guard = ProcessGuard()
-            self._connections = ProviderConnections(guard, self._fleet)
+            self._connections = ProviderConnections(guard)
         return self._connections
 
     def waits(self, request: Request) -> None:

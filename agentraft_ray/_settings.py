@@ -179,7 +179,9 @@ class ClusterSettings(LayeredSettings):
         description="The size to which a group grows. Defaults to 256, or to 1 for isolate= alone.",
     )
     group_idle_s: float = Field(
-        60.0, gt=0, description="Seconds after which unneeded workers and verifiers are stopped."
+        60.0,
+        gt=0,
+        description="Seconds after which unneeded workers, verifiers and models are stopped.",
     )
     verifiers: int | None = Field(
         None,

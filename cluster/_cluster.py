@@ -8,7 +8,7 @@ import contextlib
 import logging
 import os
 import threading
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
@@ -36,7 +36,7 @@ from agentraft_ray.cluster import _deployment as deployment
 from agentraft_ray.cluster import _ray_session as ray_session
 from agentraft_ray.cluster._client import ClusterClient
 from agentraft_ray.cluster._connection import ClusterConnection
-from agentraft_ray.cluster._fleet import Fleet, require_models
+from agentraft_ray.cluster._fleet import Fleet, require_models, use_fleet
 from agentraft_ray.coordinator._coordinator import Coordinator, Rewrap
 from agentraft_ray.coordinator._notify.destinations import notifications_of
 from agentraft_ray.errors import (
@@ -89,6 +89,7 @@ class Cluster:
         self._deployment = spec
         self._owned: object = None  # The controller's handle, if `close` stops the deployment.
         self._owns_ray = owns_ray
+        self._leave_fleet: Callable[[], None] = lambda: None
         self._closing = threading.RLock()
         # The most recently wrapped definition for each fingerprint.
         self._definitions: dict[bytes, bytes] = {}
@@ -132,6 +133,7 @@ class Cluster:
             cluster._client.background.run(cluster._store.open())
             cluster._owned = deployment.start(spec, is_detached=is_detached)
             cluster._wait_until_started()
+            cluster._leave_fleet = use_fleet(spec.fleet)
             if is_detached:
                 cluster._owned = None
             if config.resume_all:
@@ -163,6 +165,7 @@ class Cluster:
             spec = deployment.describe(names.check_deployment(name or deployment.nearest()))
             cluster = cls(spec, owns_ray=owns_ray)
             cluster._client.background.run(cluster._store.open())
+            cluster._leave_fleet = use_fleet(spec.fleet)
         except BaseException:
             if owns_ray:
                 ray_session.stop()
@@ -290,6 +293,7 @@ class Cluster:
             if self._client.is_closed:
                 return
             self._client.is_closed = True
+            self._leave_fleet()
             stops, store = self._owned is not None or wait_s is not None, self._spec.store
             has_exited = False
             try:
@@ -385,7 +389,9 @@ class Cluster:
                 raise InvalidConfig(changed)
         self._definitions[compiled.plan.fingerprint] = definition
         if compiled.engines:
-            await runtime_threads.run(require_models, self._deployment.fleet, compiled.engines)
+            await runtime_threads.run(
+                require_models, self._deployment.fleet, compiled.engines, compiled.verifiers
+            )
 
     def _coordinator(
         self,

@@ -131,7 +131,7 @@ def spec_of(settings: ClusterSettings) -> DeploymentSpec:
         Supervision(settings.group_idle_s, settings.max_restarts, settings.startup_timeout_s),
         TelemetrySettings(name, "", "", settings.metrics, settings.json_logs, settings.telemetry),
         settings.isolated_keys,
-        FleetSettings(names.controller(name), settings.engine_cpus),
+        FleetSettings(names.controller(name), settings.engine_cpus, settings.group_idle_s),
         bool(settings.name),
         ray_session.job_id(),
         ray_session.runtime_env(),

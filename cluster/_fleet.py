@@ -2,29 +2,32 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 import time
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
+from typing import Any, TypeVar
 
 import ray
-from ray.exceptions import RayError
 
+from agentraft_ray._providers.connections import join_fleet
+from agentraft_ray._util.blocking import runtime_threads
+from agentraft_ray._util.event_loop import EventLoopThread
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.definitions import pickled
 from agentraft_ray.actors.fleet.applications import Applications
-from agentraft_ray.actors.fleet.member import REFRESH_S, FleetMember, load_verifier
+from agentraft_ray.actors.fleet.member import REFRESH_S, FleetMember
 from agentraft_ray.actors.fleet.status import FleetStatus, ShadowStatus, VerifierStatus
 from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout, Version
+from agentraft_ray.cluster._model_starts import ModelStart, check_fit
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineSettings
-from agentraft_ray.verifier._fleet import FleetVerifier, uses_fleet
+from agentraft_ray.verifier._fleet import FleetVerifier, deployed_names, uses_fleet
 from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.vllm._server import probe_inputs
 
-__all__ = ["Fleet", "FleetStatus", "require_models", "version_of"]
+__all__ = ["Fleet", "FleetStatus", "require_models", "use_fleet", "version_of"]
+
+T = TypeVar("T")
 
 
 class Fleet:
@@ -42,12 +45,13 @@ class Fleet:
 
     def __init__(self, settings: FleetSettings, check: Callable[[Sequence[str]], None]) -> None:
         self._check = check
-        self._applications = Applications(settings)
+        self._applications = _applications_of(settings)
 
     def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
         """Start a verifier's models, and then make it the live version of `name`.
 
-        Runs in progress switch to the new version.
+        Runs in progress switch to the new version, as in `promote`. The models keep a replica
+        without load, unless their `min_replicas` is 0.
 
         Args:
             name: The name that pipelines refer to.
@@ -98,7 +102,8 @@ class Fleet:
     def promote(self, name: str) -> None:
         """Make the shadow version the live version.
 
-        Servers that only the old version used finish their requests and are then stopped.
+        The old version stays live until the new one has as many replicas, or needs its GPUs.
+        Servers that only the old version used then finish their requests and are stopped.
 
         Args:
             name: The name of a deployed verifier.
@@ -129,11 +134,34 @@ class Fleet:
         """
         self._publish(lambda table: table.assign(name, table.rollout(name).live, None))
 
+    def remove(self, name: str) -> None:
+        """Remove a deployed verifier, or stop keeping the `min_replicas` of a pipeline's model.
+
+        Runs that still need a removed verifier wait until it is deployed again.
+
+        Args:
+            name: The name of a deployed verifier, or a model's address as `status` shows it.
+
+        Raises:
+            InvalidConfig: The fleet has no such verifier or model.
+        """
+
+        def change(table: FleetTable) -> None:
+            if models := {one for one in table.required if name in (one.model, one.adapter)}:
+                table.required -= models
+            else:
+                table.rollout(name)
+                del table.rollouts[name]
+
+        self._publish(change)
+
     def status(self) -> FleetStatus:
-        """Return the replicas of each model, and the versions of each verifier."""
+        """Return the state, replicas and queue of each model, and the versions of each verifier."""
         table = self._applications.registry.read()
         verifiers = {name: self._status_of(rollout) for name, rollout in table.rollouts.items()}
-        return FleetStatus(self._applications.status(table), verifiers)
+        has_models = self._applications.registry.manager() is not None
+        models = _run(self._applications.manage("status")) if has_models else {}
+        return FleetStatus(tuple(models.values()), verifiers)
 
     def _status_of(self, rollout: Rollout) -> VerifierStatus:
         shadow = None
@@ -148,70 +176,83 @@ class Fleet:
     def _publish(
         self, change: Callable[[FleetTable], None], version: Version | None = None
     ) -> None:
-        change(self._applications.registry.read())  # Reject it before any server starts.
+        applications, registry = self._applications, self._applications.registry
+        before, after = registry.read(), registry.read()
+        change(after)  # Reject it before any server starts.
         self._check(version.modules if version else ())
-        if version is not None:
-            _prepare(self._applications, version.engines, version.pickled)
-        self._applications.update(change)
+        engines, old = version.engines if version else (), before.keys - after.keys
+        if version and (problem := _run(applications.manage("loading_problem", version.pickled))):
+            raise InvalidConfig(problem)
+
+        async def switch() -> None:
+            async with ModelStart(applications, engines).replacing(old, _relieved(before, after)):
+                await runtime_threads.run(registry.update, change)
+
+        if engines:
+            check_fit(engines)
+            _run(switch())
+        else:
+            registry.update(change)
         time.sleep(REFRESH_S)
+        if engines or old:
+            _run(applications.manage("retire", list(old)))
 
 
-def require_models(settings: FleetSettings, engines: Sequence[EngineSettings]) -> None:
-    """Start a pipeline's models, and wait until one replica of each works.
+def _relieved(before: FleetTable, after: FleetTable) -> set[str]:
+    """Return the keys of the servers of the live version that a change replaces, if any."""
+    return {
+        engine.key
+        for name, rollout in before.rollouts.items()
+        if after.rollout(name).live != rollout.live
+        for engine in rollout.live.engines
+    }
+
+
+def use_fleet(settings: FleetSettings) -> Callable[[], None]:
+    """Send this process's requests for models to a fleet, until the returned function is called."""
+    return join_fleet(partial(FleetMember, _applications_of(settings)))
+
+
+def require_models(
+    settings: FleetSettings, engines: Sequence[EngineSettings], verifiers: Sequence[Verifier] = ()
+) -> None:
+    """Check that a pipeline's models fit the cluster, and test those that are new to it.
+
+    A model that has to wait for a GPU is not tested, because the runs wait for it instead.
+
+    Args:
+        settings: The fleet.
+        engines: The models that the pipeline names.
+        verifiers: The pipeline's verifiers, which may refer to deployed versions.
 
     Raises:
-        InvalidConfig: A model cannot start.
+        InvalidConfig: The models do not fit together, or one cannot start.
     """
-    applications = Applications(settings)
-    if new := set(engines) - applications.registry.read().required:
-        _prepare(applications, list(new))
-        applications.update(lambda table: table.required.update(new))
+    applications = _applications_of(settings)
+    table = applications.registry.read()
+    names = table.rollouts.keys() & {name for one in verifiers for name in deployed_names(one)}
+    check_fit([*engines, *(one for name in names for one in table.rollout(name).live.engines)])
+    if new := set(engines) - table.required:
+        if _is_program():  # The wait would count against the timeout of a step with a child run.
+            _run(ModelStart(applications, list(new)).test())
+        applications.registry.update(lambda table: table.required.update(new))
 
 
-def _prepare(
-    applications: Applications, engines: Sequence[EngineSettings], verifier: bytes = b""
-) -> None:
-    """Test models and a pickled verifier on the cluster, or raise `InvalidConfig`."""
-    # Servers on one GPU start one at a time.
-    timeout_s = sum(engine.startup_timeout_s for engine in engines)
-    applications.update(lambda table: table.stage(engines, timeout_s))
-    # In this process, a handle of Ray Serve would reconnect to Ray after `ray.shutdown()`.
-    tester: Any = ray.remote(num_cpus=0)(_Tester).remote()
+def _is_program() -> bool:
+    return bool(ray.get_runtime_context().worker.mode != ray.WORKER_MODE)
+
+
+def _applications_of(settings: FleetSettings) -> Applications:
+    return Applications(settings, is_direct=not _is_program())
+
+
+def _run(work: Coroutine[Any, Any, T]) -> T:
+    """Block until a coroutine ends, even on a running event loop. Ctrl-C cancels it."""
+    loop = EventLoopThread("agentraft fleet")
     try:
-        problem = ray.get(
-            tester.find_problem.remote(applications.settings, engines, verifier, timeout_s)
-        )
-    except RayError as error:
-        problem = f"The verifier could not be tested on the cluster: {brief(error)}"
+        return loop.run(work)
     finally:
-        ray.kill(tester)
-    if problem:
-        applications.update(lambda table: table.unstage(engines))
-        raise InvalidConfig(problem)
-
-
-def _find_problem(
-    settings: FleetSettings, engines: Sequence[EngineSettings], verifier: bytes, timeout_s: float
-) -> str:
-    if verifier and isinstance(problem := load_verifier(verifier), str):
-        return problem
-    member = FleetMember(Applications(settings))
-
-    async def probe(engine: EngineSettings) -> str:
-        try:
-            result = await asyncio.wait_for(member.score(engine, probe_inputs(engine)), timeout_s)
-        except TimeoutError:
-            return (
-                f"no server for {engine.model} was ready within {timeout_s:g} s. If `ray status` "
-                "shows a pending request, add a node or lower gpus=. Otherwise, raise "
-                "startup_timeout_s."
-            )
-        return result.message if isinstance(result, VerifierFault) else ""
-
-    async def probe_all() -> str:
-        return " ".join(filter(None, await asyncio.gather(*map(probe, engines))))
-
-    return asyncio.run(probe_all())
+        loop.stop()
 
 
 def version_of(verifier: Verifier) -> Version:
@@ -235,9 +276,3 @@ def version_of(verifier: Verifier) -> Version:
         verifier.engines(),
         tuple(sorted(modules)),
     )
-
-
-class _Tester:
-    """An actor for one test, which can be killed together with Ray Serve's threads."""
-
-    find_problem = staticmethod(_find_problem)

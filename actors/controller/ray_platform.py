@@ -20,9 +20,21 @@ from agentraft_ray.actors.rpc import names, ray_calls
 from agentraft_ray.actors.rpc.peer import Peer, PeerLost
 from agentraft_ray.errors import AgentRaftError
 
-__all__ = ["RayPlatform", "actor_names"]
+__all__ = ["GPU_ONLY_LABEL", "RayPlatform", "actor_names"]
 
 T = TypeVar("T")
+
+GPU_ONLY_LABEL = "agentraft.io/gpu-only"
+"""Nodes with the value "true" get no actor that could run elsewhere, so that they can end early."""
+
+_PLACEMENTS = (
+    "accelerator_type",
+    "label_selector",
+    "node_id",
+    "num_gpus",
+    "resources",
+    "scheduling_strategy",
+)
 
 
 class RayPlatform:
@@ -39,6 +51,8 @@ class RayPlatform:
         """Request an actor, or adopt the actor that has its name."""
         resources = {**options.get("resources", {}), **self._resources}
         options = {**options, **self._lifetime, "resources": resources, "get_if_exists": True}
+        if not any(map(options.get, _PLACEMENTS)):
+            options = {**options, "label_selector": {GPU_ONLY_LABEL: "!true"}}
         self._handles[name] = await _ray(partial(actor_options.create, role, name, options))
 
     async def kill(self, name: str, *, restart: bool = False) -> None:

@@ -127,12 +127,19 @@ class DeploymentSpec(msgspec.Struct, frozen=True):
                     ends_after_s=_ISOLATED_GRACE_S,
                     asks=True,
                     keeps=self.isolated_keys,
+                    fleet=self.fleet,
                     breaker=breaker,
                     controller=controller,
                 )
             case _:
                 slots = 1 if names.is_exclusive(rest[0]) else None
                 settings = WorkerSettings(
-                    store, slots, key, wrap=_WRAP, breaker=breaker, controller=controller
+                    store,
+                    slots,
+                    key,
+                    wrap=_WRAP,
+                    breaker=breaker,
+                    controller=controller,
+                    fleet=self.fleet,
                 )
         return (encode(settings),)

@@ -1,4 +1,4 @@
-"""Batching and retries of the scoring requests that a verifier actor sends to one model."""
+"""Batching and retries of the scoring requests that a process sends to one model."""
 
 from __future__ import annotations
 
@@ -28,13 +28,10 @@ class Batcher:
 
     Args:
         send: Returns one result for each request of a batch.
-
-    Attributes:
-        depth: The number of waiting and running requests.
     """
 
     def __init__(self, send: Callable[[list[Sequence[str]]], Awaitable[list[Result]]]) -> None:
-        self.depth = 0
+        self._depth = 0
         self._send = send
         self._waiting: list[_Request] = []
         self._timer: asyncio.TimerHandle | None = None
@@ -42,7 +39,7 @@ class Batcher:
 
     async def score(self, inputs: Sequence[str]) -> Result:
         """Score the inputs. A batch is aborted once all its requests are cancelled."""
-        self.depth += 1
+        self._depth += 1
         try:
             result = await self._enqueue(inputs)
             for delay_s in _RETRY_DELAYS_S:
@@ -51,7 +48,7 @@ class Batcher:
                     result = await self._enqueue(inputs)
             return result
         finally:
-            self.depth -= 1
+            self._depth -= 1
 
     def _enqueue(self, inputs: Sequence[str]) -> asyncio.Future[Result]:
         loop = asyncio.get_running_loop()
@@ -60,7 +57,7 @@ class Batcher:
         if len(self._waiting) >= _MAX_BATCH:
             self._flush()
         elif self._timer is None:
-            self._timer = loop.call_later(_LINGER_S if self.depth > 1 else 0, self._flush)
+            self._timer = loop.call_later(_LINGER_S if self._depth > 1 else 0, self._flush)
         return future
 
     def _flush(self) -> None:

@@ -1,4 +1,4 @@
-"""The part of a verifier actor that uses the fleet's models, versions and shadow mode."""
+"""The part of a process that uses the fleet's models, versions and shadow mode."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import secrets
 import time
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from agentraft_ray._providers.connections import (
     VerdictScope,
@@ -20,9 +20,10 @@ from agentraft_ray._providers.connections import (
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.actors.fleet.applications import Applications
-from agentraft_ray.actors.fleet.batching import Batcher
+from agentraft_ray.actors.fleet.batching import Batcher, Result
 from agentraft_ray.actors.fleet.status import Disagreement
-from agentraft_ray.actors.fleet.table import FleetTable, Rollout, ShadowResults
+from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout, ShadowResults
+from agentraft_ray.actors.fleet.use import ModelUse
 from agentraft_ray.actors.rpc.messages import encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 from agentraft_ray.limits import Limits
@@ -30,7 +31,7 @@ from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
 from agentraft_ray.verifier.base import GIVEN, Spending, Verifier, VerifyInput, ask
 
-__all__ = ["REFRESH_S", "FleetMember", "load_verifier"]
+__all__ = ["REFRESH_S", "FleetMember", "load_verifier", "shared_applications"]
 
 REFRESH_S = 1.0
 """The maximum age of the table from which a verdict takes its version."""
@@ -45,7 +46,7 @@ _DEFAULT_TIMEOUT_S = Limits().verifier_timeout_s
 
 
 class FleetMember:
-    """A verifier actor's access to the cluster's model servers and deployed verifiers.
+    """A process's access to the cluster's model servers and deployed verifiers.
 
     It implements `Engines` and `DeployedVerifiers`. Use an instance from one event loop only.
     """
@@ -53,6 +54,7 @@ class FleetMember:
     def __init__(self, applications: Applications) -> None:
         self._applications = applications
         self._id = secrets.token_hex(8)
+        self._use = ModelUse(applications)
         self._batchers: dict[EngineSettings, Batcher] = {}
         self._table = FleetTable()
         self._read_at = -math.inf
@@ -68,8 +70,18 @@ class FleetMember:
     ) -> Scores | VerifierFault:
         """Score the inputs on a replica of the model."""
         if settings not in self._batchers:
-            self._batchers[settings] = Batcher(partial(self._applications.send, settings))
-        return await self._batchers[settings].score(inputs)
+            self._batchers[settings] = Batcher(partial(self._send, settings))
+        return await self._use.run(settings, partial(self._batchers[settings].score, inputs))
+
+    def outage(self, settings: EngineSettings) -> VerifierFault | None:
+        """Return the reason why requests for a model are waiting, if it is not running."""
+        return self._use.outage(settings)
+
+    async def _send(self, settings: EngineSettings, batch: list[Sequence[str]]) -> list[Result]:
+        results: list[Result] | VerifierFault = await self._applications.call(
+            settings, "score", batch
+        )
+        return [results] * len(batch) if isinstance(results, VerifierFault) else results
 
     async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
         """Return the id and verifier of the live version deployed under `name`, or a fault."""
@@ -97,7 +109,8 @@ class FleetMember:
 
         Its verdict is only compared with `verdict`, which the live version returned.
         """
-        rollout = self._table.rollouts[name]
+        if (rollout := self._table.rollouts.get(name)) is None:
+            return
         if rollout.shadow is None or rollout.live.id != live or verdict.kind not in GIVEN:
             return
         is_full = len(self._shadow_tasks) >= _MAX_SHADOW_VERDICTS
@@ -148,8 +161,7 @@ class FleetMember:
 
     def _is_saturated(self, engine: EngineSettings) -> bool:
         """Return True if this actor has more open requests than the engine's servers should."""
-        server, scaling = engine.server, engine.scaling
-        depth = sum(item.depth for other, item in self._batchers.items() if other.server == server)
+        depth, scaling = self._use.depth(engine.key), engine.scaling
         return depth > scaling.target_queue_depth * scaling.max_replicas
 
     def _record(self, rollout: Rollout, outcome: str, *disagreements: Disagreement) -> str:
@@ -182,6 +194,12 @@ class FleetMember:
                 or asyncio.create_task(runtime_threads.run(load_verifier, pickled))
                 for pickled in {version.pickled for version in table.versions}
             }
+
+
+@cache
+def shared_applications(settings: FleetSettings) -> Applications:
+    """Return the connection to a fleet that all event loops of an actor share."""
+    return Applications(settings)
 
 
 def load_verifier(pickled: bytes) -> Verifier | str:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
 
+import ray
 from ray.exceptions import RayError
 from ray.experimental.internal_kv import (
     _internal_kv_del,
@@ -24,9 +26,9 @@ from agentraft_ray.actors.rpc import ray_calls
 from agentraft_ray.actors.rpc.messages import decode, encode
 from agentraft_ray.actors.rpc.peer import PeerLost
 
-__all__ = ["Registry"]
+__all__ = ["NAMESPACE", "Registry"]
 
-_NAMESPACE = "agentraft-fleet"
+NAMESPACE = "agentraft-fleet"
 
 
 @contextlib.contextmanager
@@ -52,15 +54,19 @@ class Registry:
         """Return the registry that belongs to a named actor, or raise `PeerLost`."""
         return cls(ray_calls.find(owner)._actor_id.hex())
 
-    @classmethod
     @_on_head_node()
-    def orphans(cls) -> list[Registry]:
-        """Return the registries whose owner has ended for good."""
+    def is_orphan(self) -> bool:
+        """Return whether the owner has ended for good."""
         from ray._private.state import actors  # noqa: PLC0415 - the public API needs the dashboard
 
-        keys = _internal_kv_list(b"", namespace=_NAMESPACE)
-        owners = {key.decode().partition("/")[0] for key in keys}
-        return [cls(owner) for owner in owners if actors(owner).get("State", "DEAD") == "DEAD"]
+        return bool(actors(self.id).get("State", "DEAD") == "DEAD")
+
+    @_on_head_node()
+    def manager(self) -> Any:
+        """Return the handle of the fleet's `FleetManager`, or None if the fleet has not been used."""
+        with contextlib.suppress(ValueError):
+            return ray.get_actor(self.id, namespace=NAMESPACE)
+        return None
 
     def read(self, known: FleetTable | None = None) -> FleetTable:
         """Return the current table, which is `known` itself if nothing has changed."""
@@ -84,15 +90,15 @@ class Registry:
                 self._table_key(table.revision),
                 encode(table),
                 overwrite=False,
-                namespace=_NAMESPACE,
+                namespace=NAMESPACE,
             )
         # The key remains, so that a slow writer cannot create this revision again.
-        _internal_kv_put(self._table_key(table.revision - 1), b"", namespace=_NAMESPACE)
+        _internal_kv_put(self._table_key(table.revision - 1), b"", namespace=NAMESPACE)
 
     @_on_head_node()
     def report(self, rollout: str, member: str, results: bytes) -> None:
         """Store the encoded `ShadowResults` of one verifier actor."""
-        _internal_kv_put(f"{self.id}/shadow/{rollout}/{member}", results, namespace=_NAMESPACE)
+        _internal_kv_put(f"{self.id}/shadow/{rollout}/{member}", results, namespace=NAMESPACE)
 
     def results(self, rollout: str) -> ShadowResults:
         """Return the sum of the results that the verifier actors have reported."""
@@ -105,15 +111,15 @@ class Registry:
     @_on_head_node()
     def clear(self) -> None:
         """Delete the table and all results."""
-        _internal_kv_del(f"{self.id}/", del_by_prefix=True, namespace=_NAMESPACE)
+        _internal_kv_del(f"{self.id}/", del_by_prefix=True, namespace=NAMESPACE)
 
     def _table_key(self, revision: int) -> bytes:
         return f"{self.id}/table/{revision:012d}".encode()
 
     @_on_head_node()
     def _keys(self, prefix: str) -> list[bytes]:
-        return list(_internal_kv_list(f"{self.id}/{prefix}", namespace=_NAMESPACE))
+        return list(_internal_kv_list(f"{self.id}/{prefix}", namespace=NAMESPACE))
 
     @_on_head_node()
     def _get(self, key: bytes) -> bytes:
-        return _internal_kv_get(key, namespace=_NAMESPACE) or b""
+        return _internal_kv_get(key, namespace=NAMESPACE) or b""

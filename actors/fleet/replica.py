@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import time
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+
+import ray
+from ray.exceptions import RayError
+from ray.util.metrics import Gauge
 
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.periodic import repeat
 from agentraft_ray.actors.fleet.batching import Result
+from agentraft_ray.actors.fleet.registry import Registry
+from agentraft_ray.actors.fleet.status import ServerStatus
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.vllm._server import SupervisedServer
@@ -21,7 +29,7 @@ __all__ = ["Replica"]
 _log = logging.getLogger("agentraft_ray")
 
 _POLL_S = 0.2
-_COLLECT_S = 5.0
+_REPORT_S = 5.0
 
 
 class Replica:
@@ -29,28 +37,31 @@ class Replica:
 
     Args:
         settings: The server to run.
-        collect: Deletes the applications of ended deployments. Applications outlive their Ray job,
-            so a killed program would otherwise keep its GPUs.
+        registry: The fleet to whose manager the replica reports.
 
     Raises:
         InvalidConfig: The server cannot start.
     """
 
-    async def __init__(self, settings: EngineSettings, collect: Callable[[], None]) -> None:  # type: ignore[misc]
+    async def __init__(self, settings: EngineSettings, registry: Registry) -> None:  # type: ignore[misc]
         _listen_on_node_address()
-        self._server = SupervisedServer(settings)
+        logs = Path(ray._private.worker.global_worker.node.get_logs_dir_path())
+        self._server = SupervisedServer(settings, logs)
+        self._registry = registry
+        self._name = ray.get_runtime_context().get_actor_name() or ""
+        self._gauges: dict[str, Gauge] = {}
         self._depth, self._area = 0, 0.0
         self._changed_at = self._reported_at = time.monotonic()
-        work, name = partial(runtime_threads.run, collect), "delete unused model servers"
-        self._collector = asyncio.create_task(
-            repeat(work, every_s=_COLLECT_S, name=name, retry_on=Exception)
+        self._reporter = asyncio.create_task(
+            repeat(self._report, every_s=_REPORT_S, name="report metrics", retry_on=Exception)
         )
         if (fault := await self._server.ready()) is not None:
             await runtime_threads.run(self._server.close)
+            await self._call_manager("report_failed_start", fault.message)
             raise InvalidConfig(fault.message)
         self._monitor = asyncio.create_task(self._exit_with_server())
 
-    async def __call__(self, settings: EngineSettings, batch: list[Sequence[str]]) -> list[Result]:
+    async def score(self, settings: EngineSettings, batch: list[Sequence[str]]) -> list[Result]:
         """Score each request separately, so that an invalid one fails no other."""
         self._change_depth(len(batch))
         try:
@@ -69,6 +80,23 @@ class Replica:
         """Free the GPU before Ray gives it to another replica. Ray Serve calls this method."""
         self._server.close()
 
+    async def _report(self) -> None:
+        """Pass vLLM's metrics on to Ray's metrics and to the fleet's status."""
+        metrics = _totals(await self._server.metrics())
+        tags = {"model": self._server.settings.model, "replica": self._name.rpartition("#")[2]}
+        for name, value in metrics.items():
+            if name not in self._gauges:
+                self._gauges[name] = Gauge(name.replace(":", "_"), name, tuple(tags))
+            self._gauges[name].set(value, tags)
+        status = ServerStatus(ray.util.get_node_ip_address(), str(self._server.log), metrics)
+        await self._call_manager("report", self._name, status)
+
+    async def _call_manager(self, method: str, *args: object) -> None:
+        if (manager := await runtime_threads.run(self._registry.manager)) is not None:
+            with contextlib.suppress(RayError, TimeoutError):
+                async with asyncio.timeout(_REPORT_S):
+                    await getattr(manager, method).remote(self._server.settings.key, *args)
+
     def _change_depth(self, change: int) -> None:
         now = time.monotonic()
         self._area += self._depth * (now - self._changed_at)
@@ -79,6 +107,18 @@ class Replica:
         while not self._server.state.restarts:  # noqa: ASYNC110 - another thread sets the state
             await asyncio.sleep(_POLL_S)
         os._exit(1)
+
+
+def _totals(page: str) -> dict[str, float]:
+    """Return vLLM's own metrics in a Prometheus page, summed over their labels."""
+    from prometheus_client.parser import text_string_to_metric_families  # noqa: PLC0415 - part of Ray Serve
+
+    totals = defaultdict[str, float](float)
+    for family in text_string_to_metric_families(page):
+        for name, _, value, *_ in family.samples:
+            if name.startswith("vllm:") and not name.endswith(("_bucket", "_created", "_info")):
+                totals[name] += value
+    return dict(totals)
 
 
 def _listen_on_node_address() -> None:

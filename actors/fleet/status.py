@@ -2,28 +2,54 @@
 
 from __future__ import annotations
 
+from typing import Literal
+
 import msgspec
 
 __all__ = [
     "Disagreement",
     "FleetStatus",
+    "ModelState",
     "ModelStatus",
+    "ServerStatus",
     "ShadowStatus",
     "VerifierStatus",
 ]
+
+ModelState = Literal["running", "starting", "waiting", "idle", "replaced", "failed"]
+
+
+class ServerStatus(msgspec.Struct, frozen=True):
+    """The vLLM server of one replica.
+
+    Attributes:
+        node: The IP address of its node.
+        log: The path of its log on that node, in Ray's log folder.
+        metrics: Its recent Prometheus metrics by name, such as ``vllm:prefix_cache_hits_total``,
+            summed over their labels. A histogram has only its sum and count.
+    """
+
+    node: str
+    log: str
+    metrics: dict[str, float]
 
 
 class ModelStatus(msgspec.Struct, frozen=True):
     """The servers of one model.
 
     Attributes:
-        model: The model's directory or hub id.
-        adapters: The directories of the LoRA adapters that share these servers.
+        model: The model's address.
+        adapters: The addresses of the LoRA adapters that share these servers.
         gpus: The GPUs of each replica.
         application: The name of its application in Ray Serve.
-        replicas: The number of replicas in each state of Ray Serve, such as "starting", "running"
-            and "stopping". A starting replica may be waiting for a GPU.
-        message: The reason why replicas are being added or removed, or cannot start.
+        replicas: The number of replicas that are "waiting" for a GPU or node, "starting", "running"
+            or "stopping".
+        message: The reason why a replica is waiting, or why the model cannot respond.
+        state: "running" if a replica responds, "starting" or "waiting" until then, "idle" if
+            nothing uses the model, "replaced" if it has given its GPUs to a newer version, and
+            "failed" if it cannot start.
+        queue: The number of waiting and running requests of all processes.
+        servers: The log and metrics of each replica.
     """
 
     model: str
@@ -32,6 +58,9 @@ class ModelStatus(msgspec.Struct, frozen=True):
     application: str
     replicas: dict[str, int]
     message: str
+    state: ModelState
+    queue: int
+    servers: tuple[ServerStatus, ...]
 
 
 class Disagreement(msgspec.Struct, frozen=True):
@@ -102,7 +131,7 @@ class FleetStatus(msgspec.Struct, frozen=True):
     """The models and deployed verifiers of a cluster. `str` gives a summary.
 
     Attributes:
-        models: The models that have or need servers.
+        models: The models that were needed within the last hour.
         verifiers: The deployed verifiers by name.
     """
 
@@ -134,7 +163,9 @@ def _verifier_lines(name: str, verifier: VerifierStatus) -> list[str]:
 def _model_lines(model: ModelStatus) -> list[str]:
     replicas = ", ".join(f"{count} {state}" for state, count in model.replicas.items())
     return [
-        f"model {model.model}: {replicas or 'no replicas'}, {model.gpus:g} GPUs each",
+        f"model {model.model}: {model.state}",
+        f"  replicas: {replicas or 'none'} ({model.gpus:g} GPUs each), queue: {model.queue}",
         *(f"  adapter {adapter}" for adapter in model.adapters),
-        *([f"  {model.message}"] if model.message else []),
+        *(f"  log on {server.node}: {server.log}" for server in model.servers),
+        *(f"  {line}" for line in model.message.splitlines()),
     ]

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 import msgspec
-from msgspec.structs import replace
 
 from agentraft_ray.actors.fleet.status import Disagreement
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scaling
+from agentraft_ray.verifier._engine_settings import EngineSettings
 
 __all__ = ["FleetSettings", "FleetTable", "Rollout", "ShadowResults", "Version"]
 
 _MAX_DISAGREEMENTS = 100
-# Verdicts that started with a replaced version may still send requests.
-_RETIRED = Scaling(min_replicas=0, scale_down_after_s=5.0)
 
 
 class FleetSettings(msgspec.Struct, frozen=True):
@@ -25,10 +22,12 @@ class FleetSettings(msgspec.Struct, frozen=True):
     Attributes:
         owner: The name of the actor with which the fleet ends.
         engine_cpus: The CPUs that each replica reserves.
+        idle_s: How long a model keeps its replicas after its last request.
     """
 
     owner: str
     engine_cpus: float
+    idle_s: float = 60.0
 
 
 class Version(msgspec.Struct, frozen=True):
@@ -71,16 +70,13 @@ class FleetTable(msgspec.Struct):
 
     Attributes:
         revision: Increases with every change.
-        required: The models that pipelines use directly.
+        required: The models of the pipelines that have been wrapped.
         rollouts: The deployed verifiers by name.
-        unused: The servers that are being tested or were replaced, by `EngineSettings.key`. They
-            scale to zero, so a program that dies during a rollout leaves no GPU reserved.
     """
 
     revision: int = 0
     required: set[EngineSettings] = set()
     rollouts: dict[str, Rollout] = {}
-    unused: dict[str, EngineSettings] = {}
 
     @property
     def versions(self) -> list[Version]:
@@ -89,20 +85,19 @@ class FleetTable(msgspec.Struct):
         return [version for pair in pairs for version in pair if version]
 
     @property
-    def users(self) -> dict[str, list[EngineSettings]]:
-        """The engine settings that are in use, by the key of the server that they share."""
-        users: dict[str, list[EngineSettings]] = {}
-        for engine in self.required.union(*(version.engines for version in self.versions)):
-            users.setdefault(engine.key, []).append(engine)
-        return users
+    def kept(self) -> list[EngineSettings]:
+        """The models that keep their replicas without load."""
+        deployed = [engine for version in self.versions for engine in version.engines]
+        return [
+            *(engine for engine in self.required if engine.scaling.min_replicas),
+            *(engine for engine in deployed if engine.scaling.min_replicas != 0),
+        ]
 
     @property
-    def servers(self) -> dict[str, EngineSettings]:
-        """The settings of every server, including its scaling rule, by key."""
-        return self.unused | {
-            key: replace(engines[0].server, scaling=_merged([item.scaling for item in engines]))
-            for key, engines in self.users.items()
-        }
+    def keys(self) -> set[str]:
+        """The keys of the servers that are kept or belong to a deployed verifier."""
+        deployed = [engine for version in self.versions for engine in version.engines]
+        return {engine.key for engine in self.kept + deployed}
 
     def rollout(self, name: str) -> Rollout:
         """Return the versions of a verifier, or raise `InvalidConfig`."""
@@ -113,28 +108,5 @@ class FleetTable(msgspec.Struct):
         return self.rollouts[name]
 
     def assign(self, name: str, live: Version, shadow: Version | None) -> None:
-        """Set the versions of a verifier, and retire the servers that are no longer used."""
-        for key, engines in self.users.items():
-            self.unused[key] = replace(engines[0].server, scaling=_RETIRED)
+        """Set the versions of a verifier."""
         self.rollouts[name] = Rollout(live, shadow if shadow and shadow.id != live.id else None)
-
-    def stage(self, engines: Iterable[EngineSettings], keep_s: float) -> None:
-        """Add servers that start at their first request, and stop after `keep_s` without one."""
-        scaling = Scaling(min_replicas=0, scale_down_after_s=keep_s)
-        self.unused |= {engine.key: replace(engine.server, scaling=scaling) for engine in engines}
-
-    def unstage(self, engines: Iterable[EngineSettings]) -> None:
-        """Remove the servers of these engines, unless they are in use."""
-        for engine in engines:
-            self.unused.pop(engine.key, None)
-
-
-def _merged(rules: Collection[Scaling]) -> Scaling:
-    """Merge the scaling settings of verifiers that share a server, favoring more replicas."""
-    return Scaling(
-        min_replicas=max(rule.min_replicas for rule in rules),
-        max_replicas=max(rule.max_replicas for rule in rules),
-        target_queue_depth=min(rule.target_queue_depth for rule in rules),
-        scale_up_after_s=min(rule.scale_up_after_s for rule in rules),
-        scale_down_after_s=max(rule.scale_down_after_s for rule in rules),
-    )

@@ -27,7 +27,9 @@ __all__ = [
     "VerdictScope",
     "current_verdict_scope",
     "guard_process",
+    "has_fleet",
     "in_verdict_scope",
+    "join_fleet",
     "loop_connections",
 ]
 
@@ -48,11 +50,12 @@ class ProviderConnections:
 
     Args:
         guard: The breakers for these endpoints. Defaults to those set with `guard_process`.
-        engines: The servers of local models, if this process does not run them itself.
+        engines: The servers of self-hosted models. Defaults to those set with `join_fleet`.
     """
 
     def __init__(self, guard: EndpointGuard | None = None, engines: Any = None) -> None:
-        self.engines = engines
+        self._engines = engines
+        self._members: dict[Callable[[], Any], Any] = {}
         self.endpoints: dict[str, Endpoint] = {}
         # The request options by endpoint, without those that its server has rejected.
         self.traits: dict[str, ModelTraits] = {}
@@ -63,6 +66,15 @@ class ProviderConnections:
         self.renewed: set[Hashable] = set()  # The keys whose credentials have been rejected.
         self._discarded: dict[ProviderClient, float] = {}  # The values are monotonic times.
         self._keeper: AsyncGenerator[None, None] | None = None
+
+    @property
+    def engines(self) -> Any:
+        """The `Engines` of this process's cluster, or None if the process runs models itself."""
+        if self._engines is not None or not _fleets:
+            return self._engines
+        if (connect := _fleets[-1]) not in self._members:
+            self._members = {connect: connect()}
+        return self._members[connect]
 
     @property
     def guard(self) -> EndpointGuard:
@@ -191,6 +203,25 @@ _scope: contextvars.ContextVar[VerdictScope | None] = contextvars.ContextVar(
 )
 _by_loop: dict[int, tuple[asyncio.AbstractEventLoop, ProviderConnections]] = {}
 _process_guard: EndpointGuard | None = None
+_fleets: list[Callable[[], Any]] = []
+
+
+def join_fleet(connect: Callable[[], Any]) -> Callable[[], None]:
+    """Send this process's requests for self-hosted models to a cluster. The latest call wins.
+
+    Args:
+        connect: Returns the cluster's `Engines` for one event loop.
+
+    Returns:
+        A function that undoes this call.
+    """
+    _fleets.append(connect)
+    return lambda: _fleets.remove(connect)
+
+
+def has_fleet() -> bool:
+    """Return whether a cluster runs this process's self-hosted models."""
+    return bool(_fleets)
 
 
 def guard_process(guard: EndpointGuard) -> None:

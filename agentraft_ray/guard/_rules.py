@@ -196,7 +196,12 @@ def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
         return replace(
             verdict,
             outcome="unavailable",
-            outage=Outage(failure.kind, True, retry_after_s=failure.retry_after_s),
+            outage=Outage(
+                failure.kind,
+                True,
+                retry_after_s=failure.retry_after_s,
+                has_answered=failure.has_answered,
+            ),
         )
     # A fault with a `failure` means that a model responded without a verdict, so a human decides.
     is_error = result.kind is VerdictKind.FAULT and failure is None

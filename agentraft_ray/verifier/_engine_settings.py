@@ -12,7 +12,7 @@ from typing import Any, Literal, Protocol, TypedDict
 import msgspec
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerifierFault
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [
     "MAX_PROMPT_TOKENS",
@@ -23,6 +23,8 @@ __all__ = [
     "Scaling",
     "Scores",
     "encode_ray_options",
+    "is_not_ready",
+    "not_ready",
 ]
 
 Mode = Literal["classify", "generate", "head"]
@@ -32,6 +34,7 @@ MAX_PROMPT_TOKENS = 8_192
 """The default limit on the length of a prompt, for models that accept longer ones."""
 
 _MIN_PROMPT_TOKENS = 128
+_RETRY_AFTER_S = 2.0
 _RAY_OPTIONS = (
     "accelerator_type",
     "fallback_strategy",
@@ -47,8 +50,8 @@ class Scaling(msgspec.Struct, frozen=True, kw_only=True):
     """The autoscaling settings for a model's replicas on a cluster.
 
     Attributes:
-        min_replicas: The number of replicas without load. With 0, the first verdict waits for a
-            server to start.
+        min_replicas: The number of replicas without load. By default, a deployed verifier keeps
+            one, and any other model releases its GPUs after the cluster's `group_idle_s`.
         max_replicas: The upper limit.
         target_queue_depth: The number of waiting and running requests that one replica should have.
         scale_up_after_s: How long the queue must stay too deep before replicas are added, in
@@ -60,16 +63,16 @@ class Scaling(msgspec.Struct, frozen=True, kw_only=True):
         InvalidConfig: A value is out of range.
     """
 
-    min_replicas: int = 1
+    min_replicas: int | None = None
     max_replicas: int = 1
     target_queue_depth: int = 32
     scale_up_after_s: float = 10.0
     scale_down_after_s: float = 120.0
 
     def __post_init__(self) -> None:
-        lowest = {"max_replicas": max(1, self.min_replicas), "target_queue_depth": 1}
+        lowest = {"max_replicas": max(1, self.min_replicas or 0), "target_queue_depth": 1}
         for name in self.__struct_fields__:
-            if not getattr(self, name) >= lowest.get(name, 0):
+            if not (getattr(self, name) or 0) >= lowest.get(name, 0):
                 raise InvalidConfig(
                     f"{name} must be at least {lowest.get(name, 0)}, got {getattr(self, name)}."
                 )
@@ -238,6 +241,17 @@ class Scores(msgspec.Struct, frozen=True, array_like=True):
     top_labels: tuple[str, ...] = ()
 
 
+def not_ready(message: str, source: str = "vllm") -> VerifierFault:
+    """Return the outage of a server that is starting or waiting for a GPU."""
+    # AgentRaft runs this server, so the short timeout for a mistyped address does not apply.
+    return VerifierFault(FaultKind.BUSY, message, source, _RETRY_AFTER_S, has_answered=True)
+
+
+def is_not_ready(fault: VerifierFault | None) -> bool:
+    """Return whether a fault that a verifier has just returned is that of `not_ready`."""
+    return fault is not None and fault.kind is FaultKind.BUSY and fault.has_answered
+
+
 class Engines(Protocol):
     """The servers of a process or a cluster. A server starts when it is first needed."""
 
@@ -248,3 +262,6 @@ class Engines(Protocol):
 
         The caller sets the timeout. Cancellation aborts the request in the server.
         """
+
+    def outage(self, settings: EngineSettings) -> VerifierFault | None:
+        """Return the reason why requests for a model are waiting, if its server is not ready."""

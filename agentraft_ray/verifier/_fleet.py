@@ -10,10 +10,15 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerificationResult, VerifierFault
 from agentraft_ray.verifier.base import Verifier, VerifyInput, ask, nonblocking, settable
 
-__all__ = ["DeployedVerifiers", "FleetVerifier", "uses_fleet"]
+__all__ = ["DeployedVerifiers", "FleetVerifier", "deployed_names", "uses_fleet"]
 
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
-_IN_IDENTITY = re.compile(r"(?:^|[(\[= ]|step:)fleet:")
+_IN_IDENTITY = re.compile(r"(?:^|[(\[= ]|step:)fleet:([A-Za-z0-9_.-]*)")
+
+
+def deployed_names(verifier: Verifier) -> list[str]:
+    """Return the names of the deployed verifiers that `verifier` refers to."""
+    return _IN_IDENTITY.findall(verifier.identity)
 
 
 def uses_fleet(verifier: Verifier) -> bool:
@@ -21,12 +26,12 @@ def uses_fleet(verifier: Verifier) -> bool:
 
     The verdicts of such a verifier can change while its identity stays the same.
     """
-    return bool(_IN_IDENTITY.search(verifier.identity))
+    return bool(deployed_names(verifier))
 
 
 @runtime_checkable
 class DeployedVerifiers(Protocol):
-    """The interface through which a verifier actor uses the cluster's deployed verifiers."""
+    """The interface through which a process uses the cluster's deployed verifiers."""
 
     async def live_version(self, name: str) -> tuple[str, Verifier] | VerifierFault:
         """Return the id and verifier of the version of `name` that is in use, or a fault."""
@@ -44,8 +49,8 @@ class FleetVerifier(Verifier):
     The verdict in the run's log names the version that gave it:
     ``fleet:<name>:<version id>:<name of the verifier>``.
 
-    It verifies the outputs of steps on a cluster. Anywhere else, including guards and
-    ``ctx.call(verify=)``, it returns a fault.
+    It works in the cluster's actors, and in a program that has the cluster open. Anywhere else, it
+    returns a fault.
 
     Args:
         name: The name under which the verifier is deployed.
@@ -94,7 +99,7 @@ class FleetVerifier(Verifier):
         fleet = current_verdict_scope().connections.engines
         if not isinstance(fleet, DeployedVerifiers):
             message = (
-                f"{self.name} must verify a step on a cluster. Pass cluster= to wrap(), or use "
+                f"{self.name} must run on a cluster. Pass cluster= to wrap(), or use "
                 "the deployed verifier directly."
             )
             return VerifierFault(FaultKind.UNAVAILABLE, message, self.name)

@@ -736,8 +736,9 @@ class Execution:
             or self._is_probing
             or waited_s + delay_s > self._max_outage_wait_s
         ):
+            has_answered = outage.has_answered or name in self._succeeded
             self.note_failure(
-                b"", error, replace(outage, is_harmless=True, has_answered=name in self._succeeded)
+                b"", error, replace(outage, is_harmless=True, has_answered=has_answered)
             )
             await self.wait_outside(scope, Pause(error, waited_s))
         if outage.kind in OVERLOADS:

@@ -119,6 +119,15 @@ class ServerClient:
         except Exception as error:  # noqa: BLE001 - any request error becomes a fault
             return self._fault(error)
 
+    async def metrics(self) -> str:
+        """Return the server's Prometheus metrics, or "" if it does not provide them."""
+        try:
+            async with self._session.get(self._base_url + "/metrics") as response:
+                is_valid = response.status == 200 and response.content_type == "text/plain"
+                return str(await response.text()) if is_valid else ""
+        except Exception:  # noqa: BLE001 - the server may be restarting
+            return ""
+
     async def load_adapter(self, name: str, path: str) -> VerifierFault | None:
         """Load a LoRA adapter. The server returns status 400 if the name is taken."""
         try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import os
 import time
@@ -10,7 +9,7 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope
+from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope, has_fleet
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._util.extras import describe_missing
 from agentraft_ray.errors import InvalidConfig, MissingExtra
@@ -18,7 +17,6 @@ from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import (
     EngineOptions,
-    Engines,
     EngineSettings,
     Scores,
     encode_ray_options,
@@ -32,7 +30,12 @@ from agentraft_ray.verifier.vllm._models import (
     open_model,
 )
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, Prompter
-from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
+from agentraft_ray.verifier.vllm._server import (
+    ask_engines,
+    current_engines,
+    local_engines,
+    probe_inputs,
+)
 
 __all__ = ["ServedModel"]
 
@@ -41,6 +44,7 @@ _DEFAULT_MAX_LORA_RANK = 64
 # Such weights fit this share of a 16 GB GPU, even after their conversion to float32.
 _SMALL_ENCODER_BYTES, _SMALL_ENCODER_GPUS = 1024**3, 0.25
 _SUM_TOLERANCE = 0.02
+_TIME_SHARE = 0.9  # A fault must arrive before the caller's own timeout, which names no cause.
 
 
 class ServedModel:
@@ -75,7 +79,7 @@ class ServedModel:
         self._served_name = served_name or os.fspath(model)
         self._alias = served_name
         self._api_key = api_key
-        self._limits = limits or ProviderLimits()
+        self._limits = limits or ProviderLimits(max_connections=self.settings.max_requests)
 
     @property
     def name(self) -> str:
@@ -120,6 +124,8 @@ class ServedModel:
 
     def missing(self) -> tuple[str, ...]:
         """Return a message if the vLLM server or client package is not installed."""
+        if has_fleet() and not self._base_url:
+            return ()  # The replica checks its own node.
         if self._base_url or self.settings.command:
             message = describe_missing(f"The verifier {self.name}", "vllm-client")
             return (message,) if message else ()
@@ -131,13 +137,13 @@ class ServedModel:
         )
 
     async def start(self) -> None:
-        """Start the server in this process and wait for it, instead of at the first request.
+        """Start the server and wait for it, instead of at the first request.
 
         Raises:
             InvalidConfig: The server cannot start, or cannot load the adapter.
         """
         if not self._base_url:
-            result = await local_engines().score(self.settings, probe_inputs(self.settings))
+            result = await current_engines().score(self.settings, probe_inputs(self.settings))
             if isinstance(result, VerifierFault):
                 raise InvalidConfig(result.message)
 
@@ -153,27 +159,15 @@ class ServedModel:
         """Return valid probabilities for every input, or a fault."""
         scope = current_verdict_scope()
         with scope.waiting():
-            result = await (self._score_remotely if self._base_url else self._score_on_engines)(
-                scope, inputs, timeout_s
-            )
+            timeout_s *= _TIME_SHARE
+            if self._base_url:
+                result = await self._score_remotely(scope, inputs, timeout_s)
+            else:
+                result = await ask_engines(
+                    self.settings, lambda engines: engines.score(self.settings, inputs), timeout_s
+                )
         flaw = self._flaw(result, len(inputs)) if isinstance(result, Scores) else ""
         return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
-
-    async def _score_on_engines(
-        self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float
-    ) -> Scores | VerifierFault:
-        engines: Engines = scope.connections.engines or local_engines()
-        try:
-            async with asyncio.timeout(timeout_s) as timer:
-                return await engines.score(self.settings, inputs)
-        except TimeoutError:
-            if not timer.expired():
-                raise
-            return VerifierFault(
-                FaultKind.TIMEOUT,
-                f"the vLLM server did not respond within {timeout_s:.3g} s",
-                _SOURCE,
-            )
 
     async def _score_remotely(
         self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float

@@ -22,17 +22,19 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, NamedTuple, TypeVar
 
-from agentraft_ray._providers.connections import loop_connections
+from agentraft_ray._providers.connections import current_verdict_scope, loop_connections
 from agentraft_ray._util.blocking import runtime_threads
-from agentraft_ray._util.private_files import private_folder
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray._util.outages import outage_of
+from agentraft_ray._util.private_files import open_private, private_folder
 from agentraft_ray._util.retries import retry
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
+from agentraft_ray.verifier._engine_settings import Engines, EngineSettings, Scores, not_ready
 from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._command import (
     BASE_MODEL,
@@ -43,7 +45,17 @@ from agentraft_ray.verifier.vllm._command import (
 from agentraft_ray.verifier.vllm._models import adapter_path, servable_path
 from agentraft_ray.verifier.vllm._published import FORMS
 
-__all__ = ["LocalEngines", "ServerState", "SupervisedServer", "local_engines", "probe_inputs"]
+__all__ = [
+    "LocalEngines",
+    "ServerState",
+    "SupervisedServer",
+    "ask_engines",
+    "current_engines",
+    "local_engines",
+    "probe_inputs",
+]
+
+T = TypeVar("T")
 
 _log = logging.getLogger("agentraft_ray")
 
@@ -55,6 +67,10 @@ _STABLE_S = 120.0  # a server that has run this long is restarted without a dela
 _PROBE_AFTER_S = 30.0  # probe a server that has left requests unanswered for this long
 _PROBE_TIMEOUT_S = 300.0
 _LOG_TAIL_BYTES = 64 * 1024
+_LOG_TAIL_LINES, _LOG_LINE_CHARS = 20, 300
+_KEEP_LOGS_S = 7 * 24 * 3_600
+# vLLM aborts its start with this message if a neighbour on the GPU frees memory meanwhile.
+_DISTURBED = "Error in memory profiling"
 _ERROR_LINE = re.compile(
     r"(?:\w*(?:Error|Exception): |Value error, |error: )(?!.*See root cause above).*"
 )
@@ -62,7 +78,7 @@ _ADVICE = {
     "KV cache is needed": "Raise kv_bytes or gpus, or lower max_prompt_tokens.",
     "greater than the derived max_model_len": "Lower max_prompt_tokens.",
     "Free memory on device": (
-        "Another process uses the GPU. Give each verifier its share with gpus=."
+        "Another process uses the GPU. Give each model its share with gpus=."
     ),
 }
 
@@ -87,6 +103,10 @@ class _ServerError(AgentRaftError):
     """The server has exited, hangs, or returns invalid scores."""
 
 
+class _TransientError(_ServerError):
+    """A start has failed for a reason outside the model and its settings."""
+
+
 def probe_inputs(settings: EngineSettings) -> list[str]:
     """Return the inputs of a health check, which every working model can score."""
     if settings.form:
@@ -98,10 +118,18 @@ class SupervisedServer:
     """A vLLM server that starts immediately and is restarted until `close` is called.
 
     It can be used from any thread and event loop.
+
+    Args:
+        settings: The server to run.
+        logs: The folder for the server's log. Defaults to a private temporary folder.
+
+    Attributes:
+        log: The file with the output of all starts.
     """
 
-    def __init__(self, settings: EngineSettings) -> None:
+    def __init__(self, settings: EngineSettings, logs: Path | None = None) -> None:
         self.settings = settings.server
+        self.log = (logs or _log_folder()) / f"vllm-{settings.key}-{os.getpid()}.log"
         self.state = ServerState()
         self._folder = _runtime_folder() / secrets.token_hex(8)
         self._socket = str(self._folder / "socket")
@@ -126,10 +154,7 @@ class SupervisedServer:
         """Score the inputs, after waiting for startup and loading the adapter if needed."""
         if (fault := await self.ready()) is not None:
             return fault
-        client = await loop_connections().client(
-            (_SOURCE, self._socket), lambda: ServerClient.open(self._socket, _SOURCE)
-        )
-        assert isinstance(client, ServerClient)
+        client = await self._client()
         name, engine = settings.adapter_digest or BASE_MODEL, self.state.engine
         self._unanswered_since = min(self._unanswered_since, time.monotonic())
         result = await client.score(name, settings, inputs, engine)
@@ -142,6 +167,17 @@ class SupervisedServer:
         if isinstance(result, Scores):
             self._unanswered_since = math.inf
         return result
+
+    async def metrics(self) -> str:
+        """Return the server's Prometheus metrics, or "" if it is not ready."""
+        return await (await self._client()).metrics() if self.state.engine else ""
+
+    async def _client(self) -> ServerClient:
+        client = await loop_connections().client(
+            (_SOURCE, self._socket), lambda: ServerClient.open(self._socket, _SOURCE)
+        )
+        assert isinstance(client, ServerClient)
+        return client
 
     def close(self) -> None:
         """Kill the server and wait for it to exit. Open requests fail."""
@@ -165,7 +201,13 @@ class SupervisedServer:
         while True:
             self._ready_at = None
             try:
-                await self._run_once()
+                await retry(
+                    self._run_once,
+                    retry_on=_TransientError,
+                    delays_s=[_MIN_BACKOFF_S],
+                    timeout_s=self.settings.startup_timeout_s,
+                    on_retry=lambda error: _log.warning("vLLM will start again: %s", error),
+                )
             except (AgentRaftError, OSError) as error:
                 message = f"vLLM cannot serve {self.settings.model}: {error}"
                 _log.warning("%s", message)
@@ -180,13 +222,16 @@ class SupervisedServer:
 
     async def _run_once(self) -> None:
         """Start the server, and monitor it until it fails with an exception."""
-        path = await runtime_threads.run(servable_path, self.settings)
+        if not self.settings.command:
+            require_extra("The machine that runs the model", "vllm")
+        path = await _download(servable_path, self.settings)
+        _log.info("Starting vLLM for %s. Its log is %s.", self.settings.model, self.log)
         async with contextlib.AsyncExitStack() as stack:
             client = await ServerClient.open(self._socket, _SOURCE)
             stack.push_async_callback(client.close)
             async with _startup_lock(self.settings):
                 process = stack.enter_context(
-                    _spawn(self.settings, path, self._folder, self._socket)
+                    _spawn(self.settings, path, self._folder, self._socket, self.log)
                 )
                 self.state = self.state._replace(pid=process.pid)
                 version = await self._wait_for_start(process, client)
@@ -202,12 +247,16 @@ class SupervisedServer:
                 while isinstance(version := await client.version(), VerifierFault):
                     process.check()
                     await asyncio.sleep(_POLL_S)
-                await self._probe(client)
+                await self._probe(process, client)
         except TimeoutError:
             raise _ServerError(
                 f"the server did not start within {self.settings.startup_timeout_s:g} s. "
                 f"{process.last_error()}"
             ) from None
+        except _ServerError as error:
+            if _DISTURBED in process.tail():
+                raise _TransientError(str(error)) from None
+            raise
         return version
 
     async def _watch(self, process: _Process, client: ServerClient) -> None:
@@ -218,26 +267,38 @@ class SupervisedServer:
             if time.monotonic() - self._unanswered_since > _PROBE_AFTER_S:
                 try:
                     async with asyncio.timeout(_PROBE_TIMEOUT_S):
-                        await self._probe(client)
+                        await self._probe(process, client)
                 except TimeoutError:
                     raise _ServerError(
                         f"the server did not respond within {_PROBE_TIMEOUT_S:g} s"
                     ) from None
                 self._unanswered_since = math.inf
 
-    async def _probe(self, client: ServerClient) -> None:
+    async def _probe(self, process: _Process, client: ServerClient) -> None:
         result = await client.score(BASE_MODEL, self.settings, probe_inputs(self.settings), "")
         if isinstance(result, VerifierFault):
-            raise _ServerError(f"a test request failed: {result.message}")
+            raise _ServerError(f"a test request failed: {result.message}. {process.last_error()}")
         if not all(row and all(map(math.isfinite, row)) for row in result.probabilities):
             raise _ServerError(
                 "the model returns invalid probabilities. Check that its head was trained."
             )
 
 
+async def _download(find: Callable[[EngineSettings], str], settings: EngineSettings) -> str:
+    """Return ``find(settings)``, or raise `_TransientError` if the model's store is down."""
+    try:
+        return await runtime_threads.run(find, settings)
+    except InvalidConfig as error:
+        if (outage := outage_of(error)) is None or outage.needs_operator:
+            raise
+        raise _TransientError(str(error)) from error
+
+
 async def _load_adapter(client: ServerClient, settings: EngineSettings) -> VerifierFault | None:
     try:
-        path = await runtime_threads.run(adapter_path, settings)
+        path = await _download(adapter_path, settings)
+    except _TransientError as error:
+        return not_ready(str(error))
     except InvalidConfig as error:
         return VerifierFault(FaultKind.UNAVAILABLE, str(error), _SOURCE)
     fault = await client.load_adapter(settings.adapter_digest, path)
@@ -251,30 +312,39 @@ async def _load_adapter(client: ServerClient, settings: EngineSettings) -> Verif
 
 
 class _Process:
-    """A child process and its output."""
+    """A child process and its output, which begins at offset `start` of a file."""
 
-    def __init__(self, child: subprocess.Popen[bytes], output: IO[bytes]) -> None:
+    def __init__(self, child: subprocess.Popen[bytes], output: IO[bytes], start: int) -> None:
         self.pid = child.pid
         self._child = child
         self._output = output
+        self._start = start
 
     def check(self) -> None:
         """Raise an error if the process has exited."""
         if (code := self._child.poll()) is not None:
             raise _ServerError(f"the server exited with code {code}. {self.last_error()}".strip())
 
-    def last_error(self) -> str:
-        """Return the last error in the output, with advice for known errors."""
+    def tail(self) -> str:
+        """Return the end of the output."""
         descriptor = self._output.fileno()
-        tail = os.pread(
-            descriptor, _LOG_TAIL_BYTES, max(0, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)
-        ).decode(errors="replace")
-        line = (_ERROR_LINE.findall(tail) or tail.strip().splitlines() or [""])[-1]
-        return " ".join([line[:500], *(advice for text, advice in _ADVICE.items() if text in line)])
+        start = max(self._start, os.fstat(descriptor).st_size - _LOG_TAIL_BYTES)
+        return os.pread(descriptor, _LOG_TAIL_BYTES, start).decode(errors="replace")
+
+    def last_error(self) -> str:
+        """Return the last error in the output, advice for known errors, and the last lines."""
+        tail = self.tail()
+        lines = [line[:_LOG_LINE_CHARS] for line in tail.strip().splitlines()[-_LOG_TAIL_LINES:]]
+        error = (_ERROR_LINE.findall(tail) or lines or [""])[-1]
+        advice = [advice for text, advice in _ADVICE.items() if text in error]
+        heading = f"The end of {self._output.name} on {os.uname().nodename}:"
+        return "\n".join([" ".join([error[:500], *advice]), heading, *lines])
 
 
 @contextlib.contextmanager
-def _spawn(settings: EngineSettings, path: str, folder: Path, socket: str) -> Iterator[_Process]:
+def _spawn(
+    settings: EngineSettings, path: str, folder: Path, socket: str, log: Path
+) -> Iterator[_Process]:
     """Run the server under the watchdog, and kill its process group at the end."""
     command = [
         sys.executable,
@@ -285,7 +355,8 @@ def _spawn(settings: EngineSettings, path: str, folder: Path, socket: str) -> It
     ]
     with contextlib.ExitStack() as stack:
         stack.callback(shutil.rmtree, private_folder(folder), ignore_errors=True)
-        output = stack.enter_context(tempfile.TemporaryFile())
+        output = stack.enter_context(open_private(log, "a+b"))
+        start = output.tell()
         child = subprocess.Popen(  # noqa: S603
             [*command, "--uds", socket],
             env=serve_environment(settings, folder),
@@ -295,7 +366,7 @@ def _spawn(settings: EngineSettings, path: str, folder: Path, socket: str) -> It
             start_new_session=True,
         )
         stack.callback(_kill_group, child)
-        yield _Process(child, output)
+        yield _Process(child, output, start)
 
 
 def _kill_group(child: subprocess.Popen[bytes]) -> None:
@@ -333,6 +404,16 @@ def _runtime_folder() -> Path:
     return private_folder(Path(parent, f"agentraft-vllm-{os.geteuid()}"), alone=True)
 
 
+def _log_folder() -> Path:
+    """Return the folder for the logs of servers outside Ray, after deleting old logs."""
+    folder = private_folder(_runtime_folder() / "logs")
+    for log in folder.iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            if time.time() - log.stat().st_mtime > _KEEP_LOGS_S:
+                log.unlink()
+    return folder
+
+
 class LocalEngines:
     """The vLLM servers that this process runs, as an implementation of `Engines`."""
 
@@ -345,6 +426,13 @@ class LocalEngines:
     ) -> Scores | VerifierFault:
         """Score the inputs on the server for `settings`, starting it if necessary."""
         return await self.server(settings).score(settings, inputs)
+
+    def outage(self, settings: EngineSettings) -> VerifierFault | None:
+        """Return the reason why requests for a model are waiting, if its server is not ready."""
+        server = self._servers.get(settings.key)
+        if server is None or server.state.engine:
+            return None
+        return not_ready(f"the server of {settings.model} is starting. Its log is {server.log}.")
 
     def server(self, settings: EngineSettings) -> SupervisedServer:
         """Return the server for these settings, and start it if necessary."""
@@ -372,3 +460,38 @@ atexit.register(_engines.close)
 def local_engines() -> LocalEngines:
     """Return the servers of this process."""
     return _engines
+
+
+def current_engines() -> Engines:
+    """Return the fleet of this process's cluster or, without a cluster, its own servers."""
+    engines: Engines = current_verdict_scope().connections.engines or _engines
+    return engines
+
+
+async def ask_engines(
+    settings: EngineSettings, send: Callable[[Engines], Awaitable[T]], timeout_s: float
+) -> T | VerifierFault:
+    """Return the result of ``send(current_engines())``, or an outage that explains its delay.
+
+    A server that is not ready gets half of the time, so that the request itself has enough left.
+    """
+    engines = current_engines()
+    message = f"the vLLM server did not respond within {timeout_s:.3g} s"
+    fault = VerifierFault(FaultKind.TIMEOUT, message, _SOURCE)
+
+    def stop_unless_ready() -> None:
+        nonlocal fault
+        if not timer.expired() and (outage := engines.outage(settings)) is not None:
+            fault = outage
+            timer.reschedule(0)
+
+    check = asyncio.get_running_loop().call_later(timeout_s / 2, stop_unless_ready)
+    try:
+        async with asyncio.timeout(timeout_s) as timer:
+            return await send(engines)
+    except TimeoutError:
+        if not timer.expired():
+            raise
+        return engines.outage(settings) or fault
+    finally:
+        check.cancel()
