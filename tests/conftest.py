@@ -45,6 +45,7 @@ RAY_GROUPS = {
     "tests/ray/test_ray_data.py": "own rays",
     "tests/ray/test_telemetry.py": "own rays",
     "tests/ray/test_ticket_batch.py": "own rays",
+    "tests/ray/test_unequal_cluster.py": "own rays",
     "tests/ray/": "shared ray",
     "tests/hosts/": "own rays",
     "tests/examples/test_addresses.py": "own rays",
@@ -64,6 +65,7 @@ SLOW_PATHS = (
     "tests/operations",
     "tests/ray/test_fleet.py",
     "tests/ray/test_serve_secrets.py",
+    "tests/ray/test_unequal_cluster.py",
     "tests/typing/test_type_checkers.py",
 )
 

@@ -4,8 +4,11 @@ It passes every text that does not contain the name of the model's directory. Fi
 directory control it: with
 ``crash`` it exits during startup, with ``loading`` it does not finish starting, and with ``hold``
 it delays its responses. Like vLLM, it has a child process.
+
+A model that is downloaded names another directory for these purposes, as "control" in config.json.
 """
 
+import contextlib
 import json
 import os
 import select
@@ -16,6 +19,11 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 
 COMMAND = (sys.executable, "-S", "-I", __file__)
+METRICS = b"""# TYPE vllm:prompt_tokens_total counter
+vllm:prompt_tokens_total{engine="0"} 5.0
+vllm:prompt_tokens_total{engine="1"} 7.0
+process_open_fds 9.0
+"""
 
 
 def alive(group: int) -> list[int]:
@@ -49,13 +57,17 @@ class Server(socketserver.ThreadingUnixStreamServer):
 
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        self.respond(200, {"version": "0.0.1"})
+        if self.path == "/metrics":
+            self.wfile.write(b"HTTP/1.0 200 X\r\nContent-Type: text/plain\r\n\r\n" + METRICS)
+        else:
+            self.respond(200, {"version": "0.0.1"})
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         if self.path == "/v1/load_lora_adapter":
             record("loaded")
-            NAMES[body["lora_name"]] = Path(body["lora_path"]).name
+            config = json.loads(Path(body["lora_path"], "adapter_config.json").read_text())
+            NAMES[body["lora_name"]] = config["name"]
             self.respond(200, {})
         elif body["model"] not in NAMES:
             self.respond(404, {"error": {"message": "The model does not exist."}})
@@ -83,7 +95,7 @@ class Handler(BaseHTTPRequestHandler):
 
 
 def classify(index: int, is_wrong: bool) -> dict[str, object]:
-    labels = json.loads((MODEL / "config.json").read_text())["id2label"]
+    labels = CONFIG["id2label"]
     return {
         "index": index,
         "label": labels[str(int(is_wrong))],
@@ -97,7 +109,9 @@ def record(event: str) -> None:
 
 
 if __name__ == "__main__":
-    MODEL = Path(sys.argv[2])
+    CONFIG = json.loads(Path(sys.argv[2], "config.json").read_text())
+    MODEL = Path(CONFIG.get("control", sys.argv[2]))
+    print(f"Loading {MODEL.name}", flush=True)
     NAMES = {"model": MODEL.name}
     if os.fork() == 0:
         time.sleep(3_600)
@@ -105,7 +119,7 @@ if __name__ == "__main__":
     with (MODEL / "processes").open("a") as processes:
         processes.write(f"{os.getpid()} {os.getppid()}\n")
     record("started")
-    if (MODEL / "crash").exists():
+    with contextlib.suppress(FileNotFoundError):
         sys.exit(
             f"{(MODEL / 'crash').read_text()}\nRuntimeError: Engine core initialization failed. "
             "See root cause above."

@@ -63,7 +63,7 @@ class Registry:
 
     @_on_head_node()
     def manager(self) -> Any:
-        """Return the handle of the fleet's `FleetManager`, or None if the fleet has not been used."""
+        """Return the handle of the `FleetManager`, or None if the fleet has not been used."""
         with contextlib.suppress(ValueError):
             return ray.get_actor(self.id, namespace=NAMESPACE)
         return None

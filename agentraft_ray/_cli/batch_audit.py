@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from agentraft_ray._cli.batch_definition import last_definition, last_prompt
-from agentraft_ray._cli.options import json_option, store_options, with_client
+from agentraft_ray._cli.coordinators import cluster_of
+from agentraft_ray._cli.options import cluster_option, json_option, store_options, with_client
 from agentraft_ray._cli.output import OK, Printer, only_results_on_stdout
 from agentraft_ray._util.import_paths import add_project_to_path, import_object
 from agentraft_ray._util.terminal import ProgressLine
@@ -57,12 +58,16 @@ __all__ = ["audit_command", "importable_coordinator"]
 @click.option("--compare", metavar="MODULE:NAME", help="A function of an output and its answer.")
 @click.option("--pipeline", metavar="MODULE:NAME", help="The pipeline (default: the batch's).")
 @click.option("--verifier", metavar="MODULE:NAME", help="The verifier (default: the batch's).")
+@cluster_option
 @json_option
 @store_options
-def audit_command(name: str, printer: Printer, deployment: ClusterSettings, **options: Any) -> int:
+def audit_command(
+    name: str, printer: Printer, deployment: ClusterSettings, *, on_cluster: bool, **options: Any
+) -> int:
     """Draw a random sample of a batch's rows, and report its errors.
 
-    Label the rows on the batch's page in the monitor, or add known answers from a table.
+    Label the rows on the batch's page in the monitor, or add known answers from a table. With
+    --cluster, the self-hosted models of --shadow and --all-voters run on the cluster's fleet.
 
     \b
     Examples:
@@ -71,7 +76,8 @@ def audit_command(name: str, printer: Printer, deployment: ClusterSettings, **op
       agentraft batch audit november --shadow app:new_verifier
       agentraft batch audit november --all-voters --size 800
     """  # noqa: D301
-    with only_results_on_stdout():
+    needs_fleet = on_cluster and (options["shadow"] or options["all_voters"])
+    with only_results_on_stdout(), cluster_of(deployment) if needs_fleet else nullcontext():
         estimate = with_client(deployment, lambda client: _audit(client, name, **options))
     if printer.as_json:
         printer.document(estimate)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice
@@ -48,7 +48,7 @@ from agentraft_ray.limits import (
     RetryPolicy,
 )
 from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, Task
-from agentraft_ray.pipeline._pipeline import reads_goal
+from agentraft_ray.pipeline._pipeline import child_pipeline, reads_goal
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
 from agentraft_ray.verifier._checks import as_verifier, checks_in
@@ -252,10 +252,8 @@ class CompiledPipeline:
 
     @property
     def engines(self) -> tuple[EngineSettings, ...]:
-        """The settings of the local model engines that the verifiers use."""
-        return tuple(
-            dict.fromkeys(engine for verifier in self.verifiers for engine in verifier.engines())
-        )
+        """The self-hosted models that the pipeline and its declared children name."""
+        return tuple(dict.fromkeys([*self.verifier.engines(), *_engines_of(self.pipeline)]))
 
     @cached_property
     def identity(self) -> bytes:
@@ -273,6 +271,14 @@ class CompiledPipeline:
     def output_types(self) -> list[OutputType]:
         """The output type of each step that the pipeline declares."""
         return output_types(self.pipeline)
+
+
+def _engines_of(pipeline: Pipeline) -> Iterator[EngineSettings]:
+    for step in pipeline.block:
+        if step.verifier is not None:
+            yield from as_verifier(step.verifier).engines()
+        for child in step.children:
+            yield from _engines_of(child_pipeline(child))
 
 
 def compile_pipeline(

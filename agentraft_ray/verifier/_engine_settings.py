@@ -247,9 +247,9 @@ def not_ready(message: str, source: str = "vllm") -> VerifierFault:
     return VerifierFault(FaultKind.BUSY, message, source, _RETRY_AFTER_S, has_answered=True)
 
 
-def is_not_ready(fault: VerifierFault | None) -> bool:
+def is_not_ready(fault: VerifierFault) -> bool:
     """Return whether a fault that a verifier has just returned is that of `not_ready`."""
-    return fault is not None and fault.kind is FaultKind.BUSY and fault.has_answered
+    return fault.kind is FaultKind.BUSY and fault.has_answered
 
 
 class Engines(Protocol):

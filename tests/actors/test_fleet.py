@@ -9,7 +9,7 @@ import pytest
 from agentraft_ray import TieredVerifier, Verifier
 from agentraft_ray.actors.fleet import batching
 from agentraft_ray.actors.fleet.batching import Batcher
-from agentraft_ray.actors.fleet.table import FleetTable
+from agentraft_ray.actors.fleet.demand import Demand
 from agentraft_ray.cluster._fleet import version_of
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
@@ -26,9 +26,32 @@ def test_shared_server_gets_the_largest_replica_limits() -> None:
         Scaling(min_replicas=2, max_replicas=2),
         Scaling(min_replicas=0, max_replicas=5, target_queue_depth=4),
     )
-    table = FleetTable(required={EngineSettings(model="m", scaling=rule) for rule in rules})
-    (server,) = table.servers.values()
-    assert server.scaling == Scaling(min_replicas=2, max_replicas=5, target_queue_depth=4)
+    demand = Demand(idle_s=60)
+    demand.kept = [EngineSettings(model="m", scaling=rule) for rule in rules]
+    assert demand.scaling() == Scaling(min_replicas=2, max_replicas=5, target_queue_depth=4)
+
+
+@pytest.mark.parametrize(
+    ("requests", "is_ready", "kept_s"),
+    [(0, True, 2), (1, True, 30), (0, False, 90)],
+    ids=["finished", "the process dies", "the run will try again"],
+)
+def test_model_is_released_after_its_last_use(requests: int, is_ready: bool, kept_s: int) -> None:
+    demand = Demand(idle_s=2)
+    demand.use("worker", EngineSettings(model="m"), requests, 0, is_ready=is_ready)
+    demand.expire(kept_s - 1)
+    assert demand.scaling().min_replicas == 1
+    demand.expire(kept_s)
+    assert demand.scaling() is None
+
+
+def test_live_version_returns_if_a_rollout_dies() -> None:
+    demand = Demand(idle_s=2)
+    demand.kept = [EngineSettings(model="m")]
+    demand.limit(0, until_s=30)
+    assert demand.scaling() is None
+    demand.expire(30)
+    assert demand.scaling().min_replicas == 1
 
 
 async def test_concurrent_requests_share_batches_and_get_their_own_results() -> None:
@@ -72,7 +95,7 @@ async def test_batch_is_aborted_only_with_its_last_request() -> None:
 
 
 async def test_fleet_verifier_faults_without_a_cluster() -> None:
-    assert "must verify a step on a cluster" in (await JUDGE.verify(request())).reasoning
+    assert "must run on a cluster" in (await JUDGE.verify(request())).reasoning
 
 
 @pytest.mark.parametrize(

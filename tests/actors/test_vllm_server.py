@@ -10,9 +10,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
+from agentraft_ray import Limits, RulesVerifier, Step, Task, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerdictKind
 from agentraft_ray.verifier import VLLMVerifier
@@ -21,6 +23,7 @@ from agentraft_ray.verifier.vllm import _command, _server
 from agentraft_ray.verifier.vllm._server import SupervisedServer, local_engines
 from tests.actors.hosted import until
 from tests.fake_vllm import COMMAND, alive, events
+from tests.verifier.vllm.steps import echo, guarded_step, step_with_a_verified_call
 from tests.verifier.vllm.test_served_models import adapter, model, weights
 from tests.verifier.vllm.test_vllm import request
 
@@ -86,6 +89,56 @@ async def test_slow_server_startup_times_out(path: Path) -> None:
     (path / "loading").touch()
     with pytest.raises(InvalidConfig, match=r"did not start within 0\.1 s"):
         await served(path, startup_timeout_s=0.1)[0].start()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["step", "call", "guard"])
+async def test_run_waits_for_a_start_that_exceeds_its_timeouts(
+    path: Path, place: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agentraft_ray.verifier._engine_settings._RETRY_AFTER_S", 0.01)
+    (path / "loading").touch()
+    verifier, _ = served(path)
+    step = {
+        "step": Step("echo", echo, verifier=verifier),
+        "call": step_with_a_verified_call(verifier, timeout_s=2),
+        "guard": guarded_step(verifier, timeout_s=2),
+    }[place]
+    limits = Limits(verifier_timeout_s=3, max_verifier_faults=1)
+    with mock.patch.object(_server, "not_ready", wraps=_server.not_ready) as outages:
+        async with wrap(
+            step, verifier=RulesVerifier(), max_retries=0, limits=limits, store="memory"
+        ) as coordinator:
+            run = asyncio.ensure_future(coordinator.run(Task("pear")))
+            await until(lambda: outages.call_count >= 4 or run.done(), "two outages")
+            (path / "loading").unlink()
+            assert (await run).success
+
+
+@pytest.mark.slow
+async def test_start_that_a_neighbour_disturbs_is_repeated(path: Path) -> None:
+    (path / "crash").write_text("AssertionError: Error in memory profiling.")
+    started = asyncio.create_task(served(path)[0].start())
+    await until(lambda: len(events(path)) > 1, "the second start")
+    (path / "crash").unlink()
+    await started
+
+
+async def test_download_waits_for_its_store(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    error = InvalidConfig("s3://models cannot be read")
+    error.__cause__ = ConnectionRefusedError()
+    monkeypatch.setattr(_server, "servable_path", mock.Mock(side_effect=[error, str(path)]))
+    await served(path)[0].start()
+
+
+def test_gpu_settings(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def command(**options: Any) -> list[str]:
+        return _command.serve_command(*VLLMVerifier(path, **options).engines(), str(path))
+
+    monkeypatch.setattr(_command, "is_cpu_build", lambda: False)
+    assert ["--enforce-eager" in command(gpus=gpus) for gpus in (0, 0.5, 1)] == [True, True, False]
+    with pytest.raises(InvalidConfig, match="dtype must be float16 or bfloat16"):
+        command(max_lora_rank=8, dtype="float32")
 
 
 async def test_cancellation_aborts_the_request(path: Path) -> None:

@@ -15,7 +15,7 @@ from agentraft_ray import Pipeline, Step, Task, wrap
 from agentraft_ray._providers.connections import ProviderConnections
 from agentraft_ray.checkpoint.embedded import find_server
 from agentraft_ray.cluster import Cluster
-from agentraft_ray.verifier import Scaling, VLLMVerifier
+from agentraft_ray.verifier import VLLMVerifier
 from agentraft_ray.verifier.vllm._server import local_engines
 from benchmarks.harness.processes import CpuMeter
 from tests.checkpoint.servers import running
@@ -23,6 +23,7 @@ from tests.drills import work
 from tests.drills.drills import IDLE_S, RAY
 from tests.drills.nodes import autoscaling_ray, until
 from tests.fake_vllm import COMMAND, servers
+from tests.lean_ray import lean_ray
 from tests.ray.conftest import running_ray
 from tests.ray.test_fleet import Site
 from tests.verifier.vllm.test_served_models import model
@@ -34,8 +35,7 @@ VERDICTS = 1920
 
 def test_gpu_verifier_starts_and_releases_a_gpu_node(tmp_path: Path) -> None:
     """The node's GPU is only a resource of Ray."""
-    scaling = Scaling(min_replicas=0, scale_down_after_s=IDLE_S)
-    verifier = VLLMVerifier(model(tmp_path / "apple"), command=COMMAND, gpus=1, scaling=scaling)
+    verifier = VLLMVerifier(model(tmp_path / "apple"), command=COMMAND, gpus=1)
 
     def gpu_nodes() -> list[bool]:
         return [node["Alive"] for node in ray.nodes() if "GPU" in node["Resources"]]
@@ -43,7 +43,7 @@ def test_gpu_verifier_starts_and_releases_a_gpu_node(tmp_path: Path) -> None:
     with (
         running(find_server().path) as store,
         autoscaling_ray(tmp_path, 3, IDLE_S),
-        Cluster.auto(store=store.url) as cluster,
+        Cluster.auto(store=store.url, group_idle_s=IDLE_S) as cluster,
     ):
         assert not gpu_nodes()
         pipeline = Pipeline([Step("reply", work.reply)])
@@ -70,7 +70,7 @@ async def test_cpu_that_serve_adds_to_a_verdict(tmp_path: Path) -> None:
         used = meter.used(before, meter.read())
         return 1000 * (used["caller"] + used["ray"]) / VERDICTS
 
-    with running_ray(RAY):
+    with running_ray(RAY | lean_ray("runtime_env_agent")):
         site = Site()
         site.members[1] = ProviderConnections(engines=local_engines())
         await asyncio.gather(verify(0, 20), verify(1, 20))

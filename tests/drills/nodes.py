@@ -83,7 +83,7 @@ def autoscaling_ray(folder: Path, max_nodes: int, idle_s: float) -> Iterator[Non
         "worker_start_ray_commands": [],
     }
     file.write_text(json.dumps(config))
-    variables = lean_ray() | {
+    variables = lean_ray("runtime_env_agent") | {
         "RAY_FAKE_CLUSTER": "1",
         "RAY_enable_autoscaler_v2": "1",
         "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",

@@ -83,6 +83,16 @@ def two_cpus() -> Iterator[Any]:
         yield found
 
 
+@pytest.fixture(scope="module")
+def unequal(s3_server: dict[str, str]) -> Iterator[Any]:
+    """Start a separate `UnequalCluster` with a scripted vLLM."""
+    from tests.unequal_cluster import unequal_cluster
+
+    _open.close()
+    with unequal_cluster(s3_server, is_scripted=True) as found:
+        yield found
+
+
 @contextmanager
 def running_ray(variables: dict[str, str], **resources: Any) -> Iterator[Any]:
     # Keep the path short, because it holds Unix sockets.

@@ -37,7 +37,7 @@ from agentraft_ray.verifier import (
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from tests.fake_vllm import COMMAND, events, servers
 from tests.verifier.vllm.test_served_models import adapter, model
-from tests.verifier.vllm.test_vllm import request
+from tests.verifier.vllm.test_vllm import request as verify_input
 
 psutil = pytest.importorskip("psutil")  # Ray includes it.
 pytestmark = pytest.mark.ray
@@ -49,8 +49,8 @@ PASSING = CallableVerifier(lambda request: True, name="passing")
 class Site:
     """A fleet with an owner actor, and the members of two verifier actors."""
 
-    def __init__(self) -> None:
-        self.settings = FleetSettings(uuid.uuid4().hex, 0.0)
+    def __init__(self, idle_s: float = 300.0) -> None:
+        self.settings = FleetSettings(uuid.uuid4().hex, 0.0, idle_s)
         owner = ray.remote(num_cpus=0, max_restarts=-1)(type("Owner", (), {}))
         self.owner = owner.options(name=self.settings.owner).remote()
         self.registry = Registry.of(self.settings.owner)
@@ -62,7 +62,7 @@ class Site:
 
     async def verify(self, verifier: Verifier, output: str = "8", member: int = 0) -> Any:
         with in_verdict_scope(VerdictScope(self.members[member])):
-            return await verifier.verify(replace(request(output), deadline_s=250))
+            return await verifier.verify(replace(verify_input(output), deadline_s=250))
 
     def replicas(self) -> list[dict[str, int]]:
         return [model.replicas for model in self.fleet.status().models]
@@ -83,8 +83,8 @@ def shared_serve(nodes: Any) -> Iterator[None]:
 
 
 @pytest.fixture
-def site(shared_serve: None) -> Iterator[Site]:
-    site = Site()
+def site(shared_serve: None, request: pytest.FixtureRequest) -> Iterator[Site]:
+    site = Site(*getattr(request, "param", ()))
     yield site
     delete_fleet(site.registry)
 
@@ -96,6 +96,7 @@ def rejecting(tmp_path: Path) -> Callable[..., VLLMVerifier]:
     return lambda word, **options: create(model(tmp_path / word), **options)
 
 
+@pytest.mark.parametrize("site", [[3.0]], indirect=True)
 async def test_replicas_follow_the_requests_in_a_batch_and_return_to_zero(
     site: Site, rejecting: Callable, tmp_path: Path
 ) -> None:
@@ -139,7 +140,7 @@ async def test_model_requests_a_gpu_node_and_ends_with_its_owner(
     site: Site, nodes: Any, rejecting: Callable, tmp_path: Path
 ) -> None:
     verdict = asyncio.create_task(site.verify(rejecting("apple", gpus=0.5)))
-    await until(lambda: site.replicas() == [{"starting": 1}])
+    await until(lambda: site.replicas() == [{"waiting": 1}])
     node = nodes.add_node(num_gpus=1, object_store_memory=100_000_000, node_ip_address="127.0.0.1")
     try:
         assert (await verdict).passed
@@ -150,7 +151,7 @@ async def test_model_requests_a_gpu_node_and_ends_with_its_owner(
         assert hosts == {"127.0.0.1"}
         ray.kill(site.owner)  # As if its program had been killed.
         await until(lambda: ray.available_resources()["GPU"] == 1)
-        await until(lambda: not serve.status().applications and not site.registry.read().servers)
+        await until(lambda: not serve.status().applications and not site.registry.manager())
     finally:
         nodes.remove_node(node)
 
@@ -162,10 +163,12 @@ async def test_model_that_cannot_start_is_reported_and_can_be_repaired(
     (tmp_path / "apple" / "crash").write_text("ValueError: broken")
     with pytest.raises(InvalidConfig, match=r"^vLLM cannot serve .*ValueError: broken"):
         site.fleet.deploy("judge", verifier)
-    assert str(site.fleet.status()) == "no models and no deployed verifiers"
+    assert not site.fleet.status().verifiers
+    assert site.fleet.status().models[0].state == "failed"
     assert (await site.verify(verifier)).failure.kind is FaultKind.UNAVAILABLE
     (tmp_path / "apple" / "crash").unlink()
-    assert (await site.verify(verifier)).passed
+    while not (await site.verify(verifier)).passed:
+        await asyncio.sleep(0.2)
 
 
 async def test_shadow_is_compared_and_promoted_during_a_verdict(
@@ -196,7 +199,7 @@ async def test_shadow_is_compared_and_promoted_during_a_verdict(
     (path / "hold").unlink()
     assert (await in_flight).passed
     assert (await in_flight).verifier.endswith(old.name)
-    await until(lambda: site.replicas() == [{"running": 1}] and not servers(path))
+    await until(lambda: site.replicas() == [{}, {"running": 1}] and not servers(path))
 
 
 async def test_new_adapter_and_scaling_rule_need_no_new_server(site: Site, tmp_path: Path) -> None:
@@ -252,12 +255,12 @@ async def test_version_survives_restarts_and_gives_second_opinions(site: Site) -
     strict = CallableVerifier(lambda request: False, name="strict")
     site.fleet.deploy("judge", TieredVerifier(l2=PASSING, l3=strict))
     ray.kill(site.owner, no_restart=False)
-    assert site.registry not in Registry.orphans()
+    assert not site.registry.is_orphan()
     site.members[0] = site.new_member()
     first = await site.verify(JUDGE)
     with in_verdict_scope(VerdictScope(site.members[0])):
-        second = await JUDGE.second_opinion(request(), first.verifier)
-        assert await JUDGE.second_opinion(request(), second.verifier) is None
+        second = await JUDGE.second_opinion(verify_input(), first.verifier)
+        assert await JUDGE.second_opinion(verify_input(), second.verifier) is None
     assert second.verifier == first.verifier.replace("passing", "strict")
 
 

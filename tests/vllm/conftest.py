@@ -21,6 +21,7 @@ from agentraft_ray.verifier import VerifyInput
 from agentraft_ray.verifier._engine_settings import Scores
 from agentraft_ray.verifier.vllm._command import is_cpu_build
 from tests.lean_python import LEAN_PATH
+from tests.unequal_cluster import UnequalCluster, unequal_cluster
 from tests.verifier.vllm.test_vllm import classifier_texts
 
 DEADLINE_S = 900  # The limit for one test, which may have to start servers on a busy machine.
@@ -53,6 +54,13 @@ def deadline() -> Iterator[None]:
     yield
     signal.alarm(0)
     signal.signal(signal.SIGALRM, before)
+
+
+@pytest.fixture(scope="module")
+def unequal(s3_server: dict[str, str]) -> Iterator[UnequalCluster]:
+    """Start a cluster on which only the GPU node has vLLM."""
+    with unequal_cluster(s3_server, is_scripted=False) as found:
+        yield found
 
 
 def case(

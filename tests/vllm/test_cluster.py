@@ -38,7 +38,7 @@ FROM_ZERO = Scaling(min_replicas=0, scale_down_after_s=30)
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     with (
-        running_ray(lean_ray() | {"RAY_worker_niceness": "0"}, num_gpus=1),
+        running_ray(lean_ray("runtime_env_agent") | {"RAY_worker_niceness": "0"}, num_gpus=1),
         tempfile.TemporaryDirectory(prefix="arv", dir="/tmp") as directory,
     ):
         with Cluster.launch(

@@ -38,6 +38,7 @@ from agentraft_ray.errors import CallFailed, OutputRejected, VerifierUnavailable
 from agentraft_ray.guard import GuardTrace, Read, RuleVerdict
 from agentraft_ray.taxonomy import FREE, MAX_HINT_CHARS
 from agentraft_ray.trace import TracedCall
+from agentraft_ray.verifier._model_waits import around_model_waits
 
 __all__ = ["RuleCheck"]
 
@@ -125,7 +126,10 @@ class RuleCheck:
             calls = await execution.host.run(execution.trace())
             root = None if ledger.root_task is None else task_copy(ledger.root_task)
             trace = GuardTrace(call, calls, ctx.task, self._read, history_of(ctx), root_task=root)
-        with assigned(current_scope, self._gate.fresh_scope(self._call.scope)):
+        with (
+            assigned(current_scope, self._gate.fresh_scope(self._call.scope)),
+            assigned(around_model_waits, execution.clock_stopped),
+        ):
             verdicts = await self._guard.check(trace, use_threads=True, verifier_timeout_s=limit_s)
             for index, verdict in enumerate(verdicts):
                 if verdict.cost is not FREE:

@@ -52,7 +52,8 @@ from agentraft_ray.errors import (
 )
 from agentraft_ray.pipeline import Step, StepContext
 from agentraft_ray.taxonomy import FREE, Cost, VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import Verifier, VerifyInput, ask
+from agentraft_ray.verifier._model_waits import around_model_waits, ask_when_ready
+from agentraft_ray.verifier.base import Verifier, VerifyInput
 
 __all__ = ["CallOutcome", "CallSpec", "StepCall", "history_of"]
 
@@ -461,11 +462,12 @@ async def _verify(verifier: Verifier, call: StepCall, data: bytes) -> None:
         calls=await call.execution.trace(),
         arguments=decode_output(recorded.data) if recorded and recorded.data else {},
     )
+    deadline_s = time.monotonic() + call.execution.outage_timeout_s
     for attempt in range(limits.max_verifier_faults):
         if attempt:
             await asyncio.sleep(limits.verifier_retry_delay_s * 2.0 ** (attempt - 1))
-        with unmetered():
-            verdict = await ask(verifier, request)
+        with unmetered(), assigned(around_model_waits, call.execution.clock_stopped):
+            verdict = await ask_when_ready(verifier, request, deadline_s - time.monotonic())
         call.charge(verdict.cost, None)  # the verifier's tokens did not generate the result
         if verdict.kind is not VerdictKind.FAULT:
             break

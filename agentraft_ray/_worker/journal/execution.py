@@ -226,6 +226,7 @@ class Execution:
         self._entries, self._unordered = _plan_replay(replay.entries)
         expected = [entry for path, entry in self._entries.items() if path not in self._unordered]
         self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
+        self.outage_timeout_s = outage_timeout_s
         self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
         self._is_probing = replay.is_probing
         # Calls in progress, with the number of tasks that work on each.

@@ -11,7 +11,8 @@ from dataclasses import replace
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerdictKind, VerificationResult
-from agentraft_ray.verifier.base import Verifier, ask
+from agentraft_ray.verifier._model_waits import ask_when_ready
+from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
 __all__ = ["MAX_SCORE", "auroc", "score_of", "verifier_at", "verify_cases"]
@@ -60,7 +61,9 @@ async def verify_cases(
 
     async def work() -> None:
         for position, case in pending:
-            verdicts[position] = await ask(verifier, replace(case.request, deadline_s=_DEADLINE_S))
+            verdicts[position] = await ask_when_ready(
+                verifier, replace(case.request, deadline_s=_DEADLINE_S)
+            )
 
     async with asyncio.TaskGroup() as workers:
         for _ in range(max_concurrency):

@@ -35,6 +35,7 @@ from agentraft_ray._util.retries import retry
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import Engines, EngineSettings, Scores, not_ready
+from agentraft_ray.verifier._model_waits import around_model_waits
 from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._command import (
     BASE_MODEL,
@@ -488,7 +489,8 @@ async def ask_engines(
     check = asyncio.get_running_loop().call_later(timeout_s / 2, stop_unless_ready)
     try:
         async with asyncio.timeout(timeout_s) as timer:
-            return await send(engines)
+            with around_model_waits.get()():
+                return await send(engines)
     except TimeoutError:
         if not timer.expired():
             raise

@@ -70,6 +70,9 @@ class Scripted:
             self.was_cancelled = True
             raise
 
+    def outage(self, settings: EngineSettings) -> None:
+        return None
+
 
 def shares(right: float, label: str = "HALLUCINATION") -> list[float]:
     return [right if item == "PASS" else 1 - right if item == label else 0.0 for item in LABELS]

@@ -1,0 +1,213 @@
+"""Tests of the models' life cycle on a cluster without a shared disk, with a scripted vLLM."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import shutil
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+from click.testing import CliRunner
+
+from agentraft_ray import (
+    Limits,
+    Pipeline,
+    Step,
+    StepContext,
+    Task,
+    VerificationResult,
+    Verifier,
+    wrap,
+)
+from agentraft_ray._cli.cluster import status as status_command
+from agentraft_ray.actors.fleet.status import ModelStatus
+from agentraft_ray.cluster import Cluster
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.verifier import Scaling, VLLMVerifier
+from agentraft_ray.verifier._addresses import publish
+from tests.fake_vllm import events, servers
+from tests.unequal_cluster import UnequalCluster, until
+from tests.verifier.vllm.steps import ECHO, guarded_step, step_with_a_verified_call
+from tests.verifier.vllm.test_served_models import model
+from tests.verifier.vllm.test_vllm import request
+
+pytestmark = pytest.mark.ray
+
+SHORT = Limits(verifier_timeout_s=8, max_verifier_faults=1)
+
+
+@pytest.fixture(scope="module")
+def cluster(unequal: UnequalCluster) -> Iterator[Cluster]:
+    with Cluster.launch(workers=1, verifiers=1, group_idle_s=3) as found:
+        yield found
+
+
+@pytest.fixture
+def rejecting(unequal: UnequalCluster, tmp_path: Path) -> Iterator[Callable[..., VLLMVerifier]]:
+    """Yield a factory of verifiers in S3 that reject a word. `tmp_path / word` controls them."""
+
+    def create(word: str, **options: Any) -> VLLMVerifier:
+        (tmp_path / word).mkdir()
+        folder, address = (
+            model(tmp_path / "new", control=str(tmp_path / word)),
+            unequal.address(word),
+        )
+        publish(folder, address)
+        shutil.rmtree(folder)
+        return VLLMVerifier(address, **options)
+
+    yield create
+    until(lambda: not unequal.used_gpus())
+    assert not unequal.weights_on_cpu_nodes()
+
+
+def status_of(cluster: Cluster, verifier: VLLMVerifier) -> ModelStatus | None:
+    (engine,) = verifier.engines()
+    return next((one for one in cluster.fleet.status().models if one.model == engine.model), None)
+
+
+def test_steps_run_on_a_node_without_vllm(cluster: Cluster) -> None:
+    class WithoutVLLM(Verifier):  # It travels by value, like a class of a script.
+        def verify(self, request: Any) -> VerificationResult:
+            assert importlib.util.find_spec("vllm") is None
+            return VerificationResult.ok()
+
+    step = Step("look", lambda ctx: str(importlib.util.find_spec("vllm")) + " found")
+    result = wrap(step, verifier=WithoutVLLM(), cluster=cluster).run_sync(Task("Look."))
+    assert (result.success, result.output) == (True, "None found")
+
+
+def test_batch_waits_for_the_replacement_of_its_gpu_node(
+    unequal: UnequalCluster, cluster: Cluster, rejecting: Callable, tmp_path: Path
+) -> None:
+    verifier, control = rejecting("apple", scaling=Scaling(min_replicas=1)), tmp_path / "apple"
+    coordinator = wrap(ECHO, verifier=verifier, limits=SHORT, cluster=cluster)
+    batch = coordinator.batch([{"goal": f"pear {n}"} for n in range(12)], name="pears")
+    (control / "hold").touch()
+    with ThreadPoolExecutor() as threads:
+        ended = threads.submit(batch.run)
+        until(lambda: "held" in events(control))
+        unequal.kill_gpu_nodes()
+        (control / "hold").rename(control / "loading")
+        until(lambda: status_of(cluster, verifier).state == "waiting")
+        impatient = wrap(ECHO, verifier=verifier, limits=SHORT, outage_timeout_s=0, cluster=cluster)
+        waiting = impatient.run_sync(Task("pear"))
+        assert "is waiting for a GPU" in str(waiting.waiting_for)
+        unequal.add_gpu_node()
+        until(lambda: status_of(cluster, verifier).state == "starting")
+        until(lambda: status_of(cluster, verifier).queue > 0)
+        (control / "loading").unlink()
+        ended.result()
+    assert batch.status().succeeded == 12
+
+    until(lambda: any(server.metrics for server in status_of(cluster, verifier).servers))
+    (server,) = status_of(cluster, verifier).servers
+    assert server.metrics == {"vllm:prompt_tokens_total": 12.0}
+    assert "Loading apple" in Path(server.log).read_text()
+    output = CliRunner().invoke(status_command, catch_exceptions=False).output
+    assert "apple: running\n  replicas: 1 running (1 GPUs each), queue: " in output
+    assert server.log in output
+    cluster.fleet.remove(verifier.engines()[0].model)
+
+
+def test_run_that_waits_for_a_human_keeps_no_gpu(
+    unequal: UnequalCluster, cluster: Cluster, rejecting: Callable
+) -> None:
+    first, second = rejecting("apple"), rejecting("pear")
+    step = Step("echo", ECHO.fn, needs_approval=True)
+    with wrap(step, verifier=first, cluster=cluster) as coordinator:
+        assert coordinator.run_sync(Task("plum")).status == "waiting"
+        assert wrap(ECHO, verifier=second, cluster=cluster).run_sync(Task("plum")).success
+        assert status_of(cluster, first).state == "idle"
+    assert wrap(ECHO, verifier=first, cluster=cluster).run_sync(Task("plum")).success
+
+
+def test_guards_calls_children_and_programs_share_one_server(
+    cluster: Cluster, rejecting: Callable, tmp_path: Path
+) -> None:
+    verifier = rejecting("apple")
+    deployed = cluster.fleet.deploy("shared", verifier)
+    child = Step("echo", ECHO.fn, verifier=verifier)
+
+    async def parent(ctx: StepContext) -> str:
+        return await ctx.run(child)
+
+    steps = [
+        guarded_step(deployed),
+        step_with_a_verified_call(verifier),
+        step_with_a_verified_call(deployed, isolate=True),
+        Step("parent", parent, children=[child]),
+    ]
+    for step in steps:
+        coordinator = wrap(step, max_retries=0, cluster=cluster)
+        assert (result := coordinator.run_sync(Task("pear"))).success, result
+        assert not coordinator.run_sync(Task("apple")).success
+
+    ray.kill(cluster.fleet._applications.registry.manager(), no_restart=False)
+    assert asyncio.run(verifier.verify(request("pear", deadline_s=250))).passed
+    assert events(tmp_path / "apple") == ["started"]
+    cluster.fleet.remove("shared")
+
+
+def test_new_version_takes_the_only_gpu_and_returns_it_if_it_is_broken(
+    cluster: Cluster, rejecting: Callable, tmp_path: Path
+) -> None:
+    old, new = rejecting("apple"), rejecting("pear")
+    coordinator = wrap(ECHO, verifier=cluster.fleet.deploy("only", old), cluster=cluster)
+    with pytest.raises(InvalidConfig, match=r"plum is waiting for a GPU.*apple holds 1"):
+        cluster.fleet.shadow("only", rejecting("plum", startup_timeout_s=0.1))
+    (tmp_path / "pear" / "crash").write_text("ValueError: broken")
+    with pytest.raises(InvalidConfig, match=r"ValueError: broken\nThe end of .*\nLoading pear"):
+        cluster.fleet.deploy("only", new)
+    assert coordinator.run_sync(Task("pear")).success
+    (tmp_path / "pear" / "crash").unlink()
+    cluster.fleet.deploy("only", new)
+    assert coordinator.run_sync(Task("apple")).success
+    cluster.fleet.remove("only")
+
+
+def test_promotion_waits_for_the_replicas_that_fit(
+    cluster: Cluster, rejecting: Callable, tmp_path: Path
+) -> None:
+    old = rejecting("apple", gpus=0.2, scaling=Scaling(min_replicas=3, max_replicas=3))
+    new = rejecting("pear", gpus=0.2, scaling=Scaling(max_replicas=4))
+    cluster.fleet.deploy("busy", old)
+    until(lambda: status_of(cluster, old).replicas == {"running": 3})
+    cluster.fleet.shadow("busy", new)
+    (tmp_path / "pear" / "loading").touch()
+    with ThreadPoolExecutor() as threads:
+        promoted = threads.submit(cluster.fleet.promote, "busy")
+        until(lambda: len(servers(tmp_path / "pear")) == 2)
+        live = cluster.fleet.status().verifiers["busy"].identity
+        (tmp_path / "pear" / "loading").unlink()
+        promoted.result()
+    assert live == old.identity
+    assert status_of(cluster, new).replicas["running"] >= 2
+    until(lambda: status_of(cluster, new).replicas == {"running": 3})
+    cluster.fleet.remove("busy")
+
+
+@pytest.mark.parametrize("is_child", [False, True])
+def test_models_that_cannot_fit_together_are_rejected(
+    cluster: Cluster, rejecting: Callable, is_child: bool
+) -> None:
+    other = Step("other", ECHO.fn, verifier=rejecting("pear", gpus=0.5))
+    steps = [Step("parent", ECHO.fn, children=[other])] if is_child else [ECHO, other]
+    with pytest.raises(InvalidConfig, match=r"apple .*pear .*need 1\.1 GPUs\. The cluster has 1,"):
+        wrap(Pipeline(steps), verifier=rejecting("apple", gpus=0.6), cluster=cluster)
+
+
+def test_ray_options_choose_the_node(
+    unequal: UnequalCluster, cluster: Cluster, rejecting: Callable
+) -> None:
+    unequal.add_gpu_node(**{"accelerator_type:L4": 1})
+    verifier = rejecting("apple", ray_options={"accelerator_type": "L4"})
+    assert wrap(ECHO, verifier=verifier, cluster=cluster).run_sync(Task("pear")).success
+    digest = verifier.engines()[0].digest
+    assert [any(home.rglob(digest)) for home in unequal.gpu_nodes.values()] == [False, True]
+    unequal.replace_gpu_node()
