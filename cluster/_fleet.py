@@ -45,7 +45,7 @@ class Fleet:
 
     def __init__(self, settings: FleetSettings, check: Callable[[Sequence[str]], None]) -> None:
         self._check = check
-        self._applications = _applications_of(settings)
+        self._applications = Applications(settings)
 
     def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
         """Start a verifier's models, and then make it the live version of `name`.
@@ -210,7 +210,7 @@ def _relieved(before: FleetTable, after: FleetTable) -> set[str]:
 
 def use_fleet(settings: FleetSettings) -> Callable[[], None]:
     """Send this process's requests for models to a fleet, until the returned function is called."""
-    return join_fleet(partial(FleetMember, _applications_of(settings)))
+    return join_fleet(partial(FleetMember, Applications(settings, is_direct=not _is_program())))
 
 
 def require_models(
@@ -228,7 +228,7 @@ def require_models(
     Raises:
         InvalidConfig: The models do not fit together, or one cannot start.
     """
-    applications = _applications_of(settings)
+    applications = Applications(settings)
     table = applications.registry.read()
     names = table.rollouts.keys() & {name for one in verifiers for name in deployed_names(one)}
     check_fit([*engines, *(one for name in names for one in table.rollout(name).live.engines)])
@@ -240,10 +240,6 @@ def require_models(
 
 def _is_program() -> bool:
     return bool(ray.get_runtime_context().worker.mode != ray.WORKER_MODE)
-
-
-def _applications_of(settings: FleetSettings) -> Applications:
-    return Applications(settings, is_direct=not _is_program())
 
 
 def _run(work: Coroutine[Any, Any, T]) -> T:

@@ -164,7 +164,7 @@ class ModelStart:
 
     async def _probe(self) -> bool:
         """Send a request to each model, which also loads adapters. Return False in an outage."""
-        member = FleetMember(self._applications)
+        member = FleetMember(Applications(self._applications.settings, is_direct=False))
         probes = asyncio.gather(*(member.score(one, probe_inputs(one)) for one in self._engines))
         deadline_s = time.monotonic() + self._timeout_s
         try:

@@ -79,7 +79,9 @@ def test_steps_run_on_a_node_without_vllm(cluster: Cluster) -> None:
 
     step = Step("look", lambda ctx: str(importlib.util.find_spec("vllm")) + " found")
     result = wrap(step, verifier=WithoutVLLM(), cluster=cluster).run_sync(Task("Look."))
-    assert (result.success, result.output) == (True, "None found")
+    assert (result.success, result.output) == (True, "None found"), (
+        result.waiting_for or result.error
+    )
 
 
 def test_batch_waits_for_the_replacement_of_its_gpu_node(

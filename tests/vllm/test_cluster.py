@@ -32,7 +32,7 @@ from tests.vllm.verifiers import PIPELINE, TextScores
 pytestmark = [pytest.mark.vllm, pytest.mark.ray]
 
 SHARE: dict[str, Any] = {**SMALL, "gpus": 0.4, "startup_timeout_s": DEADLINE_S}
-FROM_ZERO = Scaling(min_replicas=0, scale_down_after_s=30)
+KEPT, FROM_ZERO = Scaling(min_replicas=1), Scaling()
 
 
 @pytest.fixture(scope="module")
@@ -60,7 +60,7 @@ def servers(path: Path | str = "--uds") -> list[psutil.Process]:
 
 
 def judge(pass_threshold: float = 0.0) -> VLLMVerifier:
-    return VLLMVerifier(models.encoder(), pass_threshold=pass_threshold, **SHARE)
+    return VLLMVerifier(models.encoder(), pass_threshold=pass_threshold, scaling=KEPT, **SHARE)
 
 
 def run_until(
@@ -84,7 +84,7 @@ def run_until(
 
 
 def test_classifiers_share_a_gpu_and_match_transformers(cluster: Cluster) -> None:
-    for path, scaling in ((models.encoder(), Scaling()), (models.encoder(1), FROM_ZERO)):
+    for path, scaling in ((models.encoder(), KEPT), (models.encoder(1), FROM_ZERO)):
         result = wrap(
             PIPELINE,
             verifier=TextScores(
