@@ -230,11 +230,14 @@ def require_models(
     """
     applications = Applications(settings)
     table = applications.registry.read()
-    names = table.rollouts.keys() & {name for one in verifiers for name in deployed_names(one)}
-    check_fit([*engines, *(one for name in names for one in table.rollout(name).live.engines)])
-    if new := set(engines) - table.required:
-        if _is_program():  # The wait would count against the timeout of a step with a child run.
+    new = set(engines) - table.required
+    # A step that starts a child run must neither time out nor fail while a node is being replaced.
+    if _is_program():
+        names = table.rollouts.keys() & {name for one in verifiers for name in deployed_names(one)}
+        check_fit([*engines, *(one for name in names for one in table.rollout(name).live.engines)])
+        if new:
             _run(ModelStart(applications, list(new)).test())
+    if new:
         applications.registry.update(lambda table: table.required.update(new))
 
 

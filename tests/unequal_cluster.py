@@ -71,7 +71,9 @@ class UnequalCluster:
     def add_gpu_node(self, gpus: int = 1, **resources: float) -> None:
         """Start a GPU node with empty caches."""
         home = self._place / f"gpu-{next(self._numbers)}"
-        with mock.patch.dict(os.environ, _caches(home), PYTHONPATH=self._gpu_path):
+        with mock.patch.dict(
+            os.environ, _caches(home), PYTHONPATH=self._gpu_path, LEAN_RAY_PRELOAD="ray.serve"
+        ):
             node = self._nodes.add_node(
                 num_cpus=4,
                 num_gpus=gpus,

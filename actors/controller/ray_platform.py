@@ -49,10 +49,10 @@ class RayPlatform:
 
     async def create(self, name: str, role: str, options: Mapping[str, Any]) -> None:
         """Request an actor, or adopt the actor that has its name."""
-        resources = {**options.get("resources", {}), **self._resources}
-        options = {**options, **self._lifetime, "resources": resources, "get_if_exists": True}
         if not any(map(options.get, _PLACEMENTS)):
             options = {**options, "label_selector": {GPU_ONLY_LABEL: "!true"}}
+        resources = {**options.get("resources", {}), **self._resources}
+        options = {**options, **self._lifetime, "resources": resources, "get_if_exists": True}
         self._handles[name] = await _ray(partial(actor_options.create, role, name, options))
 
     async def kill(self, name: str, *, restart: bool = False) -> None:

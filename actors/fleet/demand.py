@@ -79,6 +79,7 @@ class Demand:
     def hold(self, user: str, engine: EngineSettings, replicas: int, until_s: float) -> None:
         """Keep a number of replicas, whether or not they receive requests."""
         self._leases[user, engine] = _Lease(until_s, replicas=replicas)
+        self._limit = None  # A rollback needs the server that it has just replaced.
 
     def limit(self, replicas: int, until_s: float) -> None:
         """Allow at most this number of replicas for a while."""

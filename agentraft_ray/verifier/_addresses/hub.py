@@ -19,6 +19,7 @@ from agentraft_ray.verifier._addresses.version import ModelVersion
 __all__ = ["is_hub_id", "resolve_on_hub"]
 
 _TIMEOUT_S = 30.0
+_CONFIGS = ("config.json", "adapter_config.json")
 _HUB_ID = re.compile(r"\w[\w.-]*/[\w.-]+")
 
 
@@ -48,6 +49,9 @@ class _HubVersion(ModelVersion):
             files = [entry for entry in entries if isinstance(entry, hub.RepoFile)]
         super().__init__(repository, {file.path: file.size for file in files}, commit)
         self._large: dict[str, str] = {file.path: file.lfs.sha256 for file in files if file.lfs}
+        if revision != commit and (configs := self.sizes.keys() & _CONFIGS):
+            # Only a download by branch records the branch's commit, for use without the hub.
+            self._download(min(configs), revision or "main")
 
     @property
     def _snapshot(self) -> Path:
@@ -80,10 +84,12 @@ class _HubVersion(ModelVersion):
             hub.utils.hf_raise_for_status(response)
         return bytes(response.content[:length])
 
-    def _download(self, name: str) -> Path:
+    def _download(self, name: str, revision: str = "") -> Path:
         with _calling_hub(self.address) as hub:
             return Path(
-                hub.hf_hub_download(self.address, name, revision=self.revision, cache_dir=_cache())
+                hub.hf_hub_download(
+                    self.address, name, revision=revision or self.revision, cache_dir=_cache()
+                )
             )
 
 

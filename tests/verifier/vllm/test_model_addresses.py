@@ -192,7 +192,7 @@ class Hub(BaseHTTPRequestHandler):
         if "owner/name" not in path:
             status, data, headers = 401, b"{}", {"X-Error-Code": "RepoNotFound"}
         elif "/resolve/" in path:
-            data = (commits[commit] / path.partition(f"{commit}/")[2]).read_bytes()
+            data = (commits[commit] / path.rpartition("/")[2]).read_bytes()
             headers["ETag"] = hashlib.sha256(data).hexdigest()
             if span := self.headers["Range"]:
                 status, data = 206, data[: int(span.partition("-")[2]) + 1]
@@ -250,6 +250,17 @@ def test_hub_model_is_pinned_to_its_files(
     assert (served(verifier) / "model.safetensors").read_bytes() == weights()
     with pytest.raises(InvalidConfig, match=r"owner/private .*HF_TOKEN"):
         VLLMVerifier("owner/private")
+
+
+def test_hub_model_works_offline_after_its_first_use(
+    commits: dict[str, Path], tmp_path: Path
+) -> None:
+    commits["1" * 40] = model(tmp_path / "first")
+    online = VLLMVerifier("owner/name")
+    path = served(online)
+    with mock.patch("huggingface_hub.constants.HF_HUB_OFFLINE", True):
+        offline = VLLMVerifier("owner/name")
+        assert (offline.identity, served(offline)) == (online.identity, path)
 
 
 def test_adapter_in_a_bucket_finds_its_base_on_the_hub(
