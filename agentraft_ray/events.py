@@ -159,4 +159,6 @@ def verdict_of(certificate: Certificate) -> VerificationResult:
         calibration=certificate.calibration,
         cached=certificate.cached,
         cost=certificate.cost or FREE,
+        score=certificate.score,
+        is_retryable=certificate.is_retryable,
     )

@@ -620,6 +620,7 @@ def _step_run(
             VerificationResult.fail,
             ErrorType(history.error_type),
             hint=history.hint,
+            score=history.score,
             reasoning=history.message,
             verifier=history.rejected_by,
             evidence=history.evidence,

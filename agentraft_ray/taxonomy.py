@@ -26,9 +26,11 @@ __all__ = [
     "VerificationResult",
     "VerifierFault",
     "hint_for",
+    "score_of",
 ]
 
 MAX_HINT_CHARS = 2_000  # Applies to a verdict's hint and to its reasoning.
+MAX_SCORE = 1.0
 MAX_EVIDENCE = 16  # The maximum number of items in a verdict's evidence.
 
 
@@ -393,11 +395,16 @@ class VerificationResult:
         approval: For internal use: the result of the step's `needs_approval` function.
         is_fact: Whether a rejection is objective, such as a missing field or a wrong sum. If a step
             repeats an output after any other rejection, a human reviews it and may approve it.
-        score: How suspect the output is, from 0 to 1, for calibration. By default it is
-            ``1 - confidence`` for a pass, and `confidence` otherwise.
+        score: How suspect the output is, from 0 to 1. Thresholds, bounds and reports read it with
+            `score_of`, which derives a missing score from `confidence`.
         is_judged: For internal use: whether a model took part in a verdict that did not pass.
         findings: For internal use: an id for the finding of each verifier that did not pass.
         skipped: For internal use: the ids of the verifiers that must still run before a review.
+        is_retryable: False for a statistical doubt, such as a classifier's. An output that does not
+            pass then goes to a later stage with other models, or else to a human. The verdict has
+            no hint or blame, no model reads its reasoning, and it never stops a human's value. On
+            a pass, it applies if the threshold of a vote's error bound rejects the output.
+        fleet: For internal use: the versions of the deployed verifiers that gave the verdict.
     """
 
     passed: bool
@@ -418,12 +425,17 @@ class VerificationResult:
     short_of: str = ""
     approval: str = field(default="", repr=False)
     is_fact: bool = False
-    score: float | None = field(default=None, repr=False)
+    score: float | None = field(default=None, repr=False, compare=False)
     is_judged: bool = field(default=False, repr=False, compare=False)
     findings: tuple[str, ...] = field(default=(), repr=False, compare=False)
     skipped: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    is_retryable: bool = field(default=True, repr=False)
+    fleet: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
+        if not self.is_retryable:
+            object.__setattr__(self, "hint", None)
+            object.__setattr__(self, "blame", None)
         if self.kind is None:
             object.__setattr__(
                 self, "kind", VerdictKind.PASS if self.passed else VerdictKind.REJECT
@@ -536,6 +548,7 @@ class VerificationResult:
             "passed": self.passed,
             "error_type": self.error_type.value,
             "confidence": self.confidence,
+            "score": score_of(self),
             "hint": self.hint,
             "reasoning": self.reasoning,
             "verifier": self.verifier,
@@ -546,3 +559,22 @@ class VerificationResult:
             "failure": None if self.failure is None else msgspec.to_builtins(self.failure),
             "cached": self.cached,
         }
+
+
+def score_of(verdict: VerificationResult) -> float:
+    """Return how suspect a verdict finds its output, from 0 to 1.
+
+    A verdict without a `score` has ``1 - confidence`` if it passes, and otherwise its `confidence`.
+    The score is 1 for an objective rejection (`is_fact`), a fault, and an abstention that has
+    neither number.
+
+    >>> score_of(VerificationResult.ok(confidence=0.75))
+    0.25
+    """
+    if verdict.kind is VerdictKind.FAULT or (verdict.is_fact and not verdict.passed):
+        return MAX_SCORE
+    if verdict.score is not None:
+        return verdict.score
+    if verdict.kind is VerdictKind.ABSTAIN:
+        return verdict.confidence or MAX_SCORE
+    return 1.0 - verdict.confidence if verdict.passed else verdict.confidence

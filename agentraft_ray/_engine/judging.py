@@ -59,7 +59,7 @@ async def with_approval(
     `output` is a callable that returns a private copy of the output for `needs_approval`.
     """
     if verdict.passed and isinstance(step.calibration, ErrorBound):
-        objection = step.calibration.objection(verdict.confidence, verdict.verifier)
+        objection = step.calibration.objection(verdict)
         otherwise = "" if step.needs_approval else APPROVAL_NOT_NEEDED
         return replace(verdict, approval=objection or otherwise)
     if not verdict.passed or not callable(step.needs_approval):

@@ -13,6 +13,7 @@ from agentraft_ray._protocol.records import (
 )
 from agentraft_ray._protocol.trace import Trace
 from agentraft_ray._util.outages import Outage
+from agentraft_ray.taxonomy import MAX_SCORE
 
 __all__ = ["REPEAT_NOTICE", "STEP_VERIFIER", "BlamedOutput", "StepHistory"]
 
@@ -52,6 +53,8 @@ class StepHistory:
         rejected: The records that rejected an output, keyed by (context digest, output digest,
             `Trace.evidence`). The evidence is None for a human's rejection.
         rejected_by: The verifier of the latest rejection.
+        score: The score of the latest rejection.
+        was_doubted: Whether a verdict that is not retryable has rejected an output.
         rejected_calls: The log positions of the traced calls behind the latest rejection.
         only_child: The id of the only child run behind that rejection, or b"".
         outage: The service that was unavailable when the last attempt failed.
@@ -81,6 +84,8 @@ class StepHistory:
     findings: dict[str, tuple[str, ...]] = field(default_factory=dict)
     cause: str = ""
     rejected_by: str = ""
+    score: float = MAX_SCORE
+    was_doubted: bool = False
     rejected_calls: tuple[int, ...] = ()
     only_child: bytes = b""
     last_rejection: LastRejection | None = None
@@ -137,6 +142,8 @@ class StepHistory:
         self.rejected_calls, self.hint = trace.positions, record.hint
         self.feedback = (certificate.attempt, record.hint) if record.hint else None
         self.rejected_by, self.error_type = certificate.verifier, certificate.error_type
+        self.score = MAX_SCORE if certificate.score is None else certificate.score
+        self.was_doubted |= not certificate.is_retryable
         self.last_rejection = LastRejection(
             certificate.output,
             dict(record.removed)[record.suspect] if isinstance(record, RolledBack) else -1,

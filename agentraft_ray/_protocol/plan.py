@@ -7,7 +7,7 @@ that produced it. The plan's digest is the pipeline's fingerprint. A repeated bl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Literal, NamedTuple
 
@@ -29,6 +29,7 @@ __all__ = [
     "fingerprint_of",
     "identifying_part",
     "plan_of",
+    "stage_with_new_voters",
 ]
 
 _MAX_LISTED_STEPS = 10
@@ -60,6 +61,17 @@ class Stage(NamedTuple):
     number: int
     voters: tuple[str, ...]
     margin: int
+
+
+def stage_with_new_voters(stages: Sequence[Sequence[str]], current: int) -> int | None:
+    """Return the first stage after `current` that repeats none of the voters so far, or None.
+
+    >>> stage_with_new_voters([["small"], ["small"], ["large"]], 0)
+    2
+    """
+    asked = {voter for stage in stages[: current + 1] for voter in stage}
+    later = range(current + 1, len(stages))
+    return next((number for number in later if asked.isdisjoint(stages[number])), None)
 
 
 class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):

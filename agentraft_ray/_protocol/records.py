@@ -21,6 +21,7 @@ from agentraft_ray._protocol.legacy_text import wait_fields
 from agentraft_ray._protocol.plan import BudgetSpec, PlanSpec
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage
+from agentraft_ray._util.verdicts import DOUBT
 from agentraft_ray.errors import LogCorrupted
 from agentraft_ray.taxonomy import FREE, Cost
 from agentraft_ray.trace import TraceKind
@@ -164,7 +165,8 @@ class Certificate(_Value, frozen=True):
             voters did not agree.
         tally: The votes on the output, if the step votes.
         is_held: Whether the output needs a human because of an earlier decision.
-        findings: See `VerificationResult`.
+        findings: See `VerificationResult`, also for `is_retryable` and `fleet`.
+        score: The result of `score_of`, or None in a log of release 0.5 or earlier.
     """
 
     run: str
@@ -191,6 +193,14 @@ class Certificate(_Value, frozen=True):
     tally: StageTally | None = None
     is_held: bool = False
     findings: tuple[str, ...] = ()
+    score: float | None = None
+    is_retryable: bool = True
+    fleet: tuple[str, ...] = ()
+
+    @property
+    def firm_findings(self) -> tuple[str, ...]:
+        """The findings that can stop a human's value, unlike the doubts of classifiers."""
+        return tuple(item for item in self.findings if not item.startswith(f"{DOUBT}:"))
 
     @property
     def has_fault(self) -> bool:

@@ -28,7 +28,14 @@ from agentraft_ray._protocol.impact import BY_HUMAN, Impact
 from agentraft_ray._protocol.journal import CLARIFICATION, Journal, repeat_id
 from agentraft_ray._protocol.legacy_text import asked_action
 from agentraft_ray._protocol.messages import CommandReceived, Finding
-from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
+from agentraft_ray._protocol.plan import (
+    Plan,
+    Stage,
+    StepSpec,
+    fingerprint_of,
+    plan_of,
+    stage_with_new_voters,
+)
 from agentraft_ray._protocol.progress import StepProgress
 from agentraft_ray._protocol.records import (
     BLAME,
@@ -771,12 +778,18 @@ class RunState:
         return [proposal.output]
 
     def is_overruled(self, certificate: Certificate) -> bool:
-        """Return True if a human has accepted this value against the same finding before."""
+        """Return True if a human has accepted this value against the same finding before.
+
+        A human's value also overrules every finding that is not retryable, even an unseen one.
+        """
         chosen = self.decisions.choice(certificate.step, certificate.output)
+        findings = certificate.firm_findings
+        if chosen and not chosen.is_bulk and certificate.findings and not findings:
+            return True
         if chosen is None or not chosen.overruled:
             return False
         # A decision without `seen_findings` was made when an item showed only the first finding.
-        is_seen = {*certificate.findings} <= {*(chosen.seen_findings or certificate.findings[:1])}
+        is_seen = {*findings} <= {*(chosen.seen_findings or findings[:1])}
         return self._is_copied() or (is_seen and chosen.overruled == self._finding(certificate))
 
     def _finding(self, verdict: Certificate) -> bytes:
@@ -805,6 +818,10 @@ class RunState:
     def stage(self, step: int) -> Stage:
         """Return the stage of a voting step's open attempt."""
         return self.plan.step(step).stage(self.history(step).rejections)
+
+    def escalation(self, step: int) -> int | None:
+        """Return the stage that follows a verdict that is not retryable, or None for a review."""
+        return stage_with_new_voters(self.plan.step(step).voters, self.history(step).rejections)
 
     def is_new_voter(self, step: int, voter: str | None) -> bool:
         """Return True if a voter has had no part in the previous stage.
@@ -1256,7 +1273,10 @@ class RunState:
         else:
             self._rewind_journal(step)
             self._outdate_after_rejection(step)
-        history.rejections += not record.is_free
+        if not record.certificate.is_retryable and (stage := self.escalation(step)):
+            history.rejections = stage
+        else:
+            history.rejections += not record.is_free
         if record.is_free:
             history.free_since = history.free_since or record.at
         self.rejected_count += self.plan.policies.rollback_on_failure and not self.exhausted(step)

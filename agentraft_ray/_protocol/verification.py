@@ -47,6 +47,7 @@ from agentraft_ray.taxonomy import (
     VerdictKind,
     VerificationResult,
     VerifierFault,
+    score_of,
 )
 
 __all__ = [
@@ -292,7 +293,8 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
 
 def _rejected_again(run: Run, attempt: Attempt, verdict: VerificationResult, repeats: int) -> None:
     """Handle a new rejection of a repeated output. A higher tier may overrule the first repeat."""
-    if repeats > 1 or attempt.opinion or attempt.spec.voters or verdict.is_fact:
+    is_final = verdict.is_fact or not verdict.is_retryable
+    if repeats > 1 or attempt.opinion or attempt.spec.voters or is_final:
         _settle_repeat(verdict, run, attempt)
     else:
         attempt.opinion, attempt.rejection = verdict.verifier, verdict
@@ -327,6 +329,8 @@ def _retry_or_propose(
     state, step = run.state, attempt.step
     is_picked = step in state.decisions.chosen
     is_last = state.is_last_attempt(step) and not _is_free(run, attempt)
+    if not verdict.is_retryable:
+        is_last, is_doubtful = is_last or state.escalation(step) is None, True
     if not is_picked and not (is_last and (is_doubtful or attempt.spec.voters)):
         reject(run, attempt, rejection or verdict)
     else:
@@ -406,7 +410,8 @@ def _propose_candidates(run: Run, attempt: Attempt, poll: Poll, findings: dict[b
     for candidate in candidates:
         if finding := findings.get(candidate.output.digest, candidate.finding):
             reasoning += f"; the output of {candidate.first.name} did not pass ({finding})"
-    verdict = VerificationResult.abstain(reasoning=reasoning, verifier="vote")
+    is_retryable = not run.state.history(attempt.step).was_doubted
+    verdict = VerificationResult.abstain(reasoning, verifier="vote", is_retryable=is_retryable)
     _propose(run, attempt, _certify_attempt(run, attempt, verdict), tuple(findings.items()))
 
 
@@ -481,6 +486,9 @@ def certify(
         sample,
         state.tally(step, output),
         findings=result.findings,
+        score=score_of(result),
+        is_retryable=result.is_retryable,
+        fleet=result.fleet,
     )
 
 
@@ -579,6 +587,8 @@ def _settle_blame(
 ) -> None:
     """Handle a repeated output whose blame still holds. `found` has its checks' findings."""
     if attempt.spec.voters and not run.state.is_last_attempt(attempt.step):
+        # The blame causes this retry, so a doubt must not remove its hint.
+        found = found if found and found.is_retryable else None
         reject(run, attempt, with_findings(verdict, found))
     else:
         pass_to_human(run, attempt, with_findings(verdict, found))
@@ -621,6 +631,8 @@ def _repeated(record: AttemptRejected) -> VerificationResult:
         is_judged=True,
         findings=before.findings,
         skipped=record.skipped,
+        score=before.score,
+        is_retryable=before.is_retryable,
     )
 
 
@@ -635,6 +647,8 @@ def _from_memory(verdict: VerificationResult) -> VerificationResult:
         evidence=verdict.evidence,
         is_fact=verdict.is_fact,
         is_judged=verdict.is_judged,
+        score=score_of(verdict),
+        is_retryable=verdict.is_retryable,
     )
 
 
@@ -743,6 +757,8 @@ def _propose(
 ) -> None:
     """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
     outcome = {"pass": "success", "reject": "exhausted"}.get(certificate.kind, "abstained")
+    if certificate.findings and not certificate.firm_findings:
+        outcome = "abstained"  # A classifier doubts a share of the right outputs by design.
     run.release(attempt, "disputed" if certificate.is_disagreement else outcome)
     attempt.certificate, attempt.is_probe = certificate, False
     proposal = _proposal(run, attempt, certificate)
@@ -752,11 +768,14 @@ def _propose(
     else:
         name, verifier = run.plan.name(attempt.step), certificate.verifier
         remedy = "Pick a candidate" if certificate.is_disagreement else "Review the output"
+        reason, fields = _undecided_reason(run, certificate), {}
+        if not certificate.is_retryable:  # A parent step may show this error to its model.
+            reason, fields = f"{verifier} did not pass the output", {"is_exhausted": True}
         why = (
-            f"{_undecided_reason(run, certificate)}; on_undecided='fail' does not allow "
-            f"waiting for a human. {remedy}, or retry the run."
+            f"step {name!r}: {reason}; on_undecided='fail' does not allow waiting for a human. "
+            f"{remedy}, or retry the run."
         )
-        run.fail(attempt.step, "OutputUndecided", f"step {name!r}: {why}", verifier=verifier)
+        run.fail(attempt.step, "OutputUndecided", why, verifier=verifier, **fields)
 
 
 def _await_approval(run: Run, attempt: Attempt) -> None:

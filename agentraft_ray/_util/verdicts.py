@@ -13,11 +13,22 @@ from agentraft_ray.taxonomy import (
     MAX_HINT_CHARS,
     VerdictKind,
     VerificationResult,
+    score_of,
 )
 
-__all__ = ["COULD_NOT_RUN", "describe_findings", "finding_id", "merged", "with_findings"]
+__all__ = [
+    "COULD_NOT_RUN",
+    "DOUBT",
+    "describe_findings",
+    "finding_for_model",
+    "finding_id",
+    "merged",
+    "with_findings",
+]
 
 COULD_NOT_RUN = "could not run"
+DOUBT = "doubt"
+"""The kind of finding of a rejection or abstention that is not retryable."""
 _PRECEDENCE = (VerdictKind.REJECT, VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.PASS)
 
 
@@ -27,7 +38,8 @@ def finding_id(verdict: VerificationResult) -> str:
     # A model words the same finding differently each time.
     text = () if verdict.is_judged else (verdict.reasoning, verdict.hint, verdict.evidence)
     content = ascii((verdict.verifier, verdict.error_type.value, text))
-    return f"{verdict.kind.value}:{digest(content.encode()).hex()[:16]}"
+    is_doubt = not verdict.is_retryable and verdict.kind is not VerdictKind.FAULT
+    return f"{DOUBT if is_doubt else verdict.kind.value}:{digest(content.encode()).hex()[:16]}"
 
 
 def merged(
@@ -36,7 +48,8 @@ def merged(
     """Return one verdict with the findings, hints and costs of all `verdicts`.
 
     The verdicts of `kind` decide. By default, a rejection takes precedence over a fault, a fault
-    over an abstention, and an abstention over a pass.
+    over an abstention, and an abstention over a pass. The highest score counts, except that a
+    pass ignores the verdicts that it has outvoted.
     """
     kind = kind or min((it.kind for it in verdicts), key=_PRECEDENCE.index)
     deciding = [it for it in verdicts if it.kind is kind]
@@ -46,6 +59,7 @@ def merged(
         deciding = [it for it in deciding if (it.blame or None) == blame]
     counts = Counter(it.error_type for it in deciding)
     confidences = [it.confidence for it in deciding]
+    most_suspect = max(deciding if kind is VerdictKind.PASS else verdicts, key=score_of)
     verdict = replace(
         max(deciding, key=lambda it: counts[it.error_type]),
         confidence=max(confidences) if kind is VerdictKind.REJECT else min(confidences),
@@ -63,6 +77,11 @@ def merged(
         short_of=next((it.short_of for it in deciding if it.short_of), ""),
         is_fact=any(it.is_fact for it in deciding),
         is_judged=any(it.is_judged for it in deciding),
+        score=score_of(most_suspect),
+        is_retryable=most_suspect.is_retryable
+        if kind is VerdictKind.PASS
+        else all(it.passed or it.is_retryable for it in verdicts),
+        fleet=tuple(dict.fromkeys(version for it in verdicts for version in it.fleet)),
     )
     return _showing(verdict, [it for it in verdicts if verdict.passed or not it.passed])
 
@@ -73,7 +92,17 @@ def with_findings(
     """Add the findings of `other` to a verdict, whose kind and verifier stay the same."""
     if other is None or other.passed or (other.findings and other.findings == verdict.findings):
         return verdict
-    return replace(_showing(verdict, [verdict, other]), cost=verdict.cost + other.cost)
+    return replace(
+        _showing(verdict, [verdict, other]),
+        cost=verdict.cost + other.cost,
+        score=max(score_of(verdict), score_of(other)),
+        is_retryable=verdict.is_retryable and other.is_retryable,
+    )
+
+
+def finding_for_model(verdict: VerificationResult) -> str:
+    """Return a verdict's reasoning for a message that a model may read."""
+    return verdict.reasoning if verdict.is_retryable else "The verifier doubts it."
 
 
 def describe_findings(verdict: VerificationResult) -> str:

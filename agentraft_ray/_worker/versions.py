@@ -39,6 +39,7 @@ from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
 
 __all__ = [
+    "SCORE_PART",
     "StepVersion",
     "bound_digests",
     "changed_parts",
@@ -48,6 +49,9 @@ __all__ = [
     "short_digest",
     "step_versions",
 ]
+
+SCORE_PART = "AgentRaft's definition of the score"
+"""A part of `bound_digests`. Up to release 0.5, thresholds applied to other numbers."""
 
 _MAX_DEPTH = 12  # The depth to which settings are compared. It also ends cycles.
 _SCALARS = (str, bytes, int, float)
@@ -142,7 +146,7 @@ def bound_digests(
             parts, policy, [*map(plan.name, plan.parents(at))]
         )
         digests["rollback_on_failure"] = short_digest(plan.policies.rollback_on_failure)
-    return digests
+    return digests | {SCORE_PART: "2"}
 
 
 def _child_limits(step: Step, retry: RetryPolicy) -> list[str]:
@@ -177,11 +181,12 @@ def _own_digests(
     }
 
 
-def changed_parts(measured: Mapping[str, str], present: Mapping[str, str]) -> str:
+def changed_parts(
+    measured: Mapping[str, str], present: Mapping[str, str], *, has_threshold: bool
+) -> str:
     """Return the names of the parts that differ between two results of `bound_digests`, or ""."""
-    return ", ".join(
-        name for name in {**present, **measured} if present.get(name, "") != measured.get(name, "")
-    )
+    names = [name for name in {**present, **measured} if has_threshold or name != SCORE_PART]
+    return ", ".join(name for name in names if present.get(name, "") != measured.get(name, ""))
 
 
 def short_digest(*parts: object) -> str:

@@ -69,8 +69,9 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client._subscriptions import RunFold, require_run
 from agentraft_ray.errors import InvalidConfig, LogCorrupted
+from agentraft_ray.events import verdict_of
 from agentraft_ray.result import RunResult, RunStatusName, add_actions, last_error, status_result_of
-from agentraft_ray.taxonomy import CostView
+from agentraft_ray.taxonomy import CostView, score_of
 from agentraft_ray.trace import Action, BlockedAction
 
 __all__ = [
@@ -202,6 +203,7 @@ class VerdictView:
     kind: str
     error_type: str
     confidence: float
+    score: float
     verifier: str
     prompt: str = ""
     calibration: str = ""
@@ -519,6 +521,7 @@ def verdict_view(certificate: Certificate) -> VerdictView:
         kind=certificate.kind,
         error_type=certificate.error_type,
         confidence=certificate.confidence,
+        score=score_of(verdict_of(certificate)),
         verifier=certificate.verifier,
         prompt=certificate.prompt,
         calibration=certificate.calibration,
@@ -723,6 +726,7 @@ def _step(fold: RunFold, run_result: RunResult, waiting: frozenset[str], step: i
             kind="reject",
             error_type=history.error_type,
             confidence=1.0,
+            score=history.score,
             verifier=history.rejected_by,
             hint=history.hint or "",
             reasoning=history.message,

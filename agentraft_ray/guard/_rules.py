@@ -15,6 +15,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, outage_of
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray._util.tracebacks import brief, without_secrets
+from agentraft_ray._util.verdicts import finding_for_model
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, OutputRejected
 from agentraft_ray.guard._context import GuardTrace, ReadLog
@@ -185,7 +186,7 @@ def _proposed_call(_: object) -> Any:
 def _from_result(rule: str, result: VerificationResult) -> RuleVerdict:
     if result.passed:
         return RuleVerdict(rule, "pass", cost=result.cost)
-    hint = " ".join(filter(None, dict.fromkeys((result.reasoning, result.hint))))
+    hint = " ".join(filter(None, dict.fromkeys((finding_for_model(result), result.hint))))
     verdict, failure = (
         RuleVerdict(rule, "block", hint or f"The rule {rule} does not allow it.", cost=result.cost),
         result.failure,

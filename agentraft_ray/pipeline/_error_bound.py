@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import os
-import re
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Self
@@ -14,17 +13,19 @@ import msgspec
 from agentraft_ray._util.intervals import Proportion
 from agentraft_ray._util.ray_jobs import warn_if_temporary
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import VerificationResult, score_of
 
-__all__ = ["ErrorBound", "fleet_versions"]
+__all__ = ["ErrorBound", "score_objection"]
 
 
-def fleet_versions(verifier: str) -> tuple[str, ...]:
-    """Return the deployed versions in the verifier's name that a verdict has.
+def score_objection(score: float, threshold: float | None) -> str:
+    """Return the reason why a threshold stops a passed output, or "".
 
-    >>> fleet_versions("rules-l1+fleet:judge:3fa2:vllm")
-    ('fleet:judge:3fa2',)
+    Audits and both kinds of bounds use this rule.
     """
-    return tuple(re.findall(r"fleet:[\w.-]+:\w+", verifier))
+    if threshold is None or score <= threshold:
+        return ""
+    return f"the score {score:.3g} is above the certified threshold {threshold:g}"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,13 +58,11 @@ class ErrorBound:
     uncovered: tuple[str, ...] = ()
     fleet: tuple[str, ...] = ()
 
-    def objection(self, confidence: float, verifier: str) -> str:
+    def objection(self, verdict: VerificationResult) -> str:
         """Return the reason why the bound does not cover a passing verdict, or ""."""
-        if not {*fleet_versions(verifier)} <= {*self.fleet}:
+        if not {*verdict.fleet} <= {*self.fleet}:
             return "the error bound was certified for another version of the verifier"
-        if self.threshold is not None and (score := 1 - confidence) > self.threshold:
-            return f"the score {score:.3g} is above the certified threshold {self.threshold:g}"
-        return ""
+        return score_objection(score_of(verdict), self.threshold)
 
     @property
     def version(self) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Protocol, runtime_checkable
 
 from agentraft_ray._providers.connections import current_verdict_scope
@@ -76,7 +77,7 @@ class FleetVerifier(Verifier):
         current_verdict_scope().connections.engines.shadow(
             self._deployed_name, version, request, verdict
         )
-        return verdict.by(f"{self.name}:{version}:{verdict.verifier}")
+        return self._from_version(verdict, version)
 
     async def second_opinion(
         self, request: VerifyInput, previous: str
@@ -88,7 +89,13 @@ class FleetVerifier(Verifier):
         if previous.startswith(f"{self.name}:"):
             previous = previous.split(":", 3)[-1]
         verdict = await verifier.second_opinion(request, previous)
-        return verdict and verdict.by(f"{self.name}:{version}:{verdict.verifier or verifier.name}")
+        return verdict and self._from_version(
+            verdict.by(verdict.verifier or verifier.name), version
+        )
+
+    def _from_version(self, verdict: VerificationResult, version: str) -> VerificationResult:
+        deployed = f"{self.name}:{version}"
+        return replace(verdict, verifier=f"{deployed}:{verdict.verifier}", fleet=(deployed,))
 
     async def _live_version(self) -> tuple[str, Verifier] | VerifierFault:
         fleet = current_verdict_scope().connections.engines

@@ -11,7 +11,7 @@ DEFAULT_THRESHOLD = 0.5
 
 
 class ThresholdVerifier(Verifier):
-    """A verifier that passes an output only if its confidence reaches `pass_threshold`."""
+    """A verifier that passes an output only if its score is at most ``1 - pass_threshold``."""
 
     _threshold: float
 

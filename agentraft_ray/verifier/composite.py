@@ -243,7 +243,7 @@ class QuorumVerifier(CombinedVerifier):
             verdict = merged(votes, VerdictKind.PASS)
             summary = f"{passes} of {len(self._members)} verifiers passed the output"
             reasoning = f"{summary} ({verdict.reasoning})" if verdict.reasoning else summary
-            verdict = self._named(replace(verdict, reasoning=reasoning, score=None), passes)
+            verdict = self._named(replace(verdict, reasoning=reasoning), passes)
         elif self._rejected(passes, rejections):
             verdict = self._named(merged(votes, VerdictKind.REJECT), rejections)
             # The rejection is a fact if the factual rejections alone would decide the vote.
@@ -276,6 +276,8 @@ class QuorumVerifier(CombinedVerifier):
             evidence=whole.evidence,
             findings=whole.findings,
             skipped=whole.skipped,
+            is_retryable=whole.is_retryable,
+            score=whole.score,
         )
 
     def _passed(self, passes: int, rejections: int) -> bool:

@@ -10,7 +10,7 @@ from typing import Literal
 from agentraft_ray._util.verdicts import with_findings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step
-from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult, score_of
 from agentraft_ray.verifier._combined import CombinedVerifier, member_id
 from agentraft_ray.verifier.base import (
     GIVEN,
@@ -57,7 +57,8 @@ class TieredVerifier(CombinedVerifier):
         l1: The first tier. Defaults to `RulesVerifier`.
         l2: The verifier for MEDIUM steps.
         l3: The verifier for HIGH steps.
-        borderline_below: A pass or rejection with a lower confidence is escalated.
+        borderline_below: A pass or rejection with a lower confidence is escalated. So is a
+            rejection with a lower score, and a pass with a score above ``1 - borderline_below``.
         on_fault: With "closed", a fault in the last tier is the result. With "l1", the last lower
             tier's verdict is used instead, except for HIGH steps, for outputs that were rejected
             before, and if the output itself may have caused the fault. An abstention never becomes
@@ -200,11 +201,14 @@ class TieredVerifier(CombinedVerifier):
             verdict = self._settled(below, verdict, request)
         verdict = _skipping(verdict, above, goes_above)
         for doubt in () if verdict.passed else doubts:
-            verdict = with_findings(verdict, doubt)
+            verdict = replace(with_findings(verdict, doubt), score=score_of(verdict))
         return verdict if spent == verdict.cost else replace(verdict, cost=spent)
 
     def _is_doubtful(self, verdict: VerificationResult) -> bool:
-        return verdict.kind not in GIVEN or verdict.confidence < self._borderline_below
+        limit, score = self._borderline_below, score_of(verdict)
+        if verdict.kind not in GIVEN or verdict.confidence < limit:
+            return True
+        return score > 1.0 - limit if verdict.passed else score < limit
 
     def _settled(
         self, below: VerificationResult, verdict: VerificationResult, request: VerifyInput
@@ -222,7 +226,8 @@ class TieredVerifier(CombinedVerifier):
             f"{below.reasoning}; {verdict.verifier} gave no verdict ({verdict.reasoning}), so the "
             "lower tier's verdict is used"
         )
-        return replace(below, reasoning=reasoning.lstrip("; "))
+        is_retryable = below.is_retryable and verdict.is_retryable
+        return replace(below, reasoning=reasoning.lstrip("; "), is_retryable=is_retryable)
 
 
 class ImplicitVerifier(TieredVerifier):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -15,7 +14,6 @@ from agentraft_ray import Verifier
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier import FaithfulnessVerifier, GroundingVerifier, RulesVerifier
 from agentraft_ray.verifier.calibration._measurement import verifier_at
-from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 from benchmarks.harness import options
 from benchmarks.harness.benchmark import benchmark, is_quick
 from benchmarks.harness.results import Results
@@ -160,13 +158,3 @@ def _measure_pairs(
     )
     print(table_of_twins(found))
     return found
-
-
-def training_documents(model: Path) -> set[str]:
-    """Return the documents on which `agentraft verifier train` trained a model, if any."""
-    record = model / TRAINING_RECORD
-    return (
-        set(json.loads(record.read_text(encoding="utf-8"))["trained_on"])
-        if record.is_file()
-        else set()
-    )

@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from agentraft_ray._util.intervals import Estimate, clustered_rate
+from agentraft_ray.taxonomy import MAX_SCORE
 from agentraft_ray.verifier import VerdictKind
-from agentraft_ray.verifier.calibration._measurement import MAX_SCORE, auroc
+from agentraft_ray.verifier.calibration._measurement import auroc
 from benchmarks.harness.terminal import heading, table
 from benchmarks.verifiers.outputs import Verdict, grouped, is_tuning
 from benchmarks.verifiers.thresholds import conformal_threshold

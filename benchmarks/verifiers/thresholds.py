@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from fractions import Fraction
 
-from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
+from agentraft_ray.taxonomy import MAX_SCORE
 
 
 def conformal_threshold(groups: Collection[Sequence[float]], rate: float) -> float:

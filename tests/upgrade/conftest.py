@@ -17,7 +17,7 @@ def _with_token_limit(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def released(*arguments: Any, **options: Any) -> Any:
         prompt = llm(*arguments, **options)
-        vars(prompt)["declared_settings"]()["max_tokens"] = options.get("max_tokens", 4_096)
+        prompt.settings["max_tokens"] = options.get("max_tokens", 4_096)
         return prompt
 
     for module in (contract, shop):

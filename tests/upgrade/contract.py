@@ -20,6 +20,7 @@ from agentraft_ray._protocol.records import Record
 from agentraft_ray._util.source_digests import source_digest
 from agentraft_ray._values.shapes import Shape
 from agentraft_ray._worker.child_runs import fingerprint_of_child
+from agentraft_ray._worker.versions import SCORE_PART
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.checkpoint._archive.files import FileIndex
 from agentraft_ray.checkpoint._batches.counters import Increment
@@ -127,6 +128,7 @@ def identities() -> dict[str, list[str]]:
             "child": fingerprint_of_child(compiled.pipeline).hex()[:12],
             "sample": compiled.versions["step"].source,
         }
+        del digests[SCORE_PART]  # It ends only the bounds that have a threshold.
         found[name] = sorted(f"{part}={digest}" for part, digest in digests.items() if digest)
     return found
 

@@ -58,7 +58,7 @@ def test_new_counters_start_at_zero() -> None:
 def test_new_option_changes_the_version_only_if_it_is_set() -> None:
     def version(**options: object) -> str:
         prompt = llm("Read {text}", model="openai:small")
-        vars(prompt)["declared_settings"]().update(options)
+        prompt.settings.update(options)
         return wrap(Step("read", prompt), verifier=RulesVerifier(), store="memory").compiled.version
 
     assert version() == version(seed=None) != version(seed=0)

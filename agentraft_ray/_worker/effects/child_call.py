@@ -46,6 +46,7 @@ from agentraft_ray.errors import (
     AgentRaftError,
     BudgetExhausted,
     MaxRetriesExceeded,
+    OutputUndecided,
     RunExpired,
     RunNotFound,
 )
@@ -137,6 +138,9 @@ class ChildCall(StepCall):
     def failed(self, error: Exception) -> CallOutcome:
         """Return the outcome of a failed child, with a message that names it."""
         outcome, name = super().failed(error), self._child.info.name
+        if outcome.error and isinstance(error, OutputUndecided) and "is_exhausted" in error.fields:
+            fields = {**outcome.error.fields, "is_exhausted": True}
+            return outcome._replace(error=replace(outcome.error, fields=fields))
         if outcome.error is None or not isinstance(error, MaxRetriesExceeded):
             return outcome
         run_id = self.spec.name
@@ -489,4 +493,7 @@ class ChildCall(StepCall):
 
 
 def _is_exhausted(child: CallRecorded) -> bool:
-    return child.error is not None and child.error.fields.get("kind") == MaxRetriesExceeded.__name__
+    return child.error is not None and (
+        child.error.fields.get("kind") == MaxRetriesExceeded.__name__
+        or "is_exhausted" in child.error.fields
+    )

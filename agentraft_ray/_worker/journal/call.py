@@ -24,6 +24,7 @@ from agentraft_ray._providers.limited_calls import limited
 from agentraft_ray._util.outages import Outage
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._util.verdicts import finding_for_model
 from agentraft_ray._values.codec import decode_output, encode_output
 from agentraft_ray._values.output_type import OutputType
 from agentraft_ray._values.validation import Source
@@ -482,7 +483,7 @@ def _rejection(name: str, verdict: VerificationResult) -> CallRejected:
     verb = "rejected" if verdict.kind is VerdictKind.REJECT else "could not verify"
     return CallRejected(
         f"{verdict.verifier} {verb} the result of {name!r}: "
-        f"{verdict.reasoning or verdict.hint or verdict.error_type}",
+        f"{finding_for_model(verdict) or verdict.hint or verdict.error_type}",
         call=name,
         kind=CallRejected.__name__,
         error_type=verdict.error_type.value,

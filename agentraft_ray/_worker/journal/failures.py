@@ -23,6 +23,7 @@ from agentraft_ray.errors import (
     NonRetryableError,
     OutputNotEncodable,
     OutputRejected,
+    OutputUndecided,
 )
 
 __all__ = [
@@ -69,7 +70,10 @@ def exhausted_child(error: BaseException) -> BaseException | None:
     for cause in explicit_causes(error):
         if isinstance(cause, OutputRejected):  # The step has turned the failure into feedback.
             return None
-        if isinstance(cause, CallFailed) and isinstance(cause.__cause__, MaxRetriesExceeded):
+        failure = cause.__cause__ if isinstance(cause, CallFailed) else None
+        if isinstance(failure, MaxRetriesExceeded) or (
+            isinstance(failure, OutputUndecided) and failure.fields.get("is_exhausted")
+        ):
             return cause
     return None
 

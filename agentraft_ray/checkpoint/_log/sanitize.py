@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import numbers
 from collections.abc import Mapping
+from typing import Any
 
 from agentraft_ray._util import tracebacks
 from agentraft_ray.errors import (
@@ -133,12 +134,7 @@ def checked_verdict(result: object, verifier: str) -> VerificationResult:
 
 def _plain(result: VerificationResult, cost: Cost, verifier: str) -> VerificationResult:
     """Copy a verdict using plain types, or raise TypeError or ValueError if it is invalid."""
-    kind, error_type, confidence, evidence = (
-        result.kind,
-        result.error_type,
-        result.confidence,
-        result.evidence,
-    )
+    kind, error_type, evidence = result.kind, result.error_type, result.evidence
     if not isinstance(kind, VerdictKind) or result.passed is not (kind is VerdictKind.PASS):
         raise ValueError(f"the verdict's passed={result.passed!r} contradicts kind={kind!r}")
     if not isinstance(error_type, ErrorType) or (
@@ -147,16 +143,12 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
         raise ValueError(
             f"the verdict's passed={result.passed!r} contradicts error_type={error_type!r}"
         )
-    if type(confidence) is not float and not isinstance(confidence, numbers.Real):
-        raise TypeError(f"confidence must be a number, got {type(confidence).__name__}")
-    if not 0.0 <= confidence <= 1.0:
-        raise ValueError(f"confidence must be between 0 and 1, got {confidence!r}")
     if not isinstance(evidence, (tuple, list)):
         raise TypeError(f"evidence must be a tuple, got {type(evidence).__name__}")
     return VerificationResult(
         result.passed,
         error_type,
-        float(confidence),
+        _plain_share("confidence", result.confidence),
         None if result.hint is None else plain_text(result.hint, MAX_HINT_CHARS),
         plain_text(result.reasoning, MAX_HINT_CHARS),
         plain_text(result.verifier) or verifier,
@@ -175,7 +167,18 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
         is_judged=result.is_judged is True,
         findings=tuple(map(plain_text, result.findings)),
         skipped=tuple(map(plain_text, result.skipped)),
+        score=None if result.score is None else _plain_share("score", result.score),
+        is_retryable=bool(result.is_retryable),
+        fleet=tuple(map(plain_text, result.fleet)),
     )
+
+
+def _plain_share(name: str, value: Any) -> float:
+    if type(value) is not float and not isinstance(value, numbers.Real):
+        raise TypeError(f"{name} must be a number, got {type(value).__name__}")
+    if not 0.0 <= float(value) <= 1.0:
+        raise ValueError(f"{name} must be between 0 and 1, got {value!r}")
+    return float(value)
 
 
 def _plain_failure(failure: object) -> VerifierFault:

@@ -8,8 +8,10 @@ from typing import NamedTuple
 
 import msgspec
 
+from agentraft_ray._protocol.plan import stage_with_new_voters
 from agentraft_ray._protocol.votes import needs_field_count, standing
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._error_bound import score_objection
 
 __all__ = [
     "DECLARED",
@@ -53,7 +55,7 @@ class Policy(NamedTuple):
 
     def passes(self, draw: Draw) -> bool:
         """Return True if the verifier has passed a sample with a score within the threshold."""
-        return draw.score is not None and (self.threshold is None or draw.score <= self.threshold)
+        return draw.score is not None and not score_objection(draw.score, self.threshold)
 
 
 class Candidates(NamedTuple):
@@ -76,6 +78,8 @@ class Draw(msgspec.Struct, frozen=True, omit_defaults=True):
         blames: Whether the verdict rolls back an earlier step.
         failure: The error, if the sample ends the whole run.
         has_fields: Whether the output is compared by field.
+        is_retryable: See `VerificationResult`.
+        has_score: False if an earlier release has passed the output without storing its score.
     """
 
     output: bytes = b""
@@ -88,6 +92,8 @@ class Draw(msgspec.Struct, frozen=True, omit_defaults=True):
     usd: float | None = 0.0
     verdict_usd: float | None = 0.0
     has_fields: bool = False
+    is_retryable: bool = True
+    has_score: bool = True
 
 
 class Round(NamedTuple):
@@ -201,7 +207,10 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
         usd = sum(draw.usd or 0 for draw in used) + sum(draw.verdict_usd or 0 for draw in verified)
         return Replayed(output, is_known, len(used), usd)
 
-    for stage in policy.stages:
+    voters, number = [[seat.voter for seat in stage] for stage in policy.stages], 0
+    while number < len(voters):
+        stage, escalation = policy.stages[number], stage_with_new_voters(voters, number)
+        number += 1
         if stage[0].retry and hint_from not in ("", stage[0].voter):
             return result(is_known=False)
         needs_candidate = stage is policy.stages[-1] and not any(draw.key for draw in used)
@@ -216,6 +225,7 @@ def replay(policy: Policy, margin: int | None, draws: Sequence[Draw], merges: Me
             if len(stage) == 1 and drawn[0].verdict:
                 hint_from = stage[0].voter
             continue
+        number = number if draw.is_retryable else escalation or len(voters)
         if hint_from := rejected.get((draw.output, draw.evidence), ""):
             continue
         verified.append(draw)

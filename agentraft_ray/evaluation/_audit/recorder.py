@@ -168,7 +168,8 @@ class VoteRecorder:
                     "in one step, and act in the next."
                 )
             found = self._draws(run, outputs)
-            if len(found) < len(chain) and not (found and found[-1].failure):
+            has_ended = found and (found[-1].failure or not found[-1].is_retryable)
+            if len(found) < len(chain) and not has_ended:
                 raise InvalidConfig(
                     f"The voter {voter!r} must finish on every sampled row, got "
                     f"{run.result.error}. Fix the cause, and repeat the audit to continue."
@@ -249,7 +250,8 @@ class VoteRecorder:
                     draws.append(
                         structs.replace(
                             draw,
-                            score=verdict.confidence if has_passed else None,
+                            score=verdict.score if has_passed else None,
+                            is_retryable=verdict.is_retryable,
                             verdict="" if verdict.is_disagreement else verdict.kind,
                             blames=self._compiled.plan.policies.rollback_on_failure
                             and isinstance(record, AttemptRejected)

@@ -10,6 +10,7 @@ from contextlib import suppress
 
 from agentraft_ray._engine.forking import step_identity
 from agentraft_ray._protocol.plan import Plan
+from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.agreement import FieldKeys
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.versions import StepVersion
@@ -36,7 +37,7 @@ from agentraft_ray.evaluation._audit.sample import AuditRow
 from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, check_children, read_step
 from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
 from agentraft_ray.pipeline import Step
-from agentraft_ray.pipeline._error_bound import fleet_versions
+from agentraft_ray.verifier._fleet import uses_fleet
 
 __all__ = ["Replayer"]
 
@@ -124,6 +125,13 @@ class Replayer:
                 row.add(data)
         elif is_same_code and latest.last_version == self._compiled.version:
             row.draws = [_verified(row, next(filter(None, passes), log.replies))]
+            if not row.draws[0].has_score and uses_fleet(
+                self._compiled.verifier_of(self._position)
+            ):
+                raise InvalidConfig(
+                    f"Row {entry.id!r} must have run with this release, which stores the version "
+                    "of a deployed verifier. Run a new batch."
+                )
         else:
             raise InvalidConfig(
                 f"Row {entry.id!r} must have run with this version of the pipeline, and only once "
@@ -221,8 +229,7 @@ class Replayer:
             return
         if self._recorder is None:
             [draw] = row.draws
-            shipped = (draw.output if policy.passes(draw) else None for policy in policies)
-            row.results = [Replayed(output, is_known=True, calls=1, usd=0) for output in shipped]
+            row.results = [_result_without_vote(policy, draw) for policy in policies]
             return
         margin, log = self._recorder.vote.margin, None
         merges, verdicts = dict[Round, Merge](), dict[bytes, Draw]()
@@ -264,8 +271,19 @@ def _verified(row: AuditRow, replies: Sequence[StoredReply]) -> Draw:
         return Draw(row.add(last.data), score=0.0)  # It might have passed any threshold.
     if last is None or last.data is None or last.verdict is None or not last.verdict.passed:
         return Draw()
-    row.fleet = fleet_versions(last.verdict.verifier)
-    return Draw(row.add(last.data), score=1 - last.verdict.confidence)
+    row.fleet = last.verdict.fleet
+    score = last.verdict.score
+    return Draw(row.add(last.data), score=score or 0.0, has_score=score is not None)
+
+
+def _result_without_vote(policy: Policy, draw: Draw) -> Replayed:
+    if policy.threshold is not None and not draw.has_score:
+        warn_once(
+            "An earlier release has verified rows of this batch without storing their scores. To "
+            "certify a threshold, run a new batch."
+        )
+        return Replayed(None, is_known=False, calls=1, usd=0)
+    return Replayed(draw.output if policy.passes(draw) else None, is_known=True, calls=1, usd=0)
 
 
 def _check_code(step: Step, version: StepVersion) -> None:

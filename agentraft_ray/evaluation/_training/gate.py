@@ -14,10 +14,10 @@ from agentraft_ray._util.intervals import Estimate, Proportion
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.evaluation._training.dataset import LabelledOutput
-from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.taxonomy import VerdictKind, score_of
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD
 from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.calibration._measurement import auroc, score_of, verify_cases
+from agentraft_ray.verifier.calibration._measurement import auroc, verify_cases
 
 _RESAMPLES = 1_000
 _TAIL = 0.025

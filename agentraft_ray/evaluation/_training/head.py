@@ -27,8 +27,8 @@ from agentraft_ray.evaluation._training.job import (
     loading,
     with_progress,
 )
+from agentraft_ray.taxonomy import MAX_SCORE
 from agentraft_ray.verifier._prompt import LABELS
-from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
 from agentraft_ray.verifier.vllm._prompts import output_start
 
 _SERVED_TYPES = ("bert", "modernbert", "roberta", "xlm-roberta")  # token classifiers of vLLM 0.32

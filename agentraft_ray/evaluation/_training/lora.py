@@ -21,8 +21,8 @@ from agentraft_ray.evaluation._training.job import (
     loading,
     with_progress,
 )
+from agentraft_ray.taxonomy import MAX_SCORE
 from agentraft_ray.verifier._prompt import LABELS
-from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request
 
 # These suit a 7B model on one GPU. TRL enables gradient checkpointing.

@@ -10,29 +10,13 @@ from dataclasses import replace
 
 from agentraft_ray._util.import_paths import import_object
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 
-__all__ = ["MAX_SCORE", "auroc", "score_of", "verifier_at", "verify_cases"]
+__all__ = ["auroc", "verifier_at", "verify_cases"]
 
-MAX_SCORE = 1.0
 _DEADLINE_S = 120.0
-
-
-def score_of(verdict: VerificationResult) -> float:
-    """Convert a verdict to a score from 0 to 1. Higher means more likely to be wrong.
-
-    The score is `MAX_SCORE` for an objective rejection (`is_fact`), a verifier fault, or an
-    abstention that has no confidence.
-    """
-    if verdict.is_fact or verdict.kind is VerdictKind.FAULT:
-        return MAX_SCORE
-    if verdict.score is not None:
-        return verdict.score
-    if verdict.kind is VerdictKind.ABSTAIN:
-        return verdict.confidence or MAX_SCORE
-    return 1.0 - verdict.confidence if verdict.passed else verdict.confidence
 
 
 def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:

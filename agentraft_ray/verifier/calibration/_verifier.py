@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from agentraft_ray.taxonomy import CORRECTION_HINTS, ErrorType, VerdictKind, VerificationResult
+from agentraft_ray.pipeline._error_bound import score_objection
+from agentraft_ray.taxonomy import (
+    CORRECTION_HINTS,
+    ErrorType,
+    VerdictKind,
+    VerificationResult,
+    score_of,
+)
 from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.base import (
     Verifier,
@@ -15,7 +22,6 @@ from agentraft_ray.verifier.base import (
     nonblocking,
     settable,
 )
-from agentraft_ray.verifier.calibration._measurement import score_of
 
 __all__ = ["ScoreLimit"]
 
@@ -58,15 +64,17 @@ class ScoreLimit(CombinedVerifier):
         if not verdict.passed:
             return verdict
         verdict = replace(verdict, calibration=self._version, blame=None)
-        if (score := score_of(verdict)) <= self._threshold:
+        score = score_of(verdict)
+        if not (objection := score_objection(score, self._threshold)):
             return verdict
-        reason = f"The score {score:.3g} is above the calibrated threshold {self._threshold:.3g}."
         return replace(
             verdict,
             passed=False,
             kind=VerdictKind.REJECT,
             error_type=ErrorType.HALLUCINATION,
             confidence=score,
-            reasoning=f"{reason} {verdict.reasoning}".rstrip(),
+            score=score,
+            is_fact=False,
+            reasoning=f"{objection.capitalize()}. {verdict.reasoning}".rstrip(),
             hint=verdict.hint or CORRECTION_HINTS[ErrorType.HALLUCINATION],
         )

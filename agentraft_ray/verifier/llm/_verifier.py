@@ -554,6 +554,8 @@ class LLMVerifier(ThresholdVerifier):
         facts |= {"confidence": judgement.confidence, "blame": judgement.blame}
         if judgement.error_type is ErrorType.NONE:
             facts.setdefault("score", 1.0 - judgement.confidence)
+            # The model has found no error, so this rejection is never a confident one.
+            facts["confidence"] = min(judgement.confidence, 1.0 - judgement.confidence)
             reasoning = (
                 f"the model passed the output with a confidence of {judgement.confidence}, under "
                 f"the threshold of {self._threshold}. {judgement.reasoning}"

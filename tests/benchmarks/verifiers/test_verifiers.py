@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from agentraft_ray.evaluation._training.dataset import read_outputs
 from agentraft_ray.verifier import VerdictKind
 from benchmarks.__main__ import main
 from benchmarks.environments import VLLM
@@ -96,6 +97,61 @@ def test_labelled_outputs_get_a_table_per_set_and_family(
     (tmp_path / "bad.jsonl").write_text('{"id": "x"}')
     assert main(["verifiers", "--data", str(tmp_path)]) == 2
     assert "bad.jsonl, line 1" in capsys.readouterr().err
+
+
+def test_training_documents_are_never_reported(tmp_path: Path) -> None:
+    sources = {
+        "QA": {"question": "Where?", "passages": "In Oslo."},
+        "Summary": "In Oslo.",
+        "Data2txt": {"city": "Oslo"},
+    }
+    tasks = [
+        {
+            "source_id": f"{kind}{n}",
+            "task_type": kind,
+            "source_info": source,
+            "prompt": "Be brief:\nIn Oslo.",
+        }
+        for kind, source in sources.items()
+        for n in range(4)
+    ]
+    response = {"response": "In Rome.", "labels": [{"start": 3, "end": 7}], "quality": "good"}
+    responses = [
+        response | {"id": f"{n}{split}", "source_id": task["source_id"], "split": split}
+        for n, task in enumerate(tasks)
+        for split in ("train", "test")
+    ]
+    for name, rows in (("source_info", tasks), ("response", responses)):
+        (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    assert (
+        main(
+            [
+                "verifiers",
+                "prepare",
+                "ragtruth",
+                str(tmp_path),
+                str(tmp_path / "data" / "ragtruth.jsonl"),
+            ]
+        )
+        == 0
+    )
+    assert (
+        main(
+            [
+                "verifiers",
+                "prepare",
+                "tuning",
+                str(tmp_path / "data"),
+                str(tmp_path / "tuning.jsonl"),
+            ]
+        )
+        == 0
+    )
+    outputs = read_outputs(tmp_path / "tuning.jsonl")
+    assert json.loads((tmp_path / "tuning.jsonl").read_text().splitlines()[0])["spans"] == [[3, 7]]
+
+    tuning = {task["source_id"] for task in tasks if is_tuning(task["source_id"])}
+    assert {output.case.group for output in outputs} == tuning
 
 
 def test_thresholds_are_chosen_on_tuning_split_only() -> None:

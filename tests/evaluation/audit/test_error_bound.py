@@ -450,9 +450,7 @@ async def test_stored_sample_keeps_its_calls_and_cost() -> None:
 async def test_threshold_covers_one_version_of_a_deployed_verifier() -> None:
     class Deployed(Verifier):
         async def verify(self, request: Any) -> VerificationResult:
-            return VerificationResult.ok(
-                verifier=f"fleet:judge:v{request.task.inputs['n'] // 10}:x"
-            )
+            return VerificationResult.ok(fleet=(f"fleet:judge:v{request.task.inputs['n'] // 10}",))
 
     step = Step("count", count, verifier=Deployed())
     async with audited([2, 4, 6], step) as (coordinator, audit):

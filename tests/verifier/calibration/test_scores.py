@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from agentraft_ray.taxonomy import MAX_SCORE, score_of
 from agentraft_ray.verifier import (
     RulesVerifier,
     Verifier,
-)
-from agentraft_ray.verifier.calibration._measurement import (
-    MAX_SCORE,
-    score_of,
 )
 from agentraft_ray.verifier.calibration._verifier import ScoreLimit
 from tests.conformance.verifiers import VerifierConformance

@@ -9,11 +9,10 @@ import pytest
 
 from agentraft_ray import ErrorType, Step, Task, VerificationResult, VerifyInput
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerdictKind
+from agentraft_ray.taxonomy import VerdictKind, score_of
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier import CallableVerifier, FaithfulnessVerifier, TieredVerifier
 from agentraft_ray.verifier._trace_sources import without_hints
-from agentraft_ray.verifier.calibration._measurement import score_of
 
 REPORT = (
     "The council approved the new bridge on Monday. It will cost 40 million euros. The ferry will "

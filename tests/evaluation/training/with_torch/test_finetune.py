@@ -14,7 +14,6 @@ from agentraft_ray import Step, wrap
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.verifier import VLLMVerifier
-from benchmarks.verifiers.command import training_documents
 from tests.evaluation.training.command import verifier_command
 
 pytestmark = pytest.mark.training
@@ -87,7 +86,7 @@ def test_head_is_saved_only_with_a_gain_or_by_force(
     assert list(out.parent.iterdir()) == [out] * (code == 0)
     if code == 0:
         assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
-        assert len(training_documents(out)) == 91
+        assert len(set(json.loads((out / "training.json").read_text())["trained_on"])) == 91
         with pytest.raises(InvalidConfig, match="trained no verifier"):
             asyncio.run(measure_in_another_store(out))
 
