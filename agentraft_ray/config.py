@@ -9,7 +9,7 @@ from typing import Any
 from agentraft_ray.breaker import CircuitBreaker
 from agentraft_ray.checkpoint.base import CheckpointStore
 from agentraft_ray.limits import Limits, RetryPolicy
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.pipeline._operations import VerifierLike
 
 __all__ = ["AgentRaftConfig", "Limits", "RetryPolicy"]
 
@@ -31,7 +31,7 @@ class AgentRaftConfig:
         limits: See `Limits`.
     """
 
-    verifier: Verifier | None = None
+    verifier: VerifierLike | None = None
     store: CheckpointStore | str | None = None
     retry: RetryPolicy = field(default_factory=RetryPolicy)
     breaker: CircuitBreaker | None = None

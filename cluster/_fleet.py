@@ -18,10 +18,11 @@ from agentraft_ray.actors.fleet.member import REFRESH_S, FleetMember, load_verif
 from agentraft_ray.actors.fleet.status import FleetStatus, ShadowStatus, VerifierStatus
 from agentraft_ray.actors.fleet.table import FleetSettings, FleetTable, Rollout, Version
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import VerifierFault
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier._fleet import FleetVerifier, uses_fleet
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import as_verifier
 from agentraft_ray.verifier.vllm._server import probe_inputs
 
 __all__ = ["Fleet", "FleetStatus", "require_models", "version_of"]
@@ -44,7 +45,7 @@ class Fleet:
         self._check = check
         self._applications = Applications(settings)
 
-    def deploy(self, name: str, verifier: Verifier) -> FleetVerifier:
+    def deploy(self, name: str, verifier: VerifierLike) -> FleetVerifier:
         """Start a verifier's models, and then make it the live version of `name`.
 
         Runs in progress switch to the new version.
@@ -69,7 +70,7 @@ class Fleet:
         self._publish(change, version)
         return reference
 
-    def shadow(self, name: str, verifier: Verifier) -> None:
+    def shadow(self, name: str, verifier: VerifierLike) -> None:
         """Start a new version in shadow mode, replacing any earlier shadow version.
 
         The shadow version verifies outputs after the live version has decided. Runs never wait for
@@ -214,9 +215,10 @@ def _find_problem(
     return asyncio.run(probe_all())
 
 
-def version_of(verifier: Verifier) -> Version:
+def version_of(given: VerifierLike) -> Version:
     """Serialize a verifier for deployment, or raise `InvalidConfig`."""
-    if not isinstance(verifier, Verifier) or uses_fleet(verifier):
+    verifier = as_verifier(given)
+    if uses_fleet(verifier):
         raise InvalidConfig(
             "verifier must be a Verifier that does not contain a FleetVerifier, got "
             f"{type(verifier).__name__}."

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import click
 
 from agentraft_ray._cli.options import Command
+from agentraft_ray._providers.registry import split_model
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Pipeline, Step, Vote
 
@@ -79,7 +80,7 @@ def _urls_in_environment(models: list[str]) -> dict[str, str]:
     from agentraft_ray._providers import base_url_in  # noqa: PLC0415
 
     return {
-        model: url for model in models if (url := base_url_in(model.partition(":")[0], os.environ))
+        model: url for model in models if (url := base_url_in(split_model(model)[0], os.environ))
     }
 
 

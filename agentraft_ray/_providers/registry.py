@@ -104,6 +104,16 @@ PROVIDERS: dict[str, Provider] = {
 }
 
 
+def split_model(model: str) -> tuple[str, str]:
+    """Return the provider in ``provider:name``, or "" if there is none, and the model's own name.
+
+    >>> split_model("openai:qwen3:8b"), split_model("qwen3:8b")
+    (('openai', 'qwen3:8b'), ('', 'qwen3:8b'))
+    """
+    provider, _, name = model.partition(":")
+    return (provider, name) if provider in PROVIDERS and name else ("", model)
+
+
 def secrets_of(provider: str, environ: Mapping[str, str]) -> list[str]:
     """Return the values of a provider's secret variables in `environ`."""
     known = PROVIDERS.get(provider)
@@ -120,6 +130,8 @@ BEDROCK_REGION = "us-east-1"
 LOCAL = "local"
 """The provider name for a self-hosted model on vLLM. It is never selected automatically."""
 
+# The names of OpenAI's fine-tuned models and of AWS resources also start with a word and a colon.
+_LIKE_PROVIDER = re.compile(r"(?!ft:|arn:)[A-Za-z_-]+:")
 _RULES_ONLY = ("none", "rules")
 _OFF = ("", "0", "false", "no", "off")
 _warned: set[str] = set()
@@ -151,6 +163,12 @@ def check_base_url(url: object) -> None:
             "base_url must be a URL that starts with http:// or https://. To use the provider's "
             "own server, omit it."
         )
+
+
+def server_address(url: str) -> str:
+    """Return the part of a URL that identifies a server, without the parts that can hold a key."""
+    parts = urlsplit(url)
+    return parts.netloc.rpartition("@")[2] + parts.path.rstrip("/")
 
 
 def is_default_server(config: ProviderConfig, environ: Mapping[str, str]) -> bool:
@@ -251,8 +269,29 @@ def choose(environ: Mapping[str, str]) -> FoundModel:
     return _found(name, environ)
 
 
+def judge_model(provider: str | None, model: str | None) -> tuple[str | None, str | None]:
+    """Return the provider and the own name of a judge. Either is None if nothing names it.
+
+    Raises:
+        InvalidConfig: The outputs could reach a provider that the model's name does not mean.
+    """
+    named, name = split_model(model or "")
+    if named and provider not in (None, named):
+        raise InvalidConfig(
+            f"The judge's model must belong to its provider {provider!r}, got {model!r}. Name only "
+            "one provider."
+        )
+    if not (named or provider) and _LIKE_PROVIDER.match(name):
+        raise InvalidConfig(
+            f"The judge's model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got "
+            f"{model!r}. For a compatible server, write 'openai:{model}'."
+        )
+    return named or provider, name or None
+
+
 def _forced_name(environ: Mapping[str, str]) -> str:
-    return environ.get(PROVIDER_VARIABLE, "").strip().casefold()
+    forced = environ.get(PROVIDER_VARIABLE, "").strip().casefold()
+    return forced or judge_model(None, environ.get(MODEL_VARIABLE, "").strip())[0] or ""
 
 
 def _first_with_credentials(environ: Mapping[str, str]) -> str | None:
@@ -272,7 +311,8 @@ def _found(name: str, environ: Mapping[str, str]) -> FoundModel:
         if name == "bedrock"
         else None
     )
-    return FoundModel(name, environ.get(MODEL_VARIABLE, "").strip() or None, region)
+    _, model = judge_model(name, environ.get(MODEL_VARIABLE, "").strip())
+    return FoundModel(name, model, region)
 
 
 def _check_forced(name: str, environ: Mapping[str, str]) -> None:

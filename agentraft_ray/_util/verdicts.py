@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
+from typing import Any
 
 from agentraft_ray._util.identity import digest
 from agentraft_ray.taxonomy import (
@@ -23,6 +24,7 @@ __all__ = [
     "finding_for_model",
     "finding_id",
     "merged",
+    "plain_answer",
     "with_findings",
 ]
 
@@ -30,6 +32,14 @@ COULD_NOT_RUN = "could not run"
 DOUBT = "doubt"
 """The kind of finding of a rejection or abstention that is not retryable."""
 _PRECEDENCE = (VerdictKind.REJECT, VerdictKind.FAULT, VerdictKind.ABSTAIN, VerdictKind.PASS)
+
+
+def plain_answer(answer: Any) -> Any:
+    """Return the result of a user's check, rule or comparison, with NumPy's boolean as a bool.
+
+    No other value counts as true or false, because a score such as 0.18 is not a pass.
+    """
+    return bool(answer) if type(answer).__name__ in ("bool", "bool_") else answer
 
 
 def finding_id(verdict: VerificationResult) -> str:

@@ -51,11 +51,11 @@ from agentraft_ray.pipeline import Criticality, Pipeline, Step, StepContext, Tas
 from agentraft_ray.pipeline._pipeline import reads_goal
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.telemetry.metrics import counter_of
-from agentraft_ray.verifier._checks import as_verifier, checks_in
+from agentraft_ray.verifier._checks import checks_in
 from agentraft_ray.verifier._combined import may_call_model
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.composite import StepVerifier
+from agentraft_ray.verifier.composite import StepVerifier, as_verifier
 
 __all__ = [
     "CompiledPipeline",

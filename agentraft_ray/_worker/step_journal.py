@@ -88,7 +88,7 @@ from agentraft_ray.pipeline import CallOptions, StepContext
 from agentraft_ray.pipeline._operations import Child, ChildInputs
 from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.trace import TraceKind
-from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["MAX_NAME_CHARS", "StepJournal", "digest_of_arguments", "journal_of"]
 
@@ -179,11 +179,11 @@ class StepJournal:
             options.get("rate_limit"),
         )
         on_outage, kind = options.get("on_outage", "wait"), options.get("kind", "tool")
-        if verify is not None and not isinstance(verify, Verifier):
-            raise TypeError(
-                f"verify must be a Verifier, got {type(verify).__name__}. To pass it to the "
-                "function, use kwargs={'verify': ...}."
-            )
+        try:
+            verifier = None if verify is None else as_verifier(verify, "verify")
+        except InvalidConfig as error:
+            advice = "To pass it to the function, use kwargs={'verify': ...}."
+            raise TypeError(f"{error} {advice}") from None
         if on_outage not in ("wait", "raise"):
             raise TypeError(f"on_outage must be 'wait' or 'raise', got {on_outage!r}")
         if kind not in ("tool", "model"):
@@ -201,7 +201,7 @@ class StepJournal:
             fn=functools.partial(fn, *args, **kwargs),
             arguments=digest_of_arguments((args, dict(kwargs)), name),
             output_type=_type_of(fn, ResultType),
-            verify=verify,
+            verify=verifier,
             timeout_s=options.get("timeout_s"),
             rate_limit=rate_limit,
             waits_for_outage=on_outage == "wait",

@@ -35,8 +35,8 @@ from agentraft_ray.limits import RetryPolicy
 from agentraft_ray.pipeline import Pipeline, Step
 from agentraft_ray.pipeline._pipeline import child_pipeline
 from agentraft_ray.pipeline._prompt import Prompt
-from agentraft_ray.verifier._checks import as_verifier
 from agentraft_ray.verifier.base import Verifier
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = [
     "SCORE_PART",

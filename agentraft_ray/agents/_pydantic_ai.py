@@ -41,6 +41,7 @@ from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, ToolsetTool, 
 from pydantic_ai.usage import UsageLimits
 from pydantic_core import to_jsonable_python
 
+from agentraft_ray._providers.registry import split_model
 from agentraft_ray._util.blocking import awaited
 from agentraft_ray._util.running_step import assigned
 from agentraft_ray._values.annotations import is_routine, return_type
@@ -56,7 +57,7 @@ from agentraft_ray.agents._agent_run import (
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._prompts import Prompt, prompt_parts
 from agentraft_ray.agents._results import plain_or
-from agentraft_ray.agents._voters import can_call, split_voter
+from agentraft_ray.agents._voters import can_call
 from agentraft_ray.agents.adapter import model_settings_of, step_function
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.guard import Guard
@@ -390,7 +391,7 @@ def _voter(own: Any, voter: str) -> Model | str:
     """Return the voter on the client of the agent's model, or else its name."""
     if not can_call(own, voter):
         return voter
-    model: Model = type(own)(split_voter(voter)[1], provider=own.provider, settings=own.settings)
+    model: Model = type(own)(split_model(voter)[1], provider=own.provider, settings=own.settings)
     return model
 
 

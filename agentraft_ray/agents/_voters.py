@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from agentraft_ray._providers import PROVIDERS
+from agentraft_ray._providers.registry import split_model
 from agentraft_ray.errors import NonRetryableError
 
 # The classes whose requests select the model by its name. Others may ignore a new name, for example
@@ -18,16 +18,10 @@ _PROVIDER_OF_CLASS = {
 }
 
 
-def split_voter(voter: str) -> tuple[str, str]:
-    """Return a voter's provider, or "" if it names none, and its model."""
-    provider, _, name = voter.partition(":")
-    return (provider, name) if provider in PROVIDERS and name else ("", voter)
-
-
 def can_call(model: object, voter: str) -> bool:
     """Return True if a copy of a framework's model with the voter's name calls that voter."""
     provider = _PROVIDER_OF_CLASS.get(type(model).__name__)
-    return provider is not None and split_voter(voter)[0] in ("", provider)
+    return provider is not None and split_model(voter)[0] in ("", provider)
 
 
 def new_name(model: object, name: str, voter: str, advice: str) -> str | None:
@@ -43,4 +37,4 @@ def new_name(model: object, name: str, voter: str, advice: str) -> str | None:
             f"the agent's model must be the voter {voter!r}, got {type(model).__name__} "
             f"{name!r}. {advice}"
         )
-    return split_voter(voter)[1]
+    return split_model(voter)[1]

@@ -4,24 +4,36 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 from collections.abc import Awaitable, Callable
 from datetime import date, datetime, time
 from decimal import Decimal, InvalidOperation
-from typing import Any
+from enum import Enum
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin
 
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.verdicts import plain_answer
 from agentraft_ray._values.agreement import Comparer, Key, compares_fields
 from agentraft_ray._values.codec import output_as_json
 from agentraft_ray._values.comparison import equality_digest
 from agentraft_ray._values.content import fields_of
 from agentraft_ray._worker.compiled_pipeline import StepFunction
-from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import Task
 
 __all__ = ["Compare", "matches_answer", "readings_of"]
 
 Compare = Callable[[Any, Any], bool | Awaitable[bool | None] | None]
 """A function of an output and a known answer: True if the output is right, None if unknown."""
+
+_NUMBER = re.compile(r"\b\d")
+_KINDS: dict[str, tuple[type, ...]] = {
+    "text": (str,),
+    "number": (int, float, Decimal),
+    "list": (list, tuple, set, frozenset),
+    "record": (dict,),
+}
 
 
 async def matches_answer(
@@ -40,24 +52,51 @@ async def matches_answer(
     `readings_of` for `is_exact`.
 
     Raises:
+        InvalidConfig: `compare` has returned something other than a bool or None.
         NonRetryableError: The key cannot be computed here, for example without its database.
     """
     if answer is None:
         return None
     if compare is not None:
-        verdict = await in_thread(compare, output, answer)
-        return None if verdict is None else bool(verdict)
+        verdict = plain_answer(await in_thread(compare, output, answer))
+        if verdict is not None and not isinstance(verdict, bool):
+            raise InvalidConfig(f"compare must return True, False or None, got {verdict!r:.100}.")
+        return verdict
     typed, readings = readings_of(answer, output, step, is_exact=is_exact)
+    is_comparable = is_exact or _is_comparable(output, [*typed, *readings], step)
+    if_different = False if is_comparable else None
     if step.key is not None:
         for reading in (*typed, *readings):
             if (expected := await _key_digest(step.key, reading, task)) is not None:
-                return expected == await _key_digest(step.key, output, task)
+                found = await _key_digest(step.key, output, task)
+                return found is not None and (found == expected or if_different)
         return None
     found = await _key_digest(None, output, task)
     records = typed if step.output_type.has_classes else [*filter(_is_record, readings)]
     if found is None or (_is_record(output) and not records):
         return None
-    return found in [await _key_digest(None, reading, task) for reading in (*typed, *readings)]
+    keys = [await _key_digest(None, reading, task) for reading in (*typed, *readings)]
+    return found in keys or if_different
+
+
+def _is_comparable(output: Any, readings: list[Any], step: StepFunction) -> bool:
+    """Return False if an answer has another type than the output, so that a difference is no error.
+
+    Examples are a list of acceptable answers, and the number of a class whose name is the output.
+    """
+    output = output.value if isinstance(output, Enum) else output
+    kinds = {*map(_kind_of, readings)}
+    if isinstance(output, str) and "number" in kinds:
+        kinds = {"text"} if _NUMBER.search(output) else {"number"}
+    # A step that declares several kinds of output may have returned the wrong kind.
+    declared = {*get_args(step.output_type.annotation)} - {NoneType}
+    is_union = get_origin(step.output_type.annotation) in (Union, UnionType) and len(declared) > 1
+    return is_union or not _kind_of(output) or not kinds.isdisjoint({"", _kind_of(output)})
+
+
+def _kind_of(value: Any) -> str:
+    """Return the kind of a plain value, or "" for any other value."""
+    return next((name for name, types in _KINDS.items() if isinstance(value, types)), "")
 
 
 def readings_of(
@@ -101,7 +140,7 @@ def _readings(answer: Any, output: Any) -> list[Any]:
     """Return the values that a cell may stand for, because its type depends on the file format."""
     if isinstance(output, str):
         if isinstance(answer, float) and answer.is_integer():
-            return [str(int(answer)), str(answer)]
+            return [str(int(answer)), str(answer), answer]
         return [str(answer), answer] if isinstance(answer, int | float | Decimal) else [answer]
     if not isinstance(answer, str):
         return [answer]

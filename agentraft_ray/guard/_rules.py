@@ -15,7 +15,7 @@ from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray._util.outages import Outage, outage_of
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray._util.tracebacks import brief, without_secrets
-from agentraft_ray._util.verdicts import finding_for_model
+from agentraft_ray._util.verdicts import finding_for_model, plain_answer
 from agentraft_ray._values.annotations import is_routine
 from agentraft_ray.errors import ActionBlocked, InvalidConfig, OutputRejected
 from agentraft_ray.guard._context import GuardTrace, ReadLog
@@ -122,6 +122,7 @@ class _Precondition:
         # passed by mistake.
         if reads.unfinished:
             return self._failed(TypeError("trace.read() must be awaited in an async rule"))
+        answer = plain_answer(answer)
         return self._passed if answer is True else self._verdict(answer)
 
     def _verdict(self, answer: object) -> RuleVerdict:

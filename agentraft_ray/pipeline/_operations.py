@@ -31,7 +31,7 @@ class CallOptions(TypedDict, total=False):
     """The options of `StepContext.call`.
 
     Attributes:
-        verify: A verifier that must pass the result.
+        verify: A verifier, a function or a list of them that must pass the result.
         timeout_s: The time limit for each run of `fn`, in seconds.
         name: The name of the call. Required for a lambda, closure, partial or bound method.
         key: Distinguishes equal calls whose order can vary.
@@ -46,7 +46,7 @@ class CallOptions(TypedDict, total=False):
             `StepContext.spend`.
     """
 
-    verify: AnyVerifier | None
+    verify: VerifierLike | None
     timeout_s: float | None
     name: str | None
     key: str | None

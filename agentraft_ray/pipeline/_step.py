@@ -98,7 +98,7 @@ class Vote:
             )
         object.__setattr__(self, "voters", tuple(map(tuple, stages)))
         object.__setattr__(self, "calibration", _loaded(self.calibration, "Vote"))
-        if self.key is not None and not _accepts(self.key, 2):
+        if self.key is not None and not accepts_arguments(self.key, 2):
             raise InvalidPipeline(
                 f"Vote.key must be a function of the output and the task, got {self.key!r:.200}."
             )
@@ -243,7 +243,7 @@ class Step:
                 f"step {self.name!r}: fn must be a function that takes the step context, got "
                 f"{type(self.fn).__name__}."
             )
-        if not _accepts(self.fn, 1):
+        if not accepts_arguments(self.fn, 1):
             raise InvalidPipeline(
                 f"step {self.name!r}: fn must be callable with one argument, the step context."
             )
@@ -428,7 +428,7 @@ def function_name(fn: Any) -> str:
 _builtin_signature = lru_cache(maxsize=16)(inspect.signature)
 
 
-def _accepts(fn: Any, count: int) -> bool:
+def accepts_arguments(fn: Any, count: int) -> bool:
     """Return True if `fn` accepts `count` positional arguments, or its signature is unknown."""
     try:
         signature = _builtin_signature(fn) if inspect.isbuiltin(fn) else inspect.signature(fn)

@@ -15,9 +15,8 @@ from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier._combined import CombinedVerifier
 from agentraft_ray.verifier.base import Verifier, VerifyInput, listed
 from agentraft_ray.verifier.callable import CallableVerifier
-from agentraft_ray.verifier.composite import AllOf
 
-__all__ = ["FunctionCheck", "as_verifier", "checks_in"]
+__all__ = ["FunctionCheck", "checks_in"]
 
 _BUILT_IN = ("output", "task", "request")
 # A check that hangs must end before the whole verdict times out, which counts as an outage.
@@ -64,26 +63,6 @@ class FunctionCheck(CallableVerifier):
         self.check_names(steps, inputs)
         own = {"output": request.output, "task": request.task, "request": listed(request)}
         return self.parameters.select({**inputs, **steps, **own})
-
-
-def as_verifier(given: object, subject: str = "verifier") -> Verifier:
-    """Return a verifier, a function or a list of them as one verifier, or raise InvalidConfig."""
-    if isinstance(given, Verifier):
-        return given
-    if isinstance(given, list | tuple) and given:
-        members = [as_verifier(member, subject) for member in given]
-        return AllOf(*members) if len(members) > 1 else members[0]
-    if isinstance(given, type):
-        raise InvalidConfig(
-            f"{subject} must be a Verifier instance or a function, got the class {given.__name__}."
-            + f" Use {given.__name__}()." * issubclass(given, Verifier)
-        )
-    if not callable(given):
-        raise InvalidConfig(
-            f"{subject} must be a Verifier, a function or a non-empty list of them, got "
-            f"{type(given).__name__}."
-        )
-    return FunctionCheck(given)
 
 
 def checks_in(verifier: Verifier) -> Iterator[FunctionCheck]:

@@ -9,6 +9,7 @@ from typing import Any
 
 from agentraft_ray._providers.responses.values import IncompleteResponse
 from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.verdicts import plain_answer
 from agentraft_ray.errors import InvalidConfig, OutputRejected
 from agentraft_ray.taxonomy import MAX_HINT_CHARS, ErrorType, VerificationResult
 from agentraft_ray.verifier.base import (
@@ -85,7 +86,7 @@ class CallableVerifier(Verifier):
     async def verify(self, request: VerifyInput) -> VerificationResult:
         """Call the function, and convert its return value to a verdict."""
         try:
-            answer = await self._answer(request)
+            answer = plain_answer(await self._answer(request))
         except IncompleteResponse:  # The function's own model failed, and the output may be right.
             raise
         except OutputRejected as error:
@@ -115,6 +116,7 @@ def verdict_of(answer: Any, name: str, error_type: ErrorType) -> VerificationRes
         name: The verifier's name.
         error_type: The error type of the rejection if `answer` is False.
     """
+    answer = plain_answer(answer)
     if isinstance(answer, VerificationResult):
         return answer if answer.verifier else answer.by(name)
     if isinstance(answer, ErrorType):

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Literal
 
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import describe_findings, merged
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import (
     FREE,
     Cost,
@@ -21,6 +22,7 @@ from agentraft_ray.taxonomy import (
     VerificationResult,
     VerifierFault,
 )
+from agentraft_ray.verifier._checks import FunctionCheck
 from agentraft_ray.verifier._combined import CombinedVerifier, member_id
 from agentraft_ray.verifier.base import (
     PendingVerdict,
@@ -37,7 +39,7 @@ from agentraft_ray.verifier.base import (
 )
 from agentraft_ray.verifier.schema import SchemaVerifier
 
-__all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "ask_all"]
+__all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "as_verifier", "ask_all"]
 
 # A panel combines several verifiers into one verdict with as few calls as possible.
 #
@@ -47,6 +49,26 @@ __all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "ask_all"]
 
 Rule = Literal["veto", "k_of_n", "ahead_by"]
 _MAX_NAMES = 3
+
+
+def as_verifier(given: object, subject: str = "verifier") -> Verifier:
+    """Return a verifier, a function or a list of them as one verifier, or raise InvalidConfig."""
+    if isinstance(given, Verifier):
+        return given
+    if isinstance(given, list | tuple) and given:
+        members = [as_verifier(member, subject) for member in given]
+        return AllOf(*members) if len(members) > 1 else members[0]
+    if isinstance(given, type):
+        raise InvalidConfig(
+            f"{subject} must be a Verifier instance or a function, got the class {given.__name__}."
+            + (f" Use {given.__name__}()." if issubclass(given, Verifier) else "")
+        )
+    if not callable(given):
+        raise InvalidConfig(
+            f"{subject} must be a Verifier, a function or a non-empty list of them, got "
+            f"{type(given).__name__}."
+        )
+    return FunctionCheck(given)
 
 
 async def ask_all(
@@ -110,7 +132,7 @@ class QuorumVerifier(CombinedVerifier):
     holds the known part.
 
     Args:
-        verifiers: The members.
+        verifiers: The members: verifiers, functions or lists of them.
         k: The number of passes, or the lead, that the rule requires.
         rule: The voting rule.
         name: The panel's name in verdicts.
@@ -121,13 +143,15 @@ class QuorumVerifier(CombinedVerifier):
 
     def __init__(
         self,
-        verifiers: Sequence[Verifier],
+        verifiers: Sequence[VerifierLike],
         *,
         k: int | None = None,
         rule: Rule = "veto",
         name: str = "quorum",
     ) -> None:
-        self._members = tuple(verifiers)
+        if not isinstance(verifiers, Iterable):
+            raise InvalidConfig(f"verifiers must be a list, got {type(verifiers).__name__}.")
+        self._members = tuple(as_verifier(it, f"Each member of {name}") for it in verifiers)
         self._rule = rule
         self._name = name
         count = len(self._members)
@@ -317,8 +341,13 @@ class AllOf(QuorumVerifier):
     'all-of'
     """
 
-    def __init__(self, *verifiers: Verifier, name: str = "all-of") -> None:
-        super().__init__(verifiers, rule="veto", name=name)
+    def __init__(self, *verifiers: VerifierLike, name: str = "all-of") -> None:
+        members = [
+            it
+            for given in verifiers
+            for it in (given if isinstance(given, list | tuple) else [given])
+        ]
+        super().__init__(members, rule="veto", name=name)
 
 
 def _tally(votes: list[VerificationResult]) -> tuple[int, int, int]:

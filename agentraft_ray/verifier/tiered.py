@@ -10,6 +10,7 @@ from typing import Literal
 from agentraft_ray._util.verdicts import with_findings
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.taxonomy import FaultKind, VerdictKind, VerificationResult, score_of
 from agentraft_ray.verifier._combined import CombinedVerifier, member_id
 from agentraft_ray.verifier.base import (
@@ -22,6 +23,7 @@ from agentraft_ray.verifier.base import (
     rest_of,
     settable,
 )
+from agentraft_ray.verifier.composite import as_verifier
 from agentraft_ray.verifier.rules import RulesVerifier
 
 __all__ = ["BORDERLINE_BELOW", "TieredVerifier"]
@@ -54,7 +56,7 @@ class TieredVerifier(CombinedVerifier):
     `VerificationResult.verifier` names the deciding tier, and the cost covers all tiers that ran.
 
     Args:
-        l1: The first tier. Defaults to `RulesVerifier`.
+        l1: The first tier. Defaults to `RulesVerifier`. Any tier may be a function or a list.
         l2: The verifier for MEDIUM steps.
         l3: The verifier for HIGH steps.
         borderline_below: A pass or rejection with a lower confidence is escalated. So is a
@@ -71,9 +73,9 @@ class TieredVerifier(CombinedVerifier):
     def __init__(
         self,
         *,
-        l1: Verifier | None = None,
-        l2: Verifier | None = None,
-        l3: Verifier | None = None,
+        l1: VerifierLike | None = None,
+        l2: VerifierLike | None = None,
+        l3: VerifierLike | None = None,
         borderline_below: float = BORDERLINE_BELOW,
         on_fault: Literal["closed", "l1"] = "closed",
     ) -> None:
@@ -82,9 +84,9 @@ class TieredVerifier(CombinedVerifier):
                 "borderline_below must be from 0 to 1 and on_fault must be 'closed' or 'l1', got "
                 f"borderline_below={borderline_below}, on_fault={on_fault!r}."
             )
-        self.l1 = l1 if l1 is not None else RulesVerifier()
-        self.l2 = l2
-        self.l3 = l3
+        self.l1 = RulesVerifier() if l1 is None else as_verifier(l1, "l1")
+        self.l2 = None if l2 is None else as_verifier(l2, "l2")
+        self.l3 = None if l3 is None else as_verifier(l3, "l3")
         self._borderline_below = borderline_below
         self._on_fault = on_fault
 

@@ -8,12 +8,12 @@ from typing import Any
 from langgraph.errors import GraphBubbleUp
 
 from agentraft_ray._providers.hooks import ModelRequest
+from agentraft_ray._providers.registry import split_model
 from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentRun
 from agentraft_ray.agents._langgraph.values import GraphCodec
 from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._recorded.prompts import Prompt
-from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.pipeline import StepContext
 
 
@@ -45,9 +45,9 @@ class GraphRun(AgentRun):
     def admit(self, prompt: Prompt) -> ModelRequest:
         """Return the request for the step's voter."""
         request, voter = prompt.request, self.ctx.voter
-        if voter is None or not self.is_main or split_voter(voter)[1] == request.model:
+        if voter is None or not self.is_main or split_model(voter)[1] == request.model:
             return request
-        provider, name = split_voter(voter)
+        provider, name = split_model(voter)
         if provider not in ("", request.provider):
             self.reject(
                 f"the graph's model must be the voter {voter!r}, got {request.model!r}. Select it "

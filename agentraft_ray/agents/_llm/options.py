@@ -8,8 +8,8 @@ from typing import Any
 
 from agentraft_ray._providers import PROVIDERS
 from agentraft_ray._providers.base import merged
+from agentraft_ray._providers.registry import split_model
 from agentraft_ray.agents._llm.servers import check_entry
-from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.errors import InvalidConfig
 
 # The paths of the fields that `llm` controls, in lower case and without underscores.
@@ -57,7 +57,7 @@ class RequestOptions:
 
     def json_of(self, model: str) -> str:
         """Return a model's options, which extend its provider's. Raises InvalidConfig."""
-        provider, options = split_voter(model)[0], dict[str, Any]()
+        provider, options = split_model(model)[0], dict[str, Any]()
         for entry in ("", provider, model):
             options = merged(options, self.entries.get(entry, {}))
         for name, value in options.items():
@@ -73,7 +73,7 @@ class RequestOptions:
         """Raise InvalidConfig if an option would be ignored, or reach another provider."""
         for entry in filter(None, self.entries):
             check_entry("options", entry, models)
-        if "" in self.entries and len({split_voter(model)[0] for model in models}) > 1:
+        if "" in self.entries and len({split_model(model)[0] for model in models}) > 1:
             raise InvalidConfig(
                 "options must be a dict by model or provider for several providers, got one set "
                 "of options. Write options={'openai': {...}}."

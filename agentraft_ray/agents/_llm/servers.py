@@ -5,10 +5,9 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
-from urllib.parse import urlsplit
 
 from agentraft_ray._providers import PROVIDERS, check_base_url
-from agentraft_ray.agents._voters import split_voter
+from agentraft_ray._providers.registry import server_address, split_model
 from agentraft_ray.errors import InvalidConfig
 
 ByModel = str | Mapping[str, str] | None
@@ -24,7 +23,7 @@ class Servers:
 
     def __post_init__(self) -> None:
         for argument, entry in self._entries():
-            if entry not in PROVIDERS and not split_voter(str(entry))[0]:
+            if entry not in PROVIDERS and not split_model(str(entry))[0]:
                 raise InvalidConfig(
                     f"Each entry of {argument} must be a provider or 'provider:name', got "
                     f"{entry!r}. For a compatible server, write 'openai:{entry}'."
@@ -46,11 +45,7 @@ class Servers:
     def addresses(self) -> dict[str, str]:
         """Return the URLs by entry, without the parts that can hold a key."""
         urls = self.base_url if isinstance(self.base_url, Mapping) else {"": self.base_url}
-        parts = {entry: urlsplit(url) for entry, url in urls.items() if url}
-        return {
-            entry: url.netloc.rpartition("@")[2] + url.path.rstrip("/")
-            for entry, url in parts.items()
-        }
+        return {entry: server_address(url) for entry, url in urls.items() if url}
 
     def check(self, models: Collection[str]) -> None:
         """Raise InvalidConfig if a prompt or a key could reach an unintended server.
@@ -58,7 +53,7 @@ class Servers:
         Args:
             models: All models that the step calls, as ``provider:name``.
         """
-        providers = {split_voter(model)[0] for model in models}
+        providers = {split_model(model)[0] for model in models}
         for argument, entry in self._entries():
             check_entry(argument, entry, models)
         if len(providers) > 1 and isinstance(self.base_url, str):
@@ -70,7 +65,7 @@ class Servers:
         for model in models:
             entry, key = _lookup(self.api_key, model)
             if key:
-                servers[entry][split_voter(model)[0], self.url_of(model)] = model
+                servers[entry][split_model(model)[0], self.url_of(model)] = model
         for shared in servers.values():
             if len(shared) > 1:
                 raise InvalidConfig(
@@ -89,7 +84,7 @@ class Servers:
 
 def check_entry(argument: str, entry: str, models: Collection[str]) -> None:
     """Raise InvalidConfig if an entry of a dict by model applies to none of a step's models."""
-    if not any(entry in (model, split_voter(model)[0]) for model in models):
+    if not any(entry in (model, split_model(model)[0]) for model in models):
         raise InvalidConfig(
             f"Each entry of {argument} must name one of the step's models "
             f"({', '.join(sorted(set(models)))}) or its provider, got {entry!r}. Correct or remove "
@@ -101,5 +96,5 @@ def _lookup(given: ByModel, model: str) -> tuple[str, str | None]:
     """Return the entry that applies to a model, or "" for a single value, and its value."""
     if not isinstance(given, Mapping):
         return "", given
-    entry = model if model in given else split_voter(model)[0]
+    entry = model if model in given else split_model(model)[0]
     return entry, given.get(entry)

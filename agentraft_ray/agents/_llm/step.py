@@ -24,6 +24,7 @@ from agentraft_ray._providers import (
 from agentraft_ray._providers.attachments import Content
 from agentraft_ray._providers.connections import loop_connections
 from agentraft_ray._providers.output_limits import FIRST_TOKENS, OutputLimit
+from agentraft_ray._providers.registry import split_model
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import brief
@@ -42,7 +43,6 @@ from agentraft_ray.agents._llm.template import (
     render,
 )
 from agentraft_ray.agents._prompts import with_decoded_media
-from agentraft_ray.agents._voters import split_voter
 from agentraft_ray.agents.adapter import as_final_error, correction
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -130,7 +130,7 @@ def llm(
     instructions = _paragraphs(system, form.instructions)
 
     def config_of(model: str | None) -> ProviderConfig:
-        provider, name = split_voter(str(model))
+        provider, name = split_model(str(model))
         if not provider:
             raise InvalidConfig(
                 f"model must be 'provider:name' with one of {', '.join(PROVIDERS)}, got {model!r}. "

@@ -44,8 +44,10 @@ from agentraft_ray.evaluation._audit.report import BoundReport
 from agentraft_ray.evaluation._audit.rows import AuditItem, AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Judgment, Sample, SampleStore
 from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.pipeline._operations import VerifierLike
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration import LabelledCase
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["Audit"]
 
@@ -321,7 +323,7 @@ class Audit:
             }
             await self._store.change(known, store, [*chunk])
 
-    async def estimate(self, *, shadow: Verifier | None = None) -> AuditEstimate:
+    async def estimate(self, *, shadow: VerifierLike | None = None) -> AuditEstimate:
         """Return the errors of the sampled results, as they were when they were drawn.
 
         Args:
@@ -347,7 +349,9 @@ class Audit:
             uncompared=sum(row.needs_label for row in rows if row.known_answer),
             can_grow=sample.size < len(sample.order),
             is_outdated=is_outdated(sample, await self._table.head()),
-            shadow=None if shadow is None else await self._shadow(shadow, sample, results),
+            shadow=None
+            if shadow is None
+            else await self._shadow(as_verifier(shadow, "shadow"), sample, results),
         )
 
     async def _shadow(

@@ -22,6 +22,7 @@ from agentraft_ray._util.blocking import in_thread, is_async
 from agentraft_ray._util.in_evaluation import REJECTED
 from agentraft_ray._util.parameters import Parameters
 from agentraft_ray._util.tracebacks import brief
+from agentraft_ray._util.verdicts import plain_answer
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._answers import matches_answer
@@ -282,7 +283,7 @@ class Judge:
         decision = await (
             scorer(**arguments) if is_async(scorer) else in_thread(lambda: scorer(**arguments))
         )
-        if type(decision).__name__ not in ("bool", "bool_"):  # NumPy has its own boolean type.
+        if not isinstance(plain_answer(decision), bool):
             raise InvalidConfig(f"a scorer must return True or False, got {decision!r:.100}.")
         return bool(decision)
 

@@ -9,10 +9,11 @@ from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from agentraft_ray._util.import_paths import import_object
-from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.pipeline._step import accepts_arguments
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration._cases import LabelledCase
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["auroc", "verifier_at", "verify_cases"]
 
@@ -53,17 +54,11 @@ async def verify_cases(
 
 
 def verifier_at(path: str) -> Verifier:
-    """Import a verifier, or import a factory function and call it.
+    """Import a verifier, a check or a list of them. A function without arguments is a factory.
 
     Raises:
-        InvalidConfig: The path cannot be imported, or does not yield a `Verifier`.
+        InvalidConfig: The path cannot be imported, or does not yield a verifier.
     """
     found = import_object(path)
-    if not isinstance(found, Verifier) and callable(found):
-        found = found()
-    if not isinstance(found, Verifier):
-        raise InvalidConfig(
-            f"The verifier {path} must be a Verifier or a function that returns one, got "
-            f"{type(found).__name__}."
-        )
-    return found
+    is_factory = not isinstance(found, Verifier) and accepts_arguments(found, 0)
+    return as_verifier(found() if is_factory else found, f"The verifier {path}")

@@ -57,7 +57,7 @@ _IS_POLITE = re.compile(
     r"ask)[\w {}]*[.!]?\s*",
     re.IGNORECASE,
 )
-# Phrases that describe a wrong output. In the reasoning for a pass, they contradict the verdict.
+# Phrases that describe a wrong output. They contradict a pass that is not valid JSON.
 _FINDS_FAULT = re.compile(
     r"\b(?:must|should|has to) be rejected|\b(?:is|are) (?:wrong|incorrect|invented|missing|"
     r"unsupported)\b|\bdiffers? from\b|\bdo(?:es)? not (?:match|agree)\b|\bnot in the (?:inputs?|"
@@ -362,17 +362,19 @@ def _contradiction_of_pass(
         return ParseFailure(
             "the reply passes the output but appears to contain a second verdict", malformed=True
         )
-    for sentence in _SENTENCE.findall(f"{judgement.reasoning}\n{judgement.hint or ''}"):
-        if _FINDS_FAULT.search(sentence) and not _FINDS_NONE.search(sentence):
-            return ParseFailure(
-                f"the reply passes the output but also says: {_short(sentence.strip())}",
-                malformed=True,
-            )
     is_exact = (
         found.is_strict
         and found.fields["verdict"] == "PASS"
         and found.fields["confidence"] == _confidence(found.fields["confidence"])
     )
+    # The reasoning of a valid pass may describe a fault of the sources, such as a missing date.
+    remarks = "" if found.is_strict else f"{judgement.reasoning}\n{judgement.hint or ''}"
+    for sentence in _SENTENCE.findall(remarks):
+        if _FINDS_FAULT.search(sentence) and not _FINDS_NONE.search(sentence):
+            return ParseFailure(
+                f"the reply passes the output but also says: {_short(sentence.strip())}",
+                malformed=True,
+            )
     if not is_exact and (before or after or _REJECTING_WORD.search(text)):
         return ParseFailure(
             "the reply passes the output, but not in the requested JSON format", malformed=True

@@ -39,7 +39,7 @@ from agentraft_ray._providers.context_window import truncation_of
 from agentraft_ray._providers.endpoint import send_limited
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
-from agentraft_ray._providers.registry import default_model_problem
+from agentraft_ray._providers.registry import default_model_problem, judge_model, server_address
 from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
@@ -122,8 +122,8 @@ class LLMVerifier(ThresholdVerifier):
     Args:
         provider: "bedrock", "openai", "anthropic" or "gemini". Defaults to the provider that
             `detect` finds in the environment.
-        model: The model's name. Defaults to the provider's entry in `DEFAULT_MODELS`, which is
-            never requested from another server.
+        model: The model's name, or ``provider:name`` as in `llm`. Defaults to the provider's entry
+            in `DEFAULT_MODELS`, which is never requested from another server.
         api_key: The server's API key. Defaults to the SDK's credentials, which are never sent to
             another server that `base_url` names.
         region: The AWS region, for Bedrock.
@@ -174,6 +174,8 @@ class LLMVerifier(ThresholdVerifier):
         max_windows: int = 64,
         blame: bool = False,
     ) -> None:
+        if complete_fn is None:
+            provider, model = judge_model(provider, model)
         if provider is None:
             found = FoundModel(OWN_CALL) if complete_fn is not None else choose(os.environ)
             provider, model, region = found.provider, model or found.model, region or found.region
@@ -213,6 +215,7 @@ class LLMVerifier(ThresholdVerifier):
             )
         self._rubric = f", rubric={digest(rubric.encode()).hex()}" if rubric else ""
         self._may_blame = blame
+        self._server = f", served at {server_address(base_url)}" if base_url else ""
         self._system = system_prompt(rubric)
         self.provider = provider
         self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
@@ -286,7 +289,7 @@ class LLMVerifier(ThresholdVerifier):
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
             f"window={self._window}, context={self._context_chars}{self._rubric}"
-            f"{', blame' if self._may_blame else ''})"
+            f"{', blame' if self._may_blame else ''}{self._server})"
         )
 
     @property

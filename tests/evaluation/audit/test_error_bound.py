@@ -112,6 +112,8 @@ def moody(request: Any) -> VerificationResult:
         *(VerificationResult.ok(confidence=level) for level in (1, 0.8, 0.6)),
         VerificationResult.fail(ErrorType.CONTRADICTION, hint=f"Not {request.output}."),
         VerificationResult.abstain("Unsure."),
+        VerificationResult.ok(score=0.3, is_retryable=False),
+        VerificationResult.fail(ErrorType.CONTRADICTION, score=0.9, is_retryable=False),
     ]
     verdict = random.Random(f"{request.task.id}{request.output}").choice(verdicts)
     return replace(verdict, cost=Cost(usd=0.5))
