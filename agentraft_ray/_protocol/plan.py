@@ -89,6 +89,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         shape: The encoded `Shape` of the output, for reviewers. The fingerprint omits it.
         is_typed: See `Step.is_typed`. The fingerprint omits it.
         is_certified: Whether the step has an error bound. The fingerprint omits it.
+        prompts: `Step.prompt_texts` if there is no goal, so that labelled cases give a judge the
+            same prompt as the run. The fingerprint omits it.
     """
 
     name: str
@@ -110,6 +112,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     is_typed: bool = False
     shape: bytes = b""
     is_certified: bool = False
+    prompts: tuple[tuple[str, str, str], ...] = ()
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -359,6 +362,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "is_typed": False,
         "is_certified": False,
         "shape": b"",
+        "prompts": (),
     }
     policies = Policies(
         verifier=spec.policies.verifier,

@@ -203,6 +203,11 @@ class Certificate(_Value, frozen=True):
         return tuple(item for item in self.findings if not item.startswith(f"{DOUBT}:"))
 
     @property
+    def is_doubt(self) -> bool:
+        """Whether the output has findings, and none of them is among the `firm_findings`."""
+        return bool(self.findings) and not self.firm_findings
+
+    @property
     def has_fault(self) -> bool:
         """Whether one of the output's verifiers could not run."""
         return not self.passed and any(item.startswith("fault:") for item in self.findings)

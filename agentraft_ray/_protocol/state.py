@@ -784,7 +784,7 @@ class RunState:
         """
         chosen = self.decisions.choice(certificate.step, certificate.output)
         findings = certificate.firm_findings
-        if chosen and not chosen.is_bulk and certificate.findings and not findings:
+        if chosen and not chosen.is_bulk and certificate.is_doubt:
             return True
         if chosen is None or not chosen.overruled:
             return False

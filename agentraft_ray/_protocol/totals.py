@@ -27,7 +27,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         output: The encoded output, or None if there is none or it is too large to copy into the
             row.
         accepted: See `Impact`, also for `extra` and `first_reply`.
-        verdicts: The kind of verdict on each output that waits for a human.
+        verdicts: The kind of verdict on each output that waits for a human. A classifier's doubt
+            counts as an abstention, and not towards a batch's failure rate.
         versions: See `RunState.versions`.
         edited_by: See `BatchRow.edited_by`.
         disputed_texts: The `FieldsCounted.texts` of the steps that wait for a reviewer.
@@ -114,7 +115,9 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
                 )
             ),
             verdicts=tuple(
-                output.certificate.kind for output in state.proposed.values() if output.certificate
+                "abstain" if output.certificate.is_doubt else output.certificate.kind
+                for output in state.proposed.values()
+                if output.certificate
             ),
         )
 

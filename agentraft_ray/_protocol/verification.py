@@ -757,7 +757,7 @@ def _propose(
 ) -> None:
     """Pass an output to a human, because it needs approval or the verifiers cannot decide."""
     outcome = {"pass": "success", "reject": "exhausted"}.get(certificate.kind, "abstained")
-    if certificate.findings and not certificate.firm_findings:
+    if certificate.is_doubt:
         outcome = "abstained"  # A classifier doubts a share of the right outputs by design.
     run.release(attempt, "disputed" if certificate.is_disagreement else outcome)
     attempt.certificate, attempt.is_probe = certificate, False

@@ -18,7 +18,7 @@ import re
 import unicodedata
 from collections.abc import Callable, Iterable
 
-__all__ = ["LINE_MARK", "Fence", "coded", "visible", "written_out"]
+__all__ = ["LINE_MARK", "Fence", "coded", "marked", "visible", "written_out"]
 
 LINE_MARK = "| "
 
@@ -90,6 +90,11 @@ def coded(char: str, times: int = 1) -> str:
     return code + "\n" * (char in _BREAKS)
 
 
+def marked(text: str) -> str:
+    """Mark each line of a text as untrusted. The text must have been sanitized with `visible`."""
+    return "\n".join([LINE_MARK + line for line in text.split("\n")])
+
+
 class Fence:
     """The delimiters around a prompt's untrusted texts, with a tag that no text contains.
 
@@ -108,8 +113,7 @@ class Fence:
 
     def block(self, title: str, text: str) -> str:
         """Return `text` between delimiters, under a trusted `title`."""
-        marked = "\n".join([LINE_MARK + line for line in text.split("\n")])
-        return f"<<<{self.tag} {title}\n{marked}\n{self.tag}>>>"
+        return f"<<<{self.tag} {title}\n{marked(text)}\n{self.tag}>>>"
 
 
 def _is_hidden(char: str) -> bool:

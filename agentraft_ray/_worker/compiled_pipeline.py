@@ -328,8 +328,7 @@ def _check_bounds(compiled: CompiledPipeline) -> None:
             raise InvalidConfig(
                 f"The error bound of step {step.name!r} is void, because these parts have changed: "
                 f"{changed}. Undo the change, or remove calibration= and certify the step again."
-                + advice
-                * (changed == "code")
+                + (advice if changed == "code" else "")
             )
 
 
@@ -411,6 +410,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 is_typed=step.is_typed,
                 is_certified=step.bound is not None,
                 shape=output.shape.encode(),
+                prompts=() if step.goal else step.prompt_texts,
             )
         )
     own = tuple(map(_own_identity, pipeline.block))

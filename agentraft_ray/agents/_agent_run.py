@@ -36,7 +36,7 @@ from agentraft_ray.agents._options import AgentOptions
 from agentraft_ray.agents._prompts import with_loaded_files
 from agentraft_ray.agents._recorded.calls import fail, for_this_thread, invoke, label, reject
 from agentraft_ray.agents._recorded.hints import describe_effects, rejected_openings
-from agentraft_ray.agents._recorded.prompts import Prompt, digest_of
+from agentraft_ray.agents._recorded.prompts import RecordedPrompt, digest_of
 from agentraft_ray.agents._recorded.recorder import current_agent
 from agentraft_ray.agents._recorded.step import recorded
 from agentraft_ray.agents._results import ResultCodec, shown_part
@@ -169,7 +169,7 @@ class AgentRun:
 
     # --- model calls ---
 
-    def admit(self, prompt: Prompt) -> ModelRequest:
+    def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request to send. Fail if it offers an effect that would not be intercepted."""
         offered = self.options.named_effects.intersection(prompt.tools)
         if missed := sorted(offered - self._listed[self.journal.scope]):

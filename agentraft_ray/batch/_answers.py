@@ -87,7 +87,8 @@ def _is_comparable(output: Any, readings: list[Any], step: StepFunction) -> bool
     output = output.value if isinstance(output, Enum) else output
     kinds = {*map(_kind_of, readings)}
     if isinstance(output, str) and "number" in kinds:
-        kinds = {"text"} if _NUMBER.search(output) else {"number"}
+        is_choice = not step.output_type.choices.isdisjoint(map(str, readings))
+        kinds = {"text"} if is_choice or _NUMBER.search(output) else {"number"}
     # A step that declares several kinds of output may have returned the wrong kind.
     declared = {*get_args(step.output_type.annotation)} - {NoneType}
     is_union = get_origin(step.output_type.annotation) in (Union, UnionType) and len(declared) > 1

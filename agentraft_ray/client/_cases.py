@@ -33,6 +33,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.checkpoint._log.traces import CallReader
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.pipeline import Task
+from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 from agentraft_ray.verifier.calibration._cases import (
@@ -60,7 +61,9 @@ def logged_request(
     settings = spec.goal or None, spec.criticality, spec.may_be_empty, spec.is_typed
     return VerifyInput(
         Task(state.task.goal, decode_output(state.task.inputs), state.run_id),
-        placeholder_step(state.plan.name(step), *settings),
+        placeholder_step(
+            state.plan.name(step), *settings, [PromptText(*it) for it in spec.prompts]
+        ),
         output,
         history,
         attempt,

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from agentraft_ray._values.file import File
 from agentraft_ray._values.output_type import TypedFunction
 from agentraft_ray.pipeline._context import StepContext
 
-__all__ = ["Prompt", "PromptFunction", "prompt_in"]
+__all__ = ["Prompt", "PromptFunction", "PromptText", "prompt_in"]
 
 _Parts = str | Sequence[str | File]
 PromptFunction = Callable[[StepContext], _Parts | Awaitable[_Parts]]
@@ -70,6 +70,20 @@ class Prompt(TypedFunction):
             return None
         names = (name if name in available else name.split(".")[0] for name in self.placeholders)
         return tuple(dict.fromkeys(name for name in names if name in available))
+
+
+class PromptText(NamedTuple):
+    """The unfilled texts of a prompt, which tell a judge what was asked.
+
+    Attributes:
+        template: The template, or "" if a function builds the prompt.
+        system: The system prompt, with the description of the output.
+        child: The name of the child's step that has the prompt, or "" for the step's own prompt.
+    """
+
+    template: str = ""
+    system: str = ""
+    child: str = ""
 
 
 def prompt_in(function: object) -> Prompt | None:

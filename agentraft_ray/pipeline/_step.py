@@ -20,7 +20,7 @@ from agentraft_ray.errors import InvalidPipeline
 from agentraft_ray.pipeline._context import StepContext
 from agentraft_ray.pipeline._error_bound import ErrorBound
 from agentraft_ray.pipeline._operations import Child, VerifierLike
-from agentraft_ray.pipeline._prompt import Prompt, prompt_in
+from agentraft_ray.pipeline._prompt import Prompt, PromptText, prompt_in
 from agentraft_ray.pipeline._sync_context import SyncStepContext
 
 StepFunction = Callable[[StepContext], Any]
@@ -306,6 +306,19 @@ class Step:
     def prompt(self) -> Prompt | None:
         """The step's function without its decorators if `llm` created it, or else None."""
         return prompt_in(self.fn)
+
+    @property
+    def prompt_texts(self) -> tuple[PromptText, ...]:
+        """The templates and system prompts of the step and of its declared children."""
+        texts = []
+        if prompt := self.prompt:
+            own = (prompt.template or "", prompt.instructions)
+            # A log cannot store lone surrogates.
+            texts.append(PromptText(*(text.encode(errors="replace").decode() for text in own)))
+        for child in self.children:
+            for inner in getattr(child, "block", [child]):
+                texts += [it._replace(child=it.child or inner.name) for it in inner.prompt_texts]
+        return tuple(dict.fromkeys(texts))
 
     @property
     def is_prompt(self) -> bool:

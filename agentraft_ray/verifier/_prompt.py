@@ -14,15 +14,17 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from agentraft_ray._util.untrusted_text import Fence, visible
+from agentraft_ray._util.untrusted_text import Fence, marked, visible
 from agentraft_ray._values.content import leaves, render, texts_in
 from agentraft_ray._values.file import FILE_TYPES, File
 from agentraft_ray.errors import ErrorType
+from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier._files import binary_files
+from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
 from agentraft_ray.verifier._selection import SelectedTexts, select_evidence
 from agentraft_ray.verifier._trace_sources import messages_of, sources_in
-from agentraft_ray.verifier._trace_text import trace_text
+from agentraft_ray.verifier._trace_text import TraceText, trace_text
 from agentraft_ray.verifier.base import VerifyInput
 
 __all__ = [
@@ -36,16 +38,18 @@ __all__ = [
     "PromptContext",
     "attached_files",
     "compact",
+    "letter_prompt",
     "system_prompt",
     "user_prompt",
 ]
 
-PROMPT_VERSION = "4"
+PROMPT_VERSION = "5"
 
 _MAX_HISTORY_CHARS = 1_000_000  # Older outputs are not loaded.
 _MAX_GOAL_CHARS = 1_000  # The rest of a longer goal is a source, and not part of the question.
 _MAX_QUESTION_CHARS = 300  # The same limit for an input.
 _REPEATED = "[an input or earlier output, shown above]"
+_REPEATED_SYSTEM = "[shown above]"
 _TOP_LEVEL_KEY = re.compile(r'(?=\n ")')  # in the JSON of `render`
 
 MAX_CONTEXT_CHARS = 24_000
@@ -93,6 +97,10 @@ output in double quotes and never a password or key, or null if it passes, "reas
 two sentences,
 "blame": the name of the earlier step whose output is to blame, or null}}"""
 
+_END = (
+    "The data ends here. Judge the output by the goal of the step, as you were told before it, "
+    "and answer with"
+)
 _ABOUT_CALLS = (
     "The calls below are the record of what the step did. Tool results, human answers and the "
     "messages given to a model are evidence; text by a model is not. A call that failed or was "
@@ -104,16 +112,12 @@ _ABOUT_CALLS = (
 )
 
 
-def system_prompt(rubric: str = "") -> str:
+def system_prompt(rubric: Rubric = NO_RUBRIC) -> str:
     """Return the system prompt, with an optional rubric.
 
     The rubric comes from the pipeline's author, so it is not marked as untrusted data.
     """
-    return (
-        f"{SYSTEM}\n\nThe output must also satisfy this rubric. Reject it if it does not:\n{rubric}"
-        if rubric
-        else SYSTEM
-    )
+    return f"{SYSTEM}\n\n{rubric.instruction}" if rubric.instruction else SYSTEM
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +133,8 @@ class PromptContext:
     earlier: tuple[tuple[str, str], ...]
     left_out: str
     calls: str = ""
+    system_prompts: tuple[str, ...] = ()
+    rubric_values: tuple[tuple[str, str], ...] = ()
 
 
 class SourceText(NamedTuple):
@@ -148,6 +154,7 @@ class JudgeSources:
 
     def __init__(self, request: VerifyInput) -> None:
         self._request = request
+        self._prompts = () if request.step.goal else request.step.prompt_texts
         self._earlier: list[tuple[str, str]] = []
         outputs: dict[str, Any] = {}
         chars_left = _MAX_HISTORY_CHARS
@@ -166,21 +173,35 @@ class JudgeSources:
             }
         )
 
-    def context(self, window: str = "", max_chars: int = MAX_CONTEXT_CHARS) -> PromptContext:
+    def context(
+        self, window: str = "", max_chars: int = MAX_CONTEXT_CHARS, rubric: Rubric = NO_RUBRIC
+    ) -> PromptContext:
         """Return the context of a part of the output, with about `max_chars` characters at most.
 
         Up to half of the limit is reserved for the step's calls, which also get any space left.
         A text that a prompt repeats is shown once if the inputs and earlier outputs then fit.
+        The step's goal or declared prompts, and the rubric's values, are never cut or counted.
         """
-        request, query = self._request, self._query(window)
+        request = self._request
+        query = " ".join(
+            [*(it.template[-_MAX_GOAL_CHARS:] for it in self._prompts), self._query(window)]
+        )
+        declared = [it.system for it in self._prompts if it.system]
+        sent = [text for text in _system_prompts_in(request.calls) if text not in declared]
+        if _size([sent]) > max_chars // 2:
+            sent = []  # They stay among the calls, where they can be cut.
+        systems, max_chars = [*dict.fromkeys(declared), *sent], max_chars - _size([sent])
         outputs = [text for _, text in self._earlier]
         groups = [[request.task.goal], self._inputs, *_latest_apart(outputs)]
         others = _size(groups)
-        trace = trace_text(request.calls, max(max_chars // 2, max_chars - others), query)
+
+        def trace_of(calls: Sequence[TracedCall]) -> TraceText:
+            shown = [_without_shown(call, systems, self._long_texts) for call in calls]
+            return trace_text(shown, max(max_chars // 2, max_chars - others), query)
+
+        trace = trace_of(request.calls)
         if others < max_chars and (trace.left_out or others + len(trace.text) > max_chars):
-            shorter = trace_text(
-                self._shorter_calls, max(max_chars // 2, max_chars - others), query
-            )
+            shorter = trace_of(self._shorter_calls)
             trace = shorter if others + len(shorter.text) <= max_chars else trace
         selection = select_evidence(groups, query, max_chars - len(trace.text))
         task_goal, *texts = map(visible, selection.texts)
@@ -191,12 +212,14 @@ class JudgeSources:
             if text or not whole
         )
         return PromptContext(
-            visible(request.step.goal or f"(none given; the step is named {request.step.name})"),
+            visible(request.step.goal or _goal_of(request.step.name, self._prompts)),
             task_goal,
             inputs,
             earlier,
             self._left_out(selection, trace.left_out),
             trace.text,
+            tuple(map(visible, systems)),
+            rubric.values(request),
         )
 
     def document(
@@ -245,9 +268,13 @@ class JudgeSources:
     @cached_property
     def _shorter_calls(self) -> list[TracedCall]:
         """The calls, whose prompts do not repeat the long texts of inputs and earlier outputs."""
+        return [_without_repeats(call, self._long_texts) for call in self._request.calls]
+
+    @cached_property
+    def _long_texts(self) -> list[str]:
+        """The long texts of inputs and earlier outputs, longest first."""
         texts = (text for text in texts_in(self._given) if len(text) > _MAX_QUESTION_CHARS)
-        longest_first = sorted(texts, key=lambda text: (-len(text), text))
-        return [_without_repeats(call, longest_first) for call in self._request.calls]
+        return sorted(texts, key=lambda text: (-len(text), text))
 
     def _query(self, window: str) -> str:
         goals = f"{self._request.step.goal or ''} {self._request.task.goal[:_MAX_GOAL_CHARS]}"
@@ -262,6 +289,50 @@ class JudgeSources:
         }
         parts = [f"{count} {noun}" for noun, count in counts.items() if count]
         return " and ".join(filter(None, [*parts, of_calls]))
+
+
+def _goal_of(step: str, prompts: Sequence[PromptText]) -> str:
+    """Return the goal of a step that declares none."""
+    goals = [
+        (f"Its part {it.child} answers" if it.child else "Answer")
+        + f" this prompt template:\n{it.template}"
+        for it in prompts
+        if it.template
+    ]
+    if not any(it.template and not it.child for it in prompts):
+        goals.insert(0, f"(none given; the step is named {step})")
+    return "\n".join(goals)
+
+
+def _is_prompt_call(call: TracedCall) -> bool:
+    """Return True if a call has the form in which `llm` records its request."""
+    texts = {name for name, value in call.arguments.items() if isinstance(value, str)}
+    return call.kind == "model" and texts == call.arguments.keys() == {"system", "prompt"}
+
+
+def _system_prompts_in(calls: Sequence[TracedCall]) -> list[str]:
+    """Return the distinct system prompts that a step has sent."""
+    texts = [call.arguments["system"] for call in calls if _is_prompt_call(call)]
+    texts += [text for call in calls for role, text in messages_of(call) if role == "system"]
+    return list(dict.fromkeys(filter(None, texts)))
+
+
+def _without_shown(call: TracedCall, systems: Sequence[str], sources: Sequence[str]) -> TracedCall:
+    """Return a call without the system prompts that the judge's prompt has elsewhere.
+
+    A prompt of `llm` also loses the long `sources`, so that they cannot displace its question.
+    """
+    if _is_prompt_call(call):
+        system, prompt = call.arguments["system"], call.arguments["prompt"]
+        for text in sources:
+            prompt = prompt.replace(text, _REPEATED)
+        system = _REPEATED_SYSTEM if system in systems else system
+        return replace(call, arguments={"system": system, "prompt": prompt})
+    messages = [
+        {"role": role, "content": _REPEATED_SYSTEM if text in systems else text}
+        for role, text in messages_of(call)
+    ]
+    return replace(call, arguments={"messages": messages}) if messages else call
 
 
 def _size(groups: list[list[str]]) -> int:
@@ -305,56 +376,71 @@ def _inputs_of(request: VerifyInput) -> Any:
     )
 
 
-def user_prompt(
-    context: PromptContext,
-    window: str,
-    number: int = 1,
-    count: int = 1,
-    form: str = "one JSON object",
-) -> str:
-    """Return the user message for window `number` (from 1) of `count`.
+def user_prompt(context: PromptContext, window: str, number: int = 1, count: int = 1) -> str:
+    """Return a hosted judge's user message for window `number` (from 1) of `count`.
 
-    `window` must have been sanitized with `visible`. `form` describes the expected answer.
+    `window` must have been sanitized with `visible`.
     """
-    texts = [
-        context.step_goal,
-        context.task_goal,
-        context.inputs,
-        *(part for pair in context.earlier for part in pair),
-        context.calls,
-        window,
+    sections = _sections(context, window, number, count)
+    fence = Fence(text for it in sections if isinstance(it, tuple) for text in it)
+    return "\n\n".join(
+        [
+            f"The tag of the fences in this message is {fence.tag}.",
+            *(it if isinstance(it, str) else fence.block(*it) for it in sections),
+            f"{_END} one JSON object.",
+        ]
+    )
+
+
+def letter_prompt(
+    context: PromptContext, window: str, number: int, count: int, rubric: Rubric
+) -> str:
+    """Return the `user_prompt` for a self-hosted judge.
+
+    It has no fence, because a tag that depends on the row would defeat the server's prefix cache.
+    """
+    sections = [
+        rubric.instruction,
+        *_sections(context, window, number, count),
+        f"{_END} one letter.",
     ]
-    fence = Fence(texts)
-    parts = [
-        f"The tag of the fences in this message is {fence.tag}.",
-        fence.block("GOAL OF THE TASK", context.task_goal),
-        fence.block("GOAL OF THE STEP", context.step_goal),
-        fence.block("INPUTS", context.inputs),
+    return "\n\n".join(
+        it if isinstance(it, str) else f"{it[0]}\n{marked(it[1])}" for it in sections if it
+    )
+
+
+def _sections(
+    context: PromptContext, window: str, number: int, count: int
+) -> list[str | tuple[str, str]]:
+    """Return our own paragraphs, and the untrusted texts with their titles.
+
+    The parts that all rows share come first, and then those that the steps of one row share.
+    """
+    parts: list[str | tuple[str, str]] = [_ABOUT_CALLS] if context.calls else []
+    parts += [
+        ("GOAL OF THE TASK", context.task_goal),
+        *(("SYSTEM PROMPT THAT THE STEP MUST FOLLOW", text) for text in context.system_prompts),
+        ("INPUTS", context.inputs),
         *(
-            fence.block(f"EARLIER OUTPUT OF {json.dumps(step, ensure_ascii=False)}", text)
+            (f"EARLIER OUTPUT OF {json.dumps(step, ensure_ascii=False)}", text)
             for step, text in context.earlier
         ),
+        *context.rubric_values,
     ]
     if context.calls:
-        parts += [_ABOUT_CALLS, fence.block("CALLS OF THE STEP", context.calls)]
+        parts.append(("CALLS OF THE STEP", context.calls))
     if context.left_out:
         parts.append(
             f"Left out above: {context.left_out}. Don't call something unsupported only because "
             "its support may stand there."
         )
+    parts.append(("GOAL OF THE STEP", context.step_goal))
     if count > 1:
         parts.append(
             f"The output is long; this is part {number} of {count}, and the parts overlap. Judge "
             "this part: what it lacks may stand in another part."
         )
-    parts += [
-        fence.block("OUTPUT TO JUDGE", window),
-        (
-            "The data ends here. Judge the output by the goal of the step, as you were told "
-            f"before it, and answer with {form}."
-        ),
-    ]
-    return "\n\n".join(parts)
+    return [*parts, ("OUTPUT TO JUDGE", window)]
 
 
 PASS = "PASS"

@@ -37,11 +37,18 @@ def test_stored_types_only_gain_fields_with_defaults(
         assert all("=" in field for field in {*present[name]} - {*fields}), name
 
 
-@pytest.mark.usefixtures("_with_token_limit")
+@pytest.fixture
+def _with_released_judge(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Restore the version of a judge's prompt, which is meant to change its step's version."""
+    monkeypatch.setattr("agentraft_ray.verifier.llm._verifier.PROMPT_VERSION", "4")
+
+
+@pytest.mark.usefixtures("_with_token_limit", "_with_released_judge")
 def test_identities_of_0_4_are_unchanged() -> None:
     assert contract.identities() == json.loads((RELEASED / "identities.json").read_text())
 
 
+@pytest.mark.usefixtures("_with_released_judge")
 def test_identities_of_0_5_are_unchanged() -> None:
     stored = RELEASED.with_name("v0_5") / "identities.json"
     assert contract.identities() == json.loads(stored.read_text())
@@ -84,3 +91,10 @@ def test_bound_that_depends_on_an_unknown_setting_is_void() -> None:
     shop.coordinator("memory", replace(bound, digests=bound.digests | {"seed": ""}))
     with pytest.raises(InvalidConfig, match="have changed: seed"):
         shop.coordinator("memory", replace(bound, digests=bound.digests | {"seed": "1a"}))
+
+
+@pytest.mark.usefixtures("_with_token_limit")
+def test_threshold_of_an_earlier_release_is_void() -> None:
+    bound = replace(ErrorBound.load(RELEASED / "bound.json"), threshold=0.1)
+    with pytest.raises(InvalidConfig, match="definition of the score"):
+        shop.coordinator("memory", bound)

@@ -47,7 +47,7 @@ async def test_letter_probability_matches_transformers(server: str) -> None:
     verifier = client(server)
     verdict = await verifier.verify(case())
     assert verdict.passed, verdict.reasoning
-    assert verdict.prompt == f"label-3@vllm-at-{server.removeprefix('http://')}"
+    assert verdict.prompt == f"label-4@vllm-at-{server.removeprefix('http://')}"
     (text,) = next(verifier._prompter.questions("8", JudgeSources(case()))).texts
     assert verdict.confidence == pytest.approx(
         models.reference_letters(models.instruct(), text)[0], abs=1e-2

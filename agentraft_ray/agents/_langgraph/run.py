@@ -13,7 +13,7 @@ from agentraft_ray._values.readable import as_json
 from agentraft_ray.agents._agent_run import AgentRun
 from agentraft_ray.agents._langgraph.values import GraphCodec
 from agentraft_ray.agents._options import AgentOptions
-from agentraft_ray.agents._recorded.prompts import Prompt
+from agentraft_ray.agents._recorded.prompts import RecordedPrompt
 from agentraft_ray.pipeline import StepContext
 
 
@@ -42,7 +42,7 @@ class GraphRun(AgentRun):
         """Whether the adapter wraps the tools, which holds for all LangChain tools."""
         return True
 
-    def admit(self, prompt: Prompt) -> ModelRequest:
+    def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request for the step's voter."""
         request, voter = prompt.request, self.ctx.voter
         if voter is None or not self.is_main or split_model(voter)[1] == request.model:

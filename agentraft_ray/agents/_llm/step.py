@@ -39,7 +39,6 @@ from agentraft_ray.agents._llm.template import (
     check_attached,
     check_names,
     check_template,
-    names_in,
     render,
 )
 from agentraft_ray.agents._prompts import with_decoded_media
@@ -52,6 +51,7 @@ from agentraft_ray.errors import (
     OutputRejected,
 )
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.pipeline._placeholders import names_in
 from agentraft_ray.pipeline._prompt import Prompt, PromptFunction
 from agentraft_ray.taxonomy import FaultKind
 

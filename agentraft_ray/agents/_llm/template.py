@@ -10,16 +10,21 @@ from typing import Any
 from agentraft_ray._util.throttled_log import warn_once
 from agentraft_ray._values.annotations import bare, field_types
 from agentraft_ray._values.codec import decode_output, encode_output
-from agentraft_ray._values.content import fields_of, files_in, leaves
+from agentraft_ray._values.content import files_in, leaves
 from agentraft_ray._values.file import FILE_TYPES, File, as_file
 from agentraft_ray._values.instances import is_data_class
 from agentraft_ray._values.media_types import type_by_name
 from agentraft_ray.agents._prompts import labelled, written
 from agentraft_ray.errors import InvalidConfig, NonRetryableError
 from agentraft_ray.pipeline import StepContext
+from agentraft_ray.pipeline._placeholders import (
+    PLACEHOLDER,
+    names_in,
+    path_of,
+    unknown_placeholder,
+    value_of,
+)
 
-# Braces around quotes or line breaks are text, so examples in JSON need no escapes.
-_PLACEHOLDER = re.compile(r"""(\\)?\{(\{)? *(\w[^{}"\n]*?) *\}(?(2)\})""")
 _BLANK = re.compile(r"[\s\x00\u200b\ufeff]*")
 _SUFFIX_CHARS = 6
 
@@ -33,11 +38,6 @@ def check_template(template: str) -> None:
         )
 
 
-def names_in(template: str) -> tuple[str, ...]:
-    """Return the distinct contents of a template's placeholders, in order."""
-    return tuple(dict.fromkeys(it[3] for it in _PLACEHOLDER.finditer(template) if not it[1]))
-
-
 def render(template: str, ctx: StepContext) -> list[str | File]:
     """Fill in a template, or raise NonRetryableError for an unknown or ambiguous name.
 
@@ -47,10 +47,14 @@ def render(template: str, ctx: StepContext) -> list[str | File]:
     nested: dict[str, File] = {}
     values: dict[str, Any] = {}
     end = 0
-    for found in _PLACEHOLDER.finditer(template):
+    for found in PLACEHOLDER.finditer(template):
         parts.append(template[end : found.start()])
         end = found.end()
-        value = found[0][1:] if found[1] else decode_output(encode_output(_value_of(found[3], ctx)))
+        value = (
+            found[0][1:]
+            if found[1]
+            else decode_output(encode_output(value_of(found[3], ctx.task, ctx.outputs)))
+        )
         if not found[1]:
             values[found[0]] = value
         if isinstance(value, FILE_TYPES):
@@ -99,7 +103,7 @@ def check_names(template: str, steps: Mapping[str, object], inputs: Collection[s
     `steps` has the exact output type of each earlier step, or None if it is not known.
     """
     for placeholder in sorted(names_in(template)):
-        first, *path = _path_of(placeholder, steps, dict.fromkeys(["goal", *inputs]))
+        first, *path = path_of(placeholder, steps, dict.fromkeys(["goal", *inputs]))
         kind: Any = steps.get(first)
         for name in path:
             if (
@@ -109,38 +113,5 @@ def check_names(template: str, steps: Mapping[str, object], inputs: Collection[s
                 break
             fields, _ = field_types(kind, {})
             if name not in fields and not hasattr(kind, name):
-                raise _unknown(placeholder, fields)
+                raise unknown_placeholder(placeholder, fields)
             kind = bare(fields.get(name))
-
-
-def _path_of(placeholder: str, steps: Collection[str], inputs: Collection[str]) -> list[str]:
-    """Return the name of the input or step that a placeholder reads, followed by its fields."""
-    is_whole = placeholder in inputs or placeholder in steps
-    path = [placeholder] if is_whole else placeholder.split(".")
-    if path[0] in inputs and path[0] in steps:
-        raise NonRetryableError(
-            f"the prompt's placeholder {{{placeholder}}} names both an input and a step. Rename "
-            "the step."
-        )
-    if path[0] not in inputs and path[0] not in steps:
-        raise _unknown(placeholder, [*inputs, *steps])
-    return path
-
-
-def _unknown(placeholder: str, known: Collection[str]) -> NonRetryableError:
-    return NonRetryableError(
-        f"the prompt's placeholder must name one of {list(known)}, got {{{placeholder}}}. For "
-        "literal braces, put a backslash before the first."
-    )
-
-
-def _value_of(placeholder: str, ctx: StepContext) -> Any:
-    inputs = {"goal": ctx.task.goal, **ctx.task.inputs}
-    path = _path_of(placeholder, ctx.outputs, inputs)
-    value: Any = ctx.outputs if path[0] in ctx.outputs else inputs
-    for name in path:
-        fields = value if isinstance(value, Mapping) else fields_of(value) or {}
-        if name not in fields:
-            raise _unknown(placeholder, fields)
-        value = fields[name]
-    return value

@@ -14,7 +14,13 @@ from typing import Any
 from agentraft_ray._providers.hooks import WireData
 from agentraft_ray._providers.responses import ModelResponse
 from agentraft_ray.agents._arguments import by_name
-from agentraft_ray.agents._recorded.prompts import Hint, PartCache, Prompt, as_text, digest_of
+from agentraft_ray.agents._recorded.prompts import (
+    Hint,
+    PartCache,
+    RecordedPrompt,
+    as_text,
+    digest_of,
+)
 
 
 @dataclass(eq=False)
@@ -71,7 +77,9 @@ class Conversations:
         self._in_flight: set[Position] = set()
 
     @contextmanager
-    def entered(self, prompt: Prompt, scope: bytes, agent: bytes | None) -> Iterator[Position]:
+    def entered(
+        self, prompt: RecordedPrompt, scope: bytes, agent: bytes | None
+    ) -> Iterator[Position]:
         """Yield the position of a request that is in flight, inside the call at path `scope`.
 
         `agent` is the path of the running adapter, or None. An adapter records the tool results, so
@@ -123,7 +131,7 @@ class Conversations:
                     if isinstance(part, Mapping) and part.get("id"):
                         self._by_id[part["id"]] = position
 
-    def _previous(self, prompt: Prompt, system: bytes) -> tuple[Position | None, int]:
+    def _previous(self, prompt: RecordedPrompt, system: bytes) -> tuple[Position | None, int]:
         if prompt.previous_id:
             return self._by_id.get(prompt.previous_id), 0
         starts = reversed(range(1, len(prompt.items)))
@@ -148,7 +156,7 @@ class Conversations:
         return (best[0], start) if is_clear else (None, 0)
 
     def _keys(
-        self, prompt: Prompt, scope: bytes, previous: Position | None, system: bytes
+        self, prompt: RecordedPrompt, scope: bytes, previous: Position | None, system: bytes
     ) -> tuple[bytes, ...]:
         request = prompt.request
         body = b"".join([part.timeless for part in (prompt.settings, *prompt.parts)])
@@ -166,7 +174,7 @@ class Conversations:
 
 
 def _agent_keys(
-    keys: tuple[bytes, ...], prompt: Prompt, history: bytes, scope: bytes, *, is_root: bool
+    keys: tuple[bytes, ...], prompt: RecordedPrompt, history: bytes, scope: bytes, *, is_root: bool
 ) -> tuple[bytes, ...]:
     """Add the keys of a request with other instructions, and of an agent with another prompt."""
     request, others = (

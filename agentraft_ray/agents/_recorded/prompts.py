@@ -111,7 +111,7 @@ class PartCache:
         return digest(without_clock(as_text(values), self._began).encode())[:16]
 
 
-class Prompt:
+class RecordedPrompt:
     """A view of a request.
 
     Attributes:

@@ -29,7 +29,7 @@ from agentraft_ray.agents._recorded.hints import (
     rejected_openings,
 )
 from agentraft_ray.agents._recorded.matching import CONTINUING, OPENING, Matcher, StoredCall
-from agentraft_ray.agents._recorded.prompts import Hint, Message, Prompt, digest_of
+from agentraft_ray.agents._recorded.prompts import Hint, Message, RecordedPrompt, digest_of
 from agentraft_ray.agents.adapter import describe_rejection
 from agentraft_ray.errors import AgentRaftError, NonRetryableError, OutputRejected
 from agentraft_ray.pipeline import StepContext, Task
@@ -61,7 +61,7 @@ class RunningAgent(Protocol):
     def records_tools(self) -> bool:
         """Whether the tool results in the calling code's requests are already in the trace."""
 
-    def admit(self, prompt: Prompt) -> ModelRequest:
+    def admit(self, prompt: RecordedPrompt) -> ModelRequest:
         """Return the request to send."""
 
 
@@ -119,10 +119,10 @@ class StepRecorder:
             return None
         if request.wire is None:
             return await self._embed(request, send)
-        prompt = Prompt(request, self._conversations.cache)
+        prompt = RecordedPrompt(request, self._conversations.cache)
         agent = agent_of_step()
         if agent is not None and (admitted := agent.admit(prompt)) is not request:
-            prompt = Prompt(admitted, self._conversations.cache)
+            prompt = RecordedPrompt(admitted, self._conversations.cache)
         if agent is not None and agent.is_main and self._task is None:
             self._task = prompt.texts("user")[:1]
         scope, root = self._journal.scope.path, None if agent is None else agent.root.path
@@ -206,7 +206,7 @@ class StepRecorder:
             self._meter.replayed(request, _interpreted(request, data))
         return data
 
-    async def _converse(self, prompt: Prompt, position: Position, send: Send) -> WireData:
+    async def _converse(self, prompt: RecordedPrompt, position: Position, send: Send) -> WireData:
         request, execution = prompt.request, self._journal.execution
         identity = prompt.identity
         scope = await self._journal.host.run(
@@ -260,7 +260,7 @@ class StepRecorder:
         execution.reply = encode_output(response.text)  # A parse error rejects this text.
         return data
 
-    async def _new_hints(self, prompt: Prompt, position: Position) -> list[Hint]:
+    async def _new_hints(self, prompt: RecordedPrompt, position: Position) -> list[Hint]:
         """Return the message that tells the model about a rejection and about earlier effects."""
         journal, agent, after = self._journal, agent_of_step(), prompt.hint_position
         if after is None or not (position.is_in_first if agent is None else agent.is_main):
@@ -275,7 +275,7 @@ class StepRecorder:
         return [Hint(after, attempt, "\n\n".join(texts))] if texts else []
 
     async def _needs_hint(
-        self, prompt: Prompt, position: Position, attempt: int, hint: str
+        self, prompt: RecordedPrompt, position: Position, attempt: int, hint: str
     ) -> bool:
         if any(known.attempt == attempt for known in position.hints) or any(
             hint in text for text in (*prompt.instructions, *prompt.texts("system", "user"))
@@ -375,7 +375,7 @@ def _trimmed(data: Json) -> Json:
     return {**data, "instructions": None, "tools": []} if data.get("object") == "response" else data
 
 
-def _new_messages(prompt: Prompt, position: Position, hints: list[Hint]) -> list[Message]:
+def _new_messages(prompt: RecordedPrompt, position: Position, hints: list[Hint]) -> list[Message]:
     messages: list[Message] = []
     agent = agent_of_step()
     roles = ("user",) if agent is not None and agent.records_tools else ("user", "tool")

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-from agentraft_ray._values.shapes import kind_of
-from agentraft_ray._util.numbered_lines import numbered_lines
-from agentraft_ray._values.agreement import Comparer
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._util.numbered_lines import numbered_lines
+from agentraft_ray._values.agreement import Comparer
 from agentraft_ray._values.content import strict_json
 from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.shapes import kind_of
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, StepContext, Task, Vote
+from agentraft_ray.pipeline._prompt import PromptText
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 
-__all__ = ["UNLABELLED", "numbered_cases", 
+__all__ = [
     "AUDIT",
+    "UNLABELLED",
     "LabelledCase",
+    "numbered_cases",
     "placeholder_step",
     "read_cases",
     "with_attributes",
@@ -44,6 +47,7 @@ _KEYS = {
     "inputs",
     "history",
     "calls",
+    "prompts",
     "may_be_empty",
     "is_typed",
     *_TEXTS,
@@ -108,6 +112,7 @@ class LabelledCase:
         origin: str = "",
         may_be_empty: bool = False,
         is_typed: bool = False,
+        prompts: Sequence[Mapping[str, str]] = (),
     ) -> LabelledCase:
         """Create a case from an output and its label.
 
@@ -128,13 +133,17 @@ class LabelledCase:
             origin: The source of the label.
             may_be_empty: Whether the step allows an empty output.
             is_typed: See `Step.is_typed`.
+            prompts: The unfilled prompts of a step without a goal. Each may have the keys
+                ``template``, ``system`` and ``child``, the name of a child's step.
 
         Raises:
             ValueError: The label or criticality is unknown.
         """
         request = VerifyInput(
             Task(goal, dict(inputs or {}), run),
-            placeholder_step(step, step_goal, criticality, may_be_empty, is_typed),
+            placeholder_step(
+                step, step_goal, criticality, may_be_empty, is_typed, [*map(_prompt_text, prompts)]
+            ),
             output,
             list(history or []),
             attempt,
@@ -162,6 +171,7 @@ class LabelledCase:
             "attempt": int,
             "may_be_empty": bool,
             "is_typed": bool,
+            "prompts": list,
             **dict.fromkeys(_TEXTS, str),
         }
         rest = {key: found for key, found in value.items() if key in kinds and found is not None}
@@ -198,6 +208,7 @@ class LabelledCase:
             "criticality": request.step.criticality.value,
             "may_be_empty": request.step.may_be_empty,
             "is_typed": request.step.is_typed,
+            "prompts": [text._asdict() for text in request.step.prompt_texts],
             "group": self.group,
         }
         if self.answer is not ...:
@@ -337,13 +348,41 @@ def with_attributes(value: Any) -> Any:
     return type(value)(map(with_attributes, value)) if type(value) in (list, tuple) else value
 
 
+def _prompt_text(given: object) -> PromptText:
+    if not isinstance(given, Mapping) or not all(
+        key in PromptText._fields and isinstance(text, str) for key, text in given.items()
+    ):
+        raise TypeError("each prompt must be an object with the texts template, system or child")
+    return PromptText(**given)
+
+
+@dataclass(kw_only=True)
+class _Placeholder(Step):
+    stored_prompts: tuple[PromptText, ...] = ()
+
+    @property
+    def prompt_texts(self) -> tuple[PromptText, ...]:
+        return self.stored_prompts
+
+
 def placeholder_step(
-    name: str, goal: str | None, criticality: Criticality | str, may_be_empty: bool, is_typed: bool
+    name: str,
+    goal: str | None,
+    criticality: Criticality | str,
+    may_be_empty: bool,
+    is_typed: bool,
+    prompts: Sequence[PromptText] = (),
 ) -> Step:
     """Return a step that has the settings which verifiers read, and no code."""
     vote = Vote(margin=1) if is_typed else None  # A vote with a declared output type is typed.
-    return Step(
-        name, _never_run, goal, Criticality(criticality), may_be_empty=may_be_empty, vote=vote
+    return _Placeholder(
+        name,
+        _never_run,
+        goal,
+        Criticality(criticality),
+        may_be_empty=may_be_empty,
+        vote=vote,
+        stored_prompts=tuple(prompts),
     )
 
 

@@ -41,7 +41,6 @@ from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._providers.prices import OWN_CALL, Billing, PriceTable, checked_prices
 from agentraft_ray._providers.registry import default_model_problem, judge_model, server_address
 from agentraft_ray._util.blocking import in_thread
-from agentraft_ray._util.identity import digest
 from agentraft_ray._util.outages import model_fault
 from agentraft_ray._util.tracebacks import described
 from agentraft_ray._util.untrusted_text import visible
@@ -78,6 +77,7 @@ from agentraft_ray.verifier._prompt import (
     system_prompt,
     user_prompt,
 )
+from agentraft_ray.verifier._rubric import Rubric
 from agentraft_ray.verifier._threshold import DEFAULT_THRESHOLD, ThresholdVerifier
 from agentraft_ray.verifier.base import (
     Spending,
@@ -137,6 +137,7 @@ class LLMVerifier(ThresholdVerifier):
         limits: Concurrency, timeouts and breaker settings.
         rubric: Your own criteria, such as a policy, which are added to the system prompt and to the
             verifier's identity. The rubric is trusted, so do not build it from a run's input.
+            Use placeholders as in `llm` instead, whose values are shown as untrusted data.
         prices: Your own prices, by model. Other prices come from genai-prices (extra ``prices``),
             or are unknown.
         context_chars: The limit on the characters shown from the task's goal and inputs, the step's
@@ -208,15 +209,10 @@ class LLMVerifier(ThresholdVerifier):
                 "window_overlap_chars must be at least 0 and less than half of window_chars "
                 f"({window_chars}), got {window_overlap_chars}."
             )
-        if not isinstance(rubric, str):
-            raise InvalidConfig(
-                f"rubric must be a string, got {type(rubric).__name__}. Join a list of criteria "
-                "with newlines."
-            )
-        self._rubric = f", rubric={digest(rubric.encode()).hex()}" if rubric else ""
+        self._rubric = Rubric(rubric)
         self._may_blame = blame
         self._server = f", served at {server_address(base_url)}" if base_url else ""
-        self._system = system_prompt(rubric)
+        self._system = system_prompt(self._rubric)
         self.provider = provider
         self.model = model or DEFAULT_MODELS.get(provider, OWN_CALL)
         self._has_default_model = not model and complete_fn is None
@@ -288,7 +284,7 @@ class LLMVerifier(ThresholdVerifier):
         return (
             f"{self.name}(prompt={PROMPT_VERSION}, temperature={self._temperature}, "
             f"max_tokens={self._max_tokens}, pass_threshold={self._threshold}, "
-            f"window={self._window}, context={self._context_chars}{self._rubric}"
+            f"window={self._window}, context={self._context_chars}{self._rubric.identity}"
             f"{', blame' if self._may_blame else ''}{self._server})"
         )
 
@@ -372,7 +368,7 @@ class LLMVerifier(ThresholdVerifier):
         reasons: list[str] = []
         for number, part in enumerate(parts, 1):
             context = await self._build(
-                request, partial(sources.context, part, self._context_chars)
+                request, partial(sources.context, part, self._context_chars, self._rubric)
             )
             if context.left_out:
                 limit = f"context_chars={self._context_chars}"

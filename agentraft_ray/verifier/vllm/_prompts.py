@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from agentraft_ray._util.untrusted_text import visible
 from agentraft_ray._values.content import leaves, windows
+from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import Mode
 from agentraft_ray.verifier._evidence import sentences
 from agentraft_ray.verifier._prompt import (
@@ -21,12 +22,13 @@ from agentraft_ray.verifier._prompt import (
     JudgeSources,
     SourceText,
     compact,
-    user_prompt,
+    letter_prompt,
 )
+from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
 from agentraft_ray.verifier.vllm._published import JudgeForm
 
 # Change a version with its text. Models that were trained on the old text are then rejected.
-_VERSIONS = {"classify": "classifier-7", "generate": "label-3", "head": "head-1"}
+_VERSIONS = {"classify": "classifier-7", "generate": "label-4", "head": "head-1"}
 
 MAX_WINDOWS = 64
 
@@ -105,6 +107,7 @@ class Prompter:
         separator: For a head, the text between the sources and the output.
         form: The format of a published judge.
         max_windows: A question about a longer output has no texts.
+        rubric: Further criteria for an instruct model.
     """
 
     mode: Mode
@@ -112,6 +115,14 @@ class Prompter:
     separator: str = ""
     form: JudgeForm | None = None
     max_windows: int = MAX_WINDOWS
+    rubric: Rubric = NO_RUBRIC
+
+    def __post_init__(self) -> None:
+        if self.rubric.instruction and (self.mode != "generate" or self.form):
+            raise InvalidConfig(
+                f"rubric requires an instruct model, got a model with the fixed prompt "
+                f"{self.version}. Omit it, or use an instruct model with mode='generate'."
+            )
 
     @property
     def version(self) -> str:
@@ -145,8 +156,8 @@ class Prompter:
     ) -> SourceText:
         piece = pieces[at]
         if self.mode == "generate" and not self.form:
-            context = sources.context(piece, max_chars)
-            prompt = user_prompt(context, visible(piece), at + 1, len(pieces), "one letter")
+            context = sources.context(piece, max_chars, self.rubric)
+            prompt = letter_prompt(context, visible(piece), at + 1, len(pieces), self.rubric)
             return SourceText(without_specials(prompt), context.left_out)
         # The step's prompts would fill a head's context, and editing them would shift its scores.
         given, left_out = sources.document(piece, max_chars, with_prompts=self.mode != "head")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple, Unpack
 
 from agentraft_ray._providers import LOCAL, MODEL_VARIABLE, PROVIDER_VARIABLE
@@ -15,6 +16,7 @@ from agentraft_ray.taxonomy import Cost, ErrorType, FaultKind, VerificationResul
 from agentraft_ray.verifier._engine_settings import EngineOptions, EngineSettings, Scores
 from agentraft_ray.verifier._files import abstention
 from agentraft_ray.verifier._prompt import PASS, JudgeSources
+from agentraft_ray.verifier._rubric import Rubric
 from agentraft_ray.verifier._threshold import ThresholdVerifier
 from agentraft_ray.verifier.base import (
     Spending,
@@ -71,6 +73,7 @@ class VLLMVerifier(ThresholdVerifier):
         served_name: That server's name for the model. Defaults to `model`.
         api_key: That server's API key.
         pass_threshold: The lowest probability that passes. Defaults to 0.5.
+        rubric: Your own criteria for an instruct model, as in `LLMVerifier`.
         max_windows: The verifier abstains on an output that needs more prompts than this.
         limits: Limits on the requests to the server at `base_url`.
         **options: The server's settings, such as `gpus`, `scaling` and `max_prompt_tokens`.
@@ -89,6 +92,7 @@ class VLLMVerifier(ThresholdVerifier):
         served_name: str | None = None,
         api_key: str | None = None,
         pass_threshold: float | None = None,
+        rubric: str = "",
         max_windows: int = MAX_WINDOWS,
         limits: ProviderLimits | None = None,
         **options: Unpack[EngineOptions],
@@ -101,7 +105,7 @@ class VLLMVerifier(ThresholdVerifier):
         self._settings = self._model.settings
         if max_windows < 1:
             raise InvalidConfig(f"max_windows must be at least 1, got {max_windows}.")
-        self._prompter = self._model.prompter(max_windows)
+        self._prompter = replace(self._model.prompter(max_windows), rubric=Rubric(rubric))
         self._set_threshold(pass_threshold)
 
     @settable
@@ -119,7 +123,7 @@ class VLLMVerifier(ThresholdVerifier):
         """The name and all settings that can change a verdict."""
         facts = [
             self._settings.flags,
-            f"prompt={self._prompter.version}",
+            f"prompt={self._prompter.version}{self._prompter.rubric.identity}",
             f"pass_threshold={self._threshold:g}",
         ]
         if self._model.host:

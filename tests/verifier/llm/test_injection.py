@@ -206,5 +206,5 @@ def test_prompt_digest_matches_prompt_version() -> None:
         + prompt.user_prompt(asks, "Rome", 2, 3)
     )
     assert {PROMPT_VERSION: hashlib.sha256(text_of_prompts.encode()).hexdigest()[:16]} == {
-        "4": "ee194318ccc9c5f4"
+        "5": "f31969b7455f7448"
     }

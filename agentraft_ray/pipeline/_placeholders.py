@@ -1,0 +1,54 @@
+"""The placeholders of templates and rubrics, which name inputs and earlier outputs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from agentraft_ray._values.content import fields_of
+from agentraft_ray.errors import NonRetryableError
+from agentraft_ray.pipeline._task import Task
+
+# Braces around quotes or line breaks are text, so examples in JSON need no escapes.
+PLACEHOLDER = re.compile(r"""(\\)?\{(\{)? *(\w[^{}"\n]*?) *\}(?(2)\})""")
+
+
+def names_in(template: str) -> tuple[str, ...]:
+    """Return the distinct contents of a template's placeholders, in order."""
+    return tuple(dict.fromkeys(it[3] for it in PLACEHOLDER.finditer(template) if not it[1]))
+
+
+def path_of(placeholder: str, steps: Collection[str], inputs: Collection[str]) -> list[str]:
+    """Return the name of the input or step that a placeholder reads, followed by its fields."""
+    is_whole = placeholder in inputs or placeholder in steps
+    path = [placeholder] if is_whole else placeholder.split(".")
+    if path[0] in inputs and path[0] in steps:
+        raise NonRetryableError(
+            f"the prompt's placeholder {{{placeholder}}} names both an input and a step. Rename "
+            "the step."
+        )
+    if path[0] not in inputs and path[0] not in steps:
+        raise unknown_placeholder(placeholder, [*inputs, *steps])
+    return path
+
+
+def unknown_placeholder(placeholder: str, known: Collection[str]) -> NonRetryableError:
+    """Return the error for a placeholder that names none of the known values."""
+    return NonRetryableError(
+        f"the prompt's placeholder must name one of {list(known)}, got {{{placeholder}}}. For "
+        "literal braces, put a backslash before the first."
+    )
+
+
+def value_of(placeholder: str, task: Task, outputs: Mapping[str, Any]) -> Any:
+    """Return the value of a placeholder, or raise NonRetryableError."""
+    inputs = {"goal": task.goal, **task.inputs}
+    path = path_of(placeholder, outputs, inputs)
+    value: Any = outputs if path[0] in outputs else inputs
+    for name in path:
+        fields = value if isinstance(value, Mapping) else fields_of(value) or {}
+        if name not in fields:
+            raise unknown_placeholder(placeholder, fields)
+        value = fields[name]
+    return value
