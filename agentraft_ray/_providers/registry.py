@@ -131,7 +131,7 @@ LOCAL = "local"
 """The provider name for a self-hosted model on vLLM. It is never selected automatically."""
 
 # The names of OpenAI's fine-tuned models and of AWS resources also start with a word and a colon.
-_LIKE_PROVIDER = re.compile(r"(?!ft:|arn:)[A-Za-z_-]+:")
+_LIKE_PROVIDER = re.compile(r"(?!ft:|arn:)[A-Za-z_-]+:(?!//)")
 _RULES_ONLY = ("none", "rules")
 _OFF = ("", "0", "false", "no", "off")
 _warned: set[str] = set()

@@ -57,6 +57,10 @@ async def test_answer_column_that_steps_could_see_is_rejected() -> None:
     [
         (7, "7.0", None, True),
         (7, "8", None, False),
+        ("8", 7, None, False),
+        (None, 7, None, False),
+        ("billing", 3, None, None),
+        ("Oslo", ["Oslo", "Christiania"], None, None),
         (0.5, ".50", None, True),
         ("7", 7.0, None, True),
         ("07", "7", None, False),
@@ -78,3 +82,10 @@ async def test_comparison(output: Any, answer: Any, key: Any, expected: bool | N
     step = StepFunction(columns, OutputType.of_annotation(type(output)), True, key)
     assert await matches_answer(output, answer, step, Task("")) is expected
     assert await matches_answer(output, answer, step, Task(""), lambda *_: True)
+
+
+async def test_compare_must_return_a_bool() -> None:
+    async with coordinator_of(Step("columns", columns)) as coordinator:
+        [step] = coordinator.compiled.functions
+    with pytest.raises(InvalidConfig, match="compare must return True, False or None"):
+        await matches_answer("a", "b", step, Task(""), lambda *_: 0.18)

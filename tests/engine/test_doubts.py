@@ -15,10 +15,12 @@ from agentraft_ray import (
     VerificationResult,
     VerifyInput,
     Vote,
+    llm,
     wrap,
 )
 from agentraft_ray.errors import AgentRaftError
 from agentraft_ray.evaluation import Audit
+from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, QuorumVerifier, RulesVerifier
 
 pytestmark = pytest.mark.slow
@@ -69,15 +71,17 @@ async def test_doubt_goes_to_review_and_spares_the_reviewers_value(verifier: Any
         assert waiting.status == "waiting"
         assert GUESS in waiting.waiting_for[0]
         assert waiting.steps[0].verification.score == 0.9
-        await coordinator.edit(task.id, "label", "other")
+        await coordinator.accept(task.id, "label", "other")
         assert (await coordinator.resume(task.id)).output == "other"
-    assert calls == [(None, None)]
+        assert calls == [(None, None)]
+        fork = await coordinator.client.fork(task.id, "label")
+        assert (await coordinator.resume(fork)).output == "other"
 
 
 async def test_check_still_stops_the_reviewers_value() -> None:
     async with wrap(labelling([], [CLASSIFIER, is_lower]), store="memory") as coordinator:
         await coordinator.run(task := Task("Label"))
-        await coordinator.edit(task.id, "label", "OTHER")
+        await coordinator.accept(task.id, "label", "OTHER")
         assert (await coordinator.resume(task.id)).status == "waiting"
 
 
@@ -150,3 +154,12 @@ async def test_verified_call_hides_the_guess() -> None:
         result = await coordinator.run(Task("Label"))
     assert "rejected the result" in result.error
     assert GUESS not in result.error
+
+
+async def test_prompt_escalates_unchanged() -> None:
+    async with ModelServer(lambda request: Reply(text=request.model)) as server:
+        models = ["openai:small", "openai:large"]
+        prompt = llm("Label {text}", model=models, base_url=server.base_url("openai"))
+        async with wrap(Step("label", prompt, verifier=CLASSIFIER), store="memory") as coordinator:
+            assert (await coordinator.run(Task("Label", {"text": "it"}))).output == "large"
+    assert [request.user for request in server.requests] == ["Label it"] * 2

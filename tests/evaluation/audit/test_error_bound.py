@@ -627,3 +627,18 @@ async def test_step_of_a_notebook_requires_a_version() -> None:
 async def test_drifting_review_share_warns(hard: int, caplog: pytest.LogCaptureFixture) -> None:
     async with audited(range(-hard, 10), under(STEP, bound_for(STEP, VOTE.stages))):
         assert ("may not hold" in caplog.text) is bool(hard)
+
+
+@pytest.mark.parametrize("vote", [None, Vote([["small"]])])
+async def test_both_kinds_of_bounds_use_the_highest_score(vote: Vote | None) -> None:
+    def risk(n: int) -> VerificationResult:
+        return VerificationResult.ok(score=n / 10)
+
+    step = Step("say", lambda ctx: "a", vote=vote, verifier=[lambda output: True, risk])
+    bound = bound_for(step, vote.stages if vote else (), 0.2)
+    async with coordinator_for(under(step, bound)) as certified:
+        results = [await certified.run(Task("Say", {"n": n})) for n in (2, 3)]
+    assert [(it.status, it.steps[0].verification.score) for it in results] == [
+        ("succeeded", 0.2),
+        ("waiting", 0.3),
+    ]

@@ -37,7 +37,9 @@ def passes(reply):
         '{"verdict":"PASS","confidence":0.5,"more":[1,{"a":2}]}',
         f"{PASS}\n\nThe output matches the goal, and all figures are correct.",
         f"{PASS}\n\nLet me know if you need anything else!",
-        PASS.replace("fine", "Nothing is missing, and no figure differs from the inputs."),
+        PASS.replace("fine", "Nothing is missing, and no figure differs from the inputs.").replace(
+            '"', "'"
+        ),
         f"<think>\nIs the verdict HALLUCINATION? At first {DRIFT}, but no.\n</think>\n{PASS}",
         f"```json\n{PASS.replace('PASS', 'Pass').replace('}', ',}')}\n```",
         (
@@ -251,8 +253,10 @@ def test_unknown_verdict_is_malformed(verdict):
 @pytest.mark.parametrize(
     "reply",
     [
-        PASS.replace("fine", "The output must be rejected, since the amount is invented."),
-        PASS.replace("fine", "The date differs from the inputs."),
+        PASS.replace("fine", "The output must be rejected, since the amount is invented.").replace(
+            '"', "'"
+        ),
+        PASS.replace("fine", "The date differs from the inputs.").replace('"', "'"),
         f"{DRIFT}\n\nOn second thought the amount is right, so it passes.",
     ],
 )
@@ -435,3 +439,8 @@ def test_parsing_takes_linear_time(piece):
 
 def test_oversized_reply_fails_to_parse():
     assert isinstance(parse_reply(PASS + " " * 200_001), ParseFailure)
+
+
+def test_valid_pass_may_describe_a_fault_of_the_sources():
+    reply = PASS.replace("fine", "It rightly reports that the signature is missing.")
+    assert parse_reply(reply).error_type is ErrorType.NONE
