@@ -299,8 +299,6 @@ class _Survey:
             return None
         if isinstance(value, partial):
             return inner((value.func, value.args, value.keywords))
-        if isinstance(value, Prompt):
-            value = value.run
         if callable(value) and not isinstance(value, FieldKeys):
             self._note(value)
             is_own = is_application(_module_of(value), self._packages)
@@ -365,6 +363,9 @@ def _parameters_of(function: object) -> list[object]:
     """
     if isinstance(function, type):
         return []
+    if isinstance(function, Prompt):  # Stored versions of `llm(llm(...))` cover these values.
+        stages = function.models if function.escalates else ()
+        return [*_parameters_of(function.run), stages, "goal" in function.placeholders]
     values = [*(getattr(function, "__defaults__", None) or ())]
     values += (getattr(function, "__kwdefaults__", None) or {}).values()
     for cell in getattr(function, "__closure__", None) or ():
