@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -39,7 +40,12 @@ __all__ = ["audit_command", "importable_coordinator"]
     "--redraw", "again", is_flag=True, help="Draw a new sample of the batch as it is now."
 )
 @click.option(
-    "--shadow", metavar="MODULE:NAME", help="Report which results this verifier would stop."
+    "--shadow", metavar="MODULE:NAME", help="Measure this verifier on the labelled results."
+)
+@click.option(
+    "--plot",
+    type=click.Path(path_type=Path),
+    help="With --shadow, plot the errors found in this .svg, .png or .pdf file.",
 )
 @click.option(
     "--all-voters",
@@ -59,7 +65,9 @@ __all__ = ["audit_command", "importable_coordinator"]
 @click.option("--verifier", metavar="MODULE:NAME", help="The verifier (default: the batch's).")
 @json_option
 @store_options
-def audit_command(name: str, printer: Printer, deployment: ClusterSettings, **options: Any) -> int:
+def audit_command(
+    name: str, plot: Path | None, printer: Printer, deployment: ClusterSettings, **options: Any
+) -> int:
     """Draw a random sample of a batch's rows, and report its errors.
 
     Label the rows on the batch's page in the monitor, or add known answers from a table.
@@ -71,20 +79,34 @@ def audit_command(name: str, printer: Printer, deployment: ClusterSettings, **op
       agentraft batch audit november --shadow app:new_verifier
       agentraft batch audit november --all-voters --size 800
     """  # noqa: D301
+    from agentraft_ray.evaluation._measurement.report import check_plot  # noqa: PLC0415 - slow import
+
+    if plot:
+        check_plot(plot)
+        if not options["shadow"]:
+            raise InvalidConfig("--plot requires --shadow.")
     with only_results_on_stdout():
         estimate = with_client(deployment, lambda client: _audit(client, name, **options))
     if printer.as_json:
         printer.document(estimate)
-        return OK
+    else:
+        _print_estimate(printer, name, estimate, all_voters=options["all_voters"])
+    if plot and estimate.shadow:
+        estimate.shadow.plot(plot)
+    return OK
+
+
+def _print_estimate(
+    printer: Printer, name: str, estimate: AuditEstimate, *, all_voters: bool
+) -> None:
     printer.line(str(estimate))
     if estimate.unlabelled:
         printer.line("To label them, run `agentraft review --web`, and open the batch's audit.")
-    if options["all_voters"]:
+    if all_voters:
         printer.line(
             f"Next: agentraft verifier calibrate --batch {name} --max-error-rate 0.05 "
             "--out bound.json"
         )
-    return OK
 
 
 async def _audit(

@@ -1,39 +1,38 @@
-"""The `verifier` commands, which certify error bounds and train verifiers."""
+"""The `verifier` commands, which certify error bounds and train and measure verifiers."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
 from agentraft_ray._cli.batch_audit import importable_coordinator
 from agentraft_ray._cli.options import client_of, store_options
 from agentraft_ray._cli.output import FAILED, OK, echo, file_errors
+from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.dataset import read_outputs, usable
-from agentraft_ray.evaluation._training.stored_labels import (
-    batches_of,
-    mark_trained,
-    stored_outputs,
-)
-from agentraft_ray.evaluation._training.train import BASE_MODELS, Settings, train
+from agentraft_ray.evaluation._measurement.measure import measure_verifier
+from agentraft_ray.evaluation._measurement.report import check_plot
+from agentraft_ray.evaluation._training.settings import BASE_MODELS, MAX_ROWS, Settings
+from agentraft_ray.evaluation._training.sources import Store
+from agentraft_ray.evaluation._training.train import train
+from agentraft_ray.verifier.calibration._cases import read_cases
+from agentraft_ray.verifier.calibration._measurement import verifier_at
 
 if TYPE_CHECKING:
     from agentraft_ray._settings import ClusterSettings
-    from agentraft_ray.client import Client
 
 _PATH = click.Path(path_type=Path)
-T = TypeVar("T")
+_PLOT_HELP = "Plot the errors found against the rows reviewed, in this .svg, .png or .pdf file."
 
 
 @click.group("verifier", context_settings={"show_default": True})
 def verifier_group() -> None:
-    """Use labels to certify an error bound, or to train a verifier."""
+    """Use labels to certify an error bound, or to train or measure a verifier."""
 
 
 @verifier_group.command("calibrate")
@@ -76,11 +75,10 @@ async def _certify(
 ) -> int:
     from agentraft_ray.evaluation import Audit  # noqa: PLC0415 - slow import
 
-    for option, path in (("--out", out), ("--plot", plot)):
-        if path and (path.is_dir() or not os.access(path.parent, os.W_OK)):
-            raise InvalidConfig(f"{option} must be a file in a writable directory, got {path}.")
-    if plot and plot.suffix not in (".svg", ".png", ".pdf"):
-        raise InvalidConfig(f"--plot must be a .svg, .png or .pdf file, got {plot}.")
+    if out and (out.is_dir() or not os.access(out.parent, os.W_OK)):
+        raise InvalidConfig(f"--out must be a file in a writable directory, got {out}.")
+    if plot:
+        check_plot(plot)
     async with client_of(deployment) as client:
         report = await Audit(client, batch).calibrate(max_error_rate, review_cost=review_cost)
     echo(str(report))
@@ -102,25 +100,34 @@ async def _certify(
     "batches",
     metavar="NAME",
     multiple=True,
-    help="Use the audit, known answers and reviews of this batch. May be repeated.",
+    help="Use the outputs, audit, known answers and reviews of this batch. May be repeated.",
 )
 @click.option("--step", metavar="NAME", help="Use only the outputs of this step.")
+@click.option("--field", metavar="NAME", help="The field of a record that holds the class.")
+@click.option(
+    "--inputs",
+    metavar="NAMES",
+    multiple=True,
+    help="The inputs and earlier steps that a classifier reads, separated by commas (default: "
+    "those that the prompt names).",
+)
+@click.option("--max-rows", default=MAX_ROWS, help="The size of the sample of a batch or file.")
 @click.option("--trust-verifiers", is_flag=True, help="Also use your checks' verdicts as labels.")
 @click.option("--test", type=_PATH, help="Test on this file, instead of on part of the data.")
 @click.option(
     "--method",
     type=click.Choice(list(BASE_MODELS)),
-    default="head",
-    help="A linear head on a frozen encoder, or LoRA on an instruct model.",
+    help="A classifier predicts the class from the inputs, and is the default for classes. A head "
+    "tells right from wrong outputs, and is the default otherwise. LoRA tunes an instruct model.",
 )
 @click.option(
     "--model",
-    help=f"The base model's folder or Hugging Face id. The default is {BASE_MODELS['head']}, or "
-    f"{BASE_MODELS['lora']} for lora.",
+    help="The base model's folder or Hugging Face id. The defaults are "
+    f"{', '.join(f'{model} ({method})' for method, model in BASE_MODELS.items())}.",
 )
 @click.option(
     "--max-prompt-tokens",
-    type=click.IntRange(128),
+    type=int,
     help="Shorten the prompts in training and serving (default: the model's context, up to 8192).",
 )
 @click.option(
@@ -129,45 +136,60 @@ async def _certify(
     show_default=False,
     help="Options for TRL, with --method lora.",
 )
-@click.option("--force", is_flag=True, help="Save the model even if it has no clear gain.")
+@click.option("--force", is_flag=True, help="Save the model even if it fails the gate.")
+@click.option("--plot", type=_PATH, help=_PLOT_HELP)
 @store_options
 @file_errors()
 def train_command(
-    files: tuple[Path, ...],
-    batches: tuple[str, ...],
-    step: str | None,
-    trust_verifiers: bool,
-    test: Path | None,
-    deployment: ClusterSettings,
-    **options: Any,
+    inputs: tuple[str, ...], plot: Path | None, deployment: ClusterSettings, **options: Any
 ) -> int:
-    """Train a verifier on labelled outputs, test it, and save it if it has a clear gain.
+    """Train a verifier on a batch or on files, measure it, and save it if it passes the gate.
 
-    FILES contain labelled outputs (JSONL, or .gz). Without files or --batch, the labels are the
-    reviews of all finished runs in the store. The exit code is 1 if the model is not saved.
+    FILES contain outputs and their labels (JSONL, or .gz). Without files or --batch, the labels are
+    the reviews of all finished runs in the store. The exit code is 1 if the model is not saved.
 
     \b
     Examples:
-      agentraft verifier train --batch november --out models/verifier
+      agentraft verifier train --batch november --out models/intents
+      agentraft verifier train --batch november --field kind --inputs subject,body \\
+          --out models/kinds
       agentraft verifier train labels.jsonl --out models/judge --method lora \\
           --trainer-options "--lora_r 32 --num_train_epochs 3"
     """  # noqa: D301
+    names = [name.strip() for listed in inputs for name in listed.split(",")]
+    settings = Settings(inputs=names, **options)
+    if plot:
+        check_plot(plot)
+    store = Store(partial(client_of, deployment), importable_coordinator)
+    result = asyncio.run(train(settings, store))
+    echo(f"\n{result}")
+    if plot and result.report:
+        result.report.plot(plot)
+    elif plot:
+        echo(f"{plot} was not written, because a plot needs labels.")
+    return FAILED if result.address is None else OK
 
-    async def in_store(work: Callable[[Client, Any], Awaitable[T]], argument: object) -> T:
-        async with client_of(deployment) as client:
-            return await work(client, argument)
 
-    settings = Settings(**options)
-    outputs = [output for path in files for output in read_outputs(path)]
-    if batches or not files:
-        outputs += asyncio.run(
-            in_store(partial(stored_outputs, load=importable_coordinator), batches)
-        )
-    select = partial(usable, step=step, trust_verifiers=trust_verifiers, method=settings.method)
-    outputs, tested = select(outputs), select(read_outputs(test)) if test else None
+@verifier_group.command("measure")
+@click.argument("verifier", metavar="MODULE:NAME")
+@click.argument("files", type=_PATH, nargs=-1, required=True)
+@click.option("--plot", type=_PATH, help=_PLOT_HELP)
+@file_errors()
+def measure_command(verifier: str, files: tuple[Path, ...], plot: Path | None) -> int:
+    """Measure how well a verifier finds the wrong outputs in labelled FILES.
 
-    def before_saving() -> None:
-        if batches_of(used := [*outputs, *(tested or ())]):
-            asyncio.run(in_store(mark_trained, used))
+    For the labels of a batch, use `agentraft batch audit --shadow`.
 
-    return OK if train(outputs, tested, settings, before_saving) else FAILED
+    \b
+    Examples:
+      agentraft verifier measure app:judge labels.jsonl --plot errors.svg
+    """  # noqa: D301
+    if plot:
+        check_plot(plot)
+    cases = [case for path in files for case in read_cases(path)]
+    add_project_to_path()
+    report = asyncio.run(measure_verifier(verifier_at(verifier), cases))
+    echo(str(report))
+    if plot:
+        report.plot(plot)
+    return OK

@@ -16,13 +16,15 @@ import os
 import re
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, TypeVar
 
 from agentraft_ray._util.untrusted_text import coded, written_out
 
 if TYPE_CHECKING:
     from rich.live import Live
+
+T = TypeVar("T")
 
 _BAR_WIDTH = 12
 _TERMINAL_S = 0.5  # The interval between updates on a terminal.
@@ -134,3 +136,14 @@ def _live_display() -> Live:
         redirect_stdout=False,
         redirect_stderr=False,
     )
+
+
+def with_progress(title: str, items: Sequence[T]) -> Iterator[T]:
+    """Yield the items, and show how many have been taken."""
+    bar = ProgressLine()
+    try:
+        for done, item in enumerate(items):
+            bar.update(f"{title}: {done:,} of {len(items):,}", done, len(items))
+            yield item
+    finally:
+        bar.erase()

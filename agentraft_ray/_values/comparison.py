@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import hmac
 from collections import deque
-from collections.abc import Set
+from collections.abc import Iterable, Mapping, Set
 from decimal import Decimal
 from enum import Enum
 from fractions import Fraction
@@ -97,3 +97,10 @@ def _text(value: Any) -> str:
     if isinstance(value, dt.datetime):
         return (value if value.utcoffset() is None else value.astimezone(dt.UTC)).isoformat()
     return value.digest if isinstance(value, File) else str(value)
+
+
+def content_digest(row: Mapping[str, Any], names: Iterable[str]) -> str:
+    """Return 16 hexadecimal digits that identify some cells of a row, ignoring case and spacing."""
+    cells = [row[name] for name in sorted(names)]
+    plain = [" ".join(one.casefold().split()) if isinstance(one, str) else one for one in cells]
+    return digest(canonical_bytes(plain)).hex()[:16]

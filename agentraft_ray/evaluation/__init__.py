@@ -1,9 +1,9 @@
-"""Tools to inject faults into your own pipeline, and to measure the error rate of a batch."""
+"""Tools to inject faults into a pipeline, audit a batch, and train and measure verifiers."""
 
 from agentraft_ray._util.intervals import Estimate
 from agentraft_ray.evaluation._audit.audit import Audit
 from agentraft_ray.evaluation._audit.certification import PolicyOutcomes
-from agentraft_ray.evaluation._audit.estimate import AuditEstimate, ErrorBreakdown, ShadowResult
+from agentraft_ray.evaluation._audit.estimate import AuditEstimate, ErrorBreakdown
 from agentraft_ray.evaluation._audit.report import BoundReport, PolicyResult
 from agentraft_ray.evaluation._audit.rows import AuditItem
 from agentraft_ray.evaluation._faults.engine import evaluate
@@ -18,6 +18,9 @@ from agentraft_ray.evaluation._faults.library import FAULTS
 from agentraft_ray.evaluation._faults.report import EvaluationReport
 from agentraft_ray.evaluation._faults.summary import Comparison, EvaluationSummary
 from agentraft_ray.evaluation._faults.trials import Trial
+from agentraft_ray.evaluation._measurement.measure import measure_verifier
+from agentraft_ray.evaluation._measurement.report import Ranking, VerifierReport
+from agentraft_ray.evaluation._training.train import TrainingResult, train_verifier
 
 __all__ = [
     "FAULTS",
@@ -37,7 +40,11 @@ __all__ = [
     "FaultSite",
     "PolicyOutcomes",
     "PolicyResult",
-    "ShadowResult",
+    "Ranking",
+    "TrainingResult",
     "Trial",
+    "VerifierReport",
     "evaluate",
+    "measure_verifier",
+    "train_verifier",
 ]

@@ -13,7 +13,14 @@ from agentraft_ray.verifier.base import Verifier, settable
 if TYPE_CHECKING:
     from agentraft_ray.verifier._engine_settings import EngineSettings
 
-__all__ = ["CombinedVerifier", "checks_of", "may_call_model", "member_id", "members_with"]
+__all__ = [
+    "CombinedVerifier",
+    "checks_of",
+    "leaves_of",
+    "may_call_model",
+    "member_id",
+    "members_with",
+]
 
 
 class CombinedVerifier(Verifier):
@@ -43,6 +50,15 @@ class CombinedVerifier(Verifier):
     def engines(self) -> tuple[EngineSettings, ...]:
         """Return the settings of the vLLM servers that this verifier needs."""
         return tuple(dict.fromkeys(engine for part in self._parts() for engine in part.engines()))
+
+
+def leaves_of(verifier: Verifier) -> Iterator[Verifier]:
+    """Yield the members of a verifier, at any depth, that have no members themselves."""
+    if isinstance(verifier, CombinedVerifier):
+        for part in verifier._parts():
+            yield from leaves_of(part)
+    else:
+        yield verifier
 
 
 def member_id(verifier: Verifier) -> str:

@@ -33,9 +33,7 @@ from agentraft_ray.evaluation._audit.certification import (
 from agentraft_ray.evaluation._audit.drawing import MAX_SIZE, ROWS_PER_WRITE, Drawing, is_outdated
 from agentraft_ray.evaluation._audit.estimate import (
     AuditEstimate,
-    ShadowResult,
     breakdown_of,
-    measure_shadow,
 )
 from agentraft_ray.evaluation._audit.grading import RowGrader
 from agentraft_ray.evaluation._audit.policies import STRONGEST, Policy
@@ -43,7 +41,9 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.report import BoundReport
 from agentraft_ray.evaluation._audit.rows import AuditItem, AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Judgment, Sample, SampleStore
-from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, add_batch, models_of
+from agentraft_ray.evaluation._measurement.measure import measure_verifier
+from agentraft_ray.evaluation._measurement.report import VerifierReport
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration import LabelledCase
 
@@ -325,7 +325,8 @@ class Audit:
         """Return the errors of the sampled results, as they were when they were drawn.
 
         Args:
-            shadow: A verifier to run on the labelled results that may certify a bound.
+            shadow: A verifier to run on the labelled results that may certify a bound. A trained
+                classifier also runs on the rows that have trained it.
 
         Raises:
             VerifierUnavailable: The shadow verifier has failed.
@@ -352,16 +353,21 @@ class Audit:
 
     async def _shadow(
         self, verifier: Verifier, sample: Sample, rows: list[AuditRow]
-    ) -> ShadowResult:
-        cases, trained = [], await TrainedRows.read(self._client.logs, verifier)
+    ) -> VerifierReport:
+        # A classifier scores every row with weights that have not seen it.
+        models = models_of(verifier)
+        may_be_seen = bool(models) and all(model.is_classifier for model in models)
+        cases, trained = [], await TrainedRows.read(self._client.logs, models)
         for row in rows:
-            if row.position not in sample.ledger.spent:
+            if may_be_seen or row.position not in sample.ledger.spent:
                 [entry] = await self._table.entries([row.position])
                 cases += await self._reader.cases(row, entry, self._grader, sample, only_shown=True)
-        cases = [case for case in cases if not await trained.includes(case.request.task)]
+        if not may_be_seen:
+            cases = [case for case in cases if not await trained.includes(case.request.task)]
         if not cases:
             raise InvalidConfig(_NO_FRESH_ROWS)
-        return await measure_shadow(verifier, cases)
+        class_fields = Shape.decode(rows[0].shape).class_fields()
+        return await measure_verifier(verifier, cases, class_fields=class_fields)
 
     async def cases(self) -> list[LabelledCase]:
         """Return the models' own outputs for all rows with a label or known answer, for training.
@@ -375,10 +381,7 @@ class Audit:
             rows = await self._store.rows([entry.position for entry in entries])
             for entry in entries:
                 row = rows.get(entry.position)
-                if row is None or not (row.judgment or row.value):
-                    is_known = entry.has_run and (entry.answer or (row and row.answer))
-                    row = await self._reader.drawn(entry, Sample(), row) if is_known else None
-                cases += await self._reader.cases(row, entry, self._grader, sample) if row else []
+                cases += await self._reader.labelled_cases(entry, row, self._grader, sample)
         return cases
 
     async def mark_trained(self, cases: Iterable[LabelledCase]) -> None:
@@ -396,7 +399,7 @@ class Audit:
         if positions := await self._positions(case.request.task.id for case in cases):
             await self._store.change(await self._store.sample(), store)
             spent = (await self._store.sample()).ledger.spent
-            await TrainedRows(self._client.logs).add_batch(self._table, spent)
+            await add_batch(self._client.logs, self._table, spent)
 
     async def _certifying(self) -> tuple[Sample, list[AuditRow]]:
         sample, rows = await self._read()

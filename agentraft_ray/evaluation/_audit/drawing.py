@@ -19,7 +19,7 @@ from agentraft_ray.evaluation._audit.replayer import Replayer
 from agentraft_ray.evaluation._audit.rows import AuditReader
 from agentraft_ray.evaluation._audit.sample import AuditRow, Sample, SampleStore
 
-__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "is_outdated"]
+__all__ = ["MAX_SIZE", "ROWS_PER_WRITE", "Drawing", "has_outcome", "is_outdated"]
 
 MAX_SIZE = 10_000
 _SIZE = 500
@@ -54,7 +54,7 @@ class Drawing:
         status = await AsyncBatch(self.reader.client, table.name).status()
         head = await table.head()
         async for entries in table.scan():
-            positions += [entry.position for entry in entries if _has_outcome(entry)]
+            positions += [entry.position for entry in entries if has_outcome(entry)]
         if not positions:
             raise InvalidConfig(f"batch {table.name!r} has no rows to audit. Run the batch first.")
         order = random.SystemRandom().sample(positions, min(len(positions), MAX_SIZE))
@@ -183,6 +183,7 @@ class Drawing:
         await self.store.change(known, save, [row.position])
 
 
-def _has_outcome(entry: Entry) -> bool:
+def has_outcome(entry: Entry) -> bool:
+    """Return True if a row of the present input has a result, has failed or is waiting."""
     has_ended = entry.has_run and entry.status not in ("pending", "running")
     return not (entry.is_erased or entry.is_gone) and (has_ended or entry.result is not None)

@@ -8,14 +8,10 @@ from dataclasses import dataclass
 
 from agentraft_ray._util.intervals import Estimate, Proportion
 from agentraft_ray._util.terminal import table_text
-from agentraft_ray.errors import VerifierUnavailable
 from agentraft_ray.evaluation._audit.sample import Grades
-from agentraft_ray.taxonomy import VerdictKind
-from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.calibration import LabelledCase
-from agentraft_ray.verifier.calibration._measurement import verify_cases
+from agentraft_ray.evaluation._measurement.report import VerifierReport
 
-__all__ = ["AuditEstimate", "ErrorBreakdown", "ShadowResult", "breakdown_of", "measure_shadow"]
+__all__ = ["AuditEstimate", "ErrorBreakdown", "breakdown_of"]
 
 _MAX_LINES = 10
 
@@ -74,39 +70,6 @@ def _worst_first(shares: Mapping[str, Proportion]) -> dict[str, Proportion]:
     return dict(sorted(shares.items(), key=lambda item: (item[1].count and -item[1].low, item[0])))
 
 
-@dataclass(frozen=True)
-class ShadowResult:
-    """The verdicts of another verifier on the labelled results of a batch.
-
-    Attributes:
-        verifier: The name of the verifier.
-        wrong_stopped: The share of the wrong results that it does not pass.
-        right_stopped: The share of the right results that it does not pass.
-    """
-
-    verifier: str
-    wrong_stopped: Proportion
-    right_stopped: Proportion
-
-    def __str__(self) -> str:
-        return (
-            f"{self.verifier} would stop {self.wrong_stopped} of the wrong results, and "
-            f"{self.right_stopped} of the right results."
-        )
-
-
-async def measure_shadow(verifier: Verifier, cases: Sequence[LabelledCase]) -> ShadowResult:
-    """Run a verifier on labelled results. Raises VerifierUnavailable after a fault."""
-    stopped: dict[bool, list[bool]] = {False: [], True: []}
-    for case, verdict in zip(cases, await verify_cases(verifier, cases), strict=True):
-        if verdict.kind is VerdictKind.FAULT:
-            raise VerifierUnavailable(f"{verifier.name} gave no verdict: {verdict.reasoning}")
-        stopped[case.is_right].append(not verdict.passed)
-    return ShadowResult(
-        verifier.name, *(Proportion(sum(one), len(one)) for one in stopped.values())
-    )
-
-
 @dataclass(frozen=True, kw_only=True)
 class AuditEstimate:
     """The errors of a batch's results when they were drawn. Print it for a report.
@@ -135,7 +98,7 @@ class AuditEstimate:
     uncompared: int
     can_grow: bool
     is_outdated: bool
-    shadow: ShadowResult | None = None
+    shadow: VerifierReport | None = None
 
     def summary(self) -> Iterator[str]:
         """Yield the sentences of the report, without its tables."""
@@ -158,8 +121,7 @@ class AuditEstimate:
             )
         if self.is_outdated:
             yield "Rows have changed since the sample was drawn. Draw it again to measure them."
-        if self.shadow:
-            yield str(self.shadow)
 
     def __str__(self) -> str:
-        return "\n".join([*self.summary(), *self.errors.lines()])
+        shadow = [str(self.shadow)] if self.shadow else []
+        return "\n".join([*self.summary(), *self.errors.lines(), *shadow])

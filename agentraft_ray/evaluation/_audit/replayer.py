@@ -34,7 +34,7 @@ from agentraft_ray.evaluation._audit.policies import (
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
 from agentraft_ray.evaluation._audit.sample import AuditRow
 from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, check_children, read_step
-from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, models_of
 from agentraft_ray.pipeline import Step
 from agentraft_ray.pipeline._error_bound import fleet_versions
 
@@ -159,8 +159,9 @@ class Replayer:
         return True
 
     async def _is_trained(self, log: StepLog) -> bool:
-        verifier = self._compiled.verifier_of(self._position)
-        self._trained = self._trained or await TrainedRows.read(self._client.logs, verifier)
+        if self._trained is None:
+            verifiers = map(self._compiled.verifier_of, (*self._ancestors, self._position))
+            self._trained = await TrainedRows.read(self._client.logs, models_of(*verifiers))
         return await self._trained.includes(task_copy(log.state.task))
 
     def _has_same_code(self, entry: Entry, logs: Sequence[StepLog]) -> bool:

@@ -153,6 +153,16 @@ class AuditReader:
             shape=row.shape,
         )
 
+    async def labelled_cases(
+        self, entry: Entry, row: AuditRow | None, grader: RowGrader, sample: Sample
+    ) -> list[LabelledCase]:
+        """Return the `cases` of a row that has a label or a known answer, or else none."""
+        if row is None or not (row.judgment or row.value):
+            if not (entry.has_run and (entry.answer or (row and row.answer))):
+                return []
+            row = await self.drawn(entry, Sample(), row)
+        return await self.cases(row, entry, grader, sample)
+
     async def cases(
         self,
         row: AuditRow,

@@ -13,7 +13,7 @@ from agentraft_ray._values.content import fields_of
 from agentraft_ray.evaluation._measurement.report import Label, Scored
 from agentraft_ray.verifier.base import is_empty
 
-__all__ = ["folds", "table_scores"]
+__all__ = ["label_folds", "table_scores"]
 
 _FOLDS = 10
 _PRIOR_OUTPUTS = 4  # A rate is smoothed as if this many further outputs had the overall rate.
@@ -32,7 +32,7 @@ def table_scores(
         class_fields: The paths of the classes in an output. Booleans are always classes.
     """
     features = [_features(output, "", class_fields) for output in outputs]
-    numbers, scores = folds(labels, _FOLDS), [0.5] * len(outputs)
+    numbers, scores = label_folds(labels, _FOLDS), [0.5] * len(outputs)
     for fold in set(numbers):
         if not (others := [at for at, number in enumerate(numbers) if number != fold]):
             continue
@@ -61,7 +61,7 @@ def _features(value: Any, path: str, class_fields: Collection[str]) -> set[_Feat
     return {one for place, part in parts for one in _features(part, place, class_fields)}
 
 
-def folds(labels: Sequence[Label], count: int) -> list[int]:
+def label_folds(labels: Sequence[Label], count: int) -> list[int]:
     """Return each output's fold. A group stays together, and the folds have similar labels."""
     kinds = defaultdict(set)
     for is_wrong, group in labels:

@@ -3,39 +3,51 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from agentraft_ray._util.numbered_lines import numbered_lines
-from agentraft_ray._values.content import strict_json
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.evaluation._audit.trained_rows import content_keys
+from agentraft_ray.evaluation._measurement.error_table import label_folds
+from agentraft_ray.evaluation._measurement.groups import groups_of
+from agentraft_ray.evaluation._measurement.report import MIN_GROUPS, Label
+from agentraft_ray.evaluation._training.sampling import RowSampler
+from agentraft_ray.evaluation._training.settings import MAX_ROWS
 from agentraft_ray.verifier._prompt import PASS, JudgeSources, compact
-from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
+from agentraft_ray.verifier.calibration._cases import (
+    AUDIT,
+    UNLABELLED,
+    LabelledCase,
+    numbered_cases,
+)
 from agentraft_ray.verifier.grounding import given_to
 
 # The number of groups with a correct output, and of groups with a wrong output.
-MIN_TRAINING_GROUPS, MIN_TEST_GROUPS = 10, 5
+MIN_TRAINING_GROUPS = 10
 
-_METADATA = ("id", "set", "model", "spans")
-_LABELS = {"supported": ErrorType.NONE, "unsupported": ErrorType.HALLUCINATION}
+_HOLDOUT_FOLDS = 4
 
 
 class LabelledOutput(NamedTuple):
-    """A labelled case for training.
+    """An output for training, with its label unless its origin is `UNLABELLED`.
 
     Attributes:
         place: The file and line, or the run, for messages.
         group: A key shared by outputs that must not test each other. `grouped` sets it.
         id_column: The input that identifies the row in its batch, if known.
+        is_sampled: Whether the row belongs to the uniform sample of all rows.
+        is_graded: False if only the case's `answer` can show whether its output is right.
     """
 
     case: LabelledCase
     place: str = ""
     group: str = ""
     id_column: str | None = None
+    is_sampled: bool = True
+    is_graded: bool = True
 
     @property
     def label(self) -> str:
@@ -47,68 +59,63 @@ class LabelledOutput(NamedTuple):
         return PASS if case.is_right else case.expected.value
 
 
-def read_outputs(path: Path) -> list[LabelledOutput]:
-    """Return the outputs in a JSONL file, which may be compressed with gzip.
+class OutputData(NamedTuple):
+    """The data of a head or an adapter. Without test outputs, the model is cross-validated."""
 
-    Raises:
-        InvalidConfig: A line is invalid, or the compressed data is damaged.
-        OSError: The file cannot be read.
-    """
-    outputs = []
-    for number, line in numbered_lines(path):
+    training: Sequence[LabelledOutput]
+    test: Sequence[LabelledOutput]
+
+    @property
+    def outputs(self) -> list[LabelledOutput]:
+        """All outputs that train or test."""
+        return [*self.training, *self.test]
+
+    def check_fitting(self, fitting: Sequence[bool]) -> None:
+        """Report the training outputs that are too long, and raise if too few others remain."""
+        if not all(fitting):
+            pairs = zip(self.training, fitting, strict=True)
+            places = [output.place for output, fits in pairs if not fits]
+            print(f"{len(places)} outputs are too long to train on: {'; '.join(places):.500}")
+            remaining = list(itertools.compress(self.training, fitting))
+            check_labels("The remaining training data", remaining, MIN_TRAINING_GROUPS)
+
+
+def read_outputs(path: Path, max_rows: int = MAX_ROWS) -> list[LabelledOutput]:
+    """Return a sample of the outputs in a file. See `read_cases` for its format and the errors."""
+    sampler = RowSampler[LabelledOutput](max_rows)
+    for number, case in numbered_cases(path):
         place = f"{path}, line {number}"
-        try:
-            outputs.append(_output(strict_json(line.decode("utf-8-sig")))._replace(place=place))
-        except (ValueError, TypeError) as error:
-            raise InvalidConfig(f"{place}: {error}") from None
-    return outputs
+        if not any(given_to(case.request)):
+            raise InvalidConfig(f'{place}: the output has no sources. Add "inputs" or "sources".')
+        sampler.add(
+            LabelledOutput(case, place),
+            is_labelled=case.is_representative,
+            is_reviewed=case.is_reviewed and not case.is_representative,
+        )
+    return [one._replace(is_sampled=is_sampled) for one, is_sampled in sampler.rows(str(path))]
 
 
-def _output(row: Any) -> LabelledOutput:
-    if not isinstance(row, dict) or "output" not in row or ("label" in row) == ("wrong" in row):
-        raise ValueError('a line must be an object with "output" and either "label" or "wrong".')
-    fields = {
-        key: value for key, value in row.items() if key not in (*_METADATA, "sources", "wrong")
-    }
-    if "wrong" in row:
-        if not isinstance(row["wrong"], bool):
-            raise TypeError(f'"wrong" must be true or false, got {row["wrong"]!r:.40}.')
-        fields["label"] = "unsupported" if row["wrong"] else "supported"
-    label = str(fields["label"])
-    if label not in (*_LABELS, *ErrorType):
-        raise ValueError(
-            f'"label" must be one of {", ".join([*_LABELS, *ErrorType])}, got '
-            f"{fields['label']!r:.40}."
-        )
-    fields["label"] = _LABELS.get(label, label)
-    if "sources" in row:
-        if "inputs" in row or not row["sources"]:
-            raise ValueError(
-                '"sources" must be a non-empty text, list or object, and cannot be combined with '
-                '"inputs".'
-            )
-        fields["inputs"] = (
-            row["sources"] if isinstance(row["sources"], dict) else {"sources": row["sources"]}
-        )
-    case = LabelledCase.from_dict(fields)
-    if not any(given_to(case.request)):
-        raise ValueError('the output has no sources to be compared with. Add "sources".')
-    return LabelledOutput(case)
+def of_step(outputs: Sequence[LabelledOutput], step: str | None) -> list[LabelledOutput]:
+    """Return the outputs of a step, or all outputs for None, and print the numbers of others."""
+    names = Counter(output.case.request.step.name for output in outputs)
+    for name, count in names.items():
+        if step not in (None, name):
+            print(f"Skipped {count} outputs of the step {name!r}.")
+    return [output for output in outputs if step in (None, output.case.request.step.name)]
 
 
 def usable(
     outputs: Sequence[LabelledOutput],
     *,
-    step: str | None = None,
     trust_verifiers: bool = False,
     method: str = "head",
 ) -> list[LabelledOutput]:
-    """Return the outputs that a model can learn from, and print why others are skipped."""
+    """Return the outputs that train a head or an adapter, and print why others are skipped."""
     found, skipped = [], Counter[str]()
     for output in outputs:
         request = output.case.request
-        if step not in (None, request.step.name):
-            skipped[f"of the step {request.step.name!r}"] += 1
+        if output.case.origin == UNLABELLED:
+            skipped["without a label. Only --method classifier learns from them"] += 1
         elif not trust_verifiers and not output.case.is_reviewed:
             skipped["that only a verifier has labelled. --trust-verifiers includes them"] += 1
         elif request.is_unexpectedly_empty:
@@ -150,34 +157,59 @@ def row_keys(outputs: Sequence[LabelledOutput]) -> list[str]:
 
 
 def grouped(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:
-    """Set each output's group to the declared one, or else to a digest of its sources.
-
-    Repetitions of a request stay together, whichever ids and groups they declare.
-    """
-    first_groups: dict[str, str] = {}
-    found = []
-    for output, key in zip(outputs, row_keys(outputs), strict=True):
-        case = output.case
-        sources = given_to(case.request)
-        if case.request.task.inputs:
-            document = sources[2] = key.partition(":")[0]
-        else:
-            document = _digest(sources[2:] if any(sources[2:]) else sources)
-        # The group of a logged case distinguishes questions about one document.
-        declared = "" if case.pipeline else case.group
-        group = first_groups.setdefault(_digest(sources), declared or document)
-        found.append(output._replace(group=group))
-    return found
+    """Return the outputs with their groups."""
+    groups = groups_of([one.case for one in outputs], {one.id_column for one in outputs})
+    return [output._replace(group=group) for output, group in zip(outputs, groups, strict=True)]
 
 
 def folds(outputs: Sequence[LabelledOutput], count: int) -> list[int]:
-    """Return each output's fold. A group stays together, and the folds have similar labels."""
-    labels = defaultdict(set)
-    for output in outputs:
-        labels[output.group].add(output.case.is_right)
-    ordered = sorted(labels, key=lambda group: (sorted(labels[group]), _digest(group)))
-    numbers = {group: at % count for at, group in enumerate(ordered)}
-    return [numbers[output.group] for output in outputs]
+    """Return each output's fold."""
+    return label_folds([Label(not one.case.is_right, one.group) for one in outputs], count)
+
+
+def split(
+    outputs: Sequence[LabelledOutput],
+    test: Sequence[LabelledOutput] | None,
+    method: str,
+    *,
+    force: bool,
+) -> OutputData:
+    """Return the training and test outputs. A head is cheap enough for cross-validation."""
+    everything = grouped([*outputs, *(test or ())])
+    training, held_out = everything[: len(outputs)], everything[len(outputs) :]
+    seen = {output.group for output in training}
+    if leaked := [output for output in held_out if output.group in seen]:
+        raise InvalidConfig(
+            f"--test must have other groups than the training data, got {len(leaked)} outputs with "
+            f"a known group or input. Remove them, starting with {leaked[0].place}."
+        )
+    if test is None and method != "head":
+        candidates = _representative(training) or training
+        numbered = zip(candidates, folds(candidates, _HOLDOUT_FOLDS), strict=True)
+        groups = {output.group for output, fold in numbered if fold == 0}
+        held_out = [output for output in training if output.group in groups]
+        training = [output for output in training if output.group not in groups]
+    check_labels("Training data", training, MIN_TRAINING_GROUPS)
+    if test is not None or method != "head":
+        check_labels("Test data", held_out, MIN_GROUPS)
+    if not force and not has_labels(_representative(held_out or training), MIN_GROUPS):
+        raise InvalidConfig(
+            f"The gate must have at least {MIN_GROUPS} correct and {MIN_GROUPS} wrong outputs from "
+            "an audit, known answers or a file, because reviews and verdicts only train. Run "
+            "`agentraft batch audit`, or pass --force to save a model that is not measured."
+        )
+    return OutputData(training, held_out)
+
+
+def _representative(outputs: Sequence[LabelledOutput]) -> list[LabelledOutput]:
+    return [output for output in outputs if output.case.is_representative]
+
+
+def has_labels(outputs: Sequence[LabelledOutput], min_groups: int) -> bool:
+    """Return True if enough groups have a correct output, and enough have a wrong output."""
+    right = {output.group for output in outputs if output.case.is_right}
+    wrong = {output.group for output in outputs if not output.case.is_right}
+    return min(len(right), len(wrong)) >= min_groups
 
 
 def check_labels(part: str, outputs: Sequence[LabelledOutput], min_groups: int) -> None:
@@ -187,7 +219,7 @@ def check_labels(part: str, outputs: Sequence[LabelledOutput], min_groups: int) 
     counts = (
         f"{len(right)} correct and {len(wrong)} wrong outputs in {len({*right, *wrong})} groups"
     )
-    if min(len(set(right)), len(set(wrong))) < min_groups:
+    if not has_labels(outputs, min_groups):
         raise InvalidConfig(
             f"{part} must have at least {min_groups} correct and {min_groups} wrong outputs of "
             f"different groups, got {counts}. Label more rows. Outputs with the same inputs form "

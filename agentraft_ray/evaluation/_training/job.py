@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-import itertools
 import shlex
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-from agentraft_ray._util.terminal import ProgressLine
+from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._training.dataset import (
-    MIN_TRAINING_GROUPS,
     LabelledOutput,
-    check_labels,
 )
-from agentraft_ray.evaluation._training.gate import Scored
 from agentraft_ray.verifier._prompt import JudgeSources
 from agentraft_ray.verifier.vllm._prompts import Prompter
 from agentraft_ray.verifier.vllm._served_model import ServedModel
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True)
 class TrainingJob:
-    """The data and settings of one training run.
+    """The settings of one training run.
 
     Attributes:
         model: The base model's folder or Hugging Face id.
@@ -35,8 +30,6 @@ class TrainingJob:
         trainer_options: A command line for the training library.
     """
 
-    training: Sequence[LabelledOutput]
-    test: Sequence[LabelledOutput]
     model: str
     folder: Path
     max_prompt_tokens: int | None
@@ -50,21 +43,16 @@ class TrainingJob:
                 f"--model must be a general instruct model, got the published judge {self.model}. "
                 "Pass it to VLLMVerifier without training."
             )
-        if (self.max_prompt_tokens or 0) > prompter.max_tokens:
+        return replace(prompter, max_tokens=self.token_limit(prompter.max_tokens))
+
+    def token_limit(self, context_tokens: int) -> int:
+        """Return the longest prompt for a model with this context, or raise InvalidConfig."""
+        if (self.max_prompt_tokens or 0) > context_tokens:
             raise InvalidConfig(
-                f"--max-prompt-tokens must be at most {prompter.max_tokens} for {self.model}, got "
+                f"--max-prompt-tokens must be at most {context_tokens} for {self.model}, got "
                 f"{self.max_prompt_tokens}."
             )
-        return replace(prompter, max_tokens=self.max_prompt_tokens or prompter.max_tokens)
-
-    def check_fitting(self, fitting: Sequence[bool]) -> None:
-        """Report the training outputs that are too long, and raise if too few others remain."""
-        if not all(fitting):
-            pairs = zip(self.training, fitting, strict=True)
-            places = [output.place for output, fits in pairs if not fits]
-            print(f"{len(places)} outputs are too long to train on: {'; '.join(places):.500}")
-            remaining = list(itertools.compress(self.training, fitting))
-            check_labels("The remaining training data", remaining, MIN_TRAINING_GROUPS)
+        return self.max_prompt_tokens or context_tokens
 
     def parse_options(self, classes: list[type], defaults: Mapping[str, object]) -> list[Any]:
         """Return the library's settings: an instance of each of its dataclasses."""
@@ -95,10 +83,32 @@ class TrainingJob:
 
 
 class Trained(NamedTuple):
-    """The scores of a saved model on unseen outputs, and its prompter for `VLLMVerifier`."""
+    """The result of a training method.
 
-    scored: Scored
-    prompter: Prompter
+    Attributes:
+        scores: The scores of unseen outputs, from 0 (right) to 1 (wrong).
+        cost: See `Stopwatch.per_verdict`.
+        prompt: The version of the model's input texts.
+        max_tokens: The limit on their length.
+    """
+
+    scores: list[float]
+    cost: str
+    prompt: str
+    max_tokens: int
+
+
+class Stopwatch:
+    """A measurement of CPU time and elapsed time, which starts when it is created."""
+
+    def __init__(self) -> None:
+        self._cpu_s, self._elapsed_s = time.process_time(), time.perf_counter()
+
+    def per_verdict(self, count: int) -> str:
+        """Return the times so far, divided by `count`."""
+        cpu_ms = 1000 * (time.process_time() - self._cpu_s) / count
+        elapsed_ms = 1000 * (time.perf_counter() - self._elapsed_s) / count
+        return f"{cpu_ms:.0f} ms of CPU ({elapsed_ms:.0f} ms elapsed)"
 
 
 def encode(
@@ -117,22 +127,12 @@ def encode(
             windows = [tokenize(text) for text in question.texts]
             if all(len(window) <= limit for window in windows):
                 encoded[at] = windows
-                omissions += [question.left_out] * bool(question.left_out)
+                if question.left_out:
+                    omissions.append(question.left_out)
                 break
     if omissions:
         print(f"{len(omissions)} prompts leave out part of the sources, such as {omissions[0]}.")
     return encoded
-
-
-def with_progress(title: str, items: Sequence[T]) -> Iterator[T]:
-    """Yield the items, and show how many have been taken."""
-    bar = ProgressLine()
-    try:
-        for done, item in enumerate(items):
-            bar.update(f"{title}: {done} of {len(items)}", done, len(items))
-            yield item
-    finally:
-        bar.erase()
 
 
 @contextmanager

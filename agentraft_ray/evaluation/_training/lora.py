@@ -12,14 +12,15 @@ import torch
 import transformers
 import trl
 
+from agentraft_ray._util.terminal import with_progress
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation._training.gate import Scored, Stopwatch
+from agentraft_ray.evaluation._training.dataset import OutputData
 from agentraft_ray.evaluation._training.job import (
+    Stopwatch,
     Trained,
     TrainingJob,
     encode,
     loading,
-    with_progress,
 )
 from agentraft_ray.verifier._prompt import LABELS
 from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
@@ -38,7 +39,7 @@ _DEFAULTS = {
 }
 
 
-def train(job: TrainingJob) -> Trained:
+def train(job: TrainingJob, data: OutputData) -> Trained:
     """Save an adapter, and score the test outputs with it."""
     has_bfloat16 = torch.cuda.is_available() and torch.cuda.is_bf16_supported()
     defaults = _DEFAULTS | {"dtype": "bfloat16" if has_bfloat16 else "float32"}
@@ -46,20 +47,20 @@ def train(job: TrainingJob) -> Trained:
     tokenizer, model = _load(job.model, arguments, config)
     model.save_pretrained(job.folder)  # An adapter that vLLM cannot serve fails before training.
     prompter = job.prompter()
-    encoded = encode([*job.training, *job.test], prompter, partial(prompt_tokens, tokenizer))
-    training, test = encoded[: len(job.training)], encoded[len(job.training) :]
+    encoded = encode(data.outputs, prompter, partial(prompt_tokens, tokenizer))
+    training, test = encoded[: len(data.training)], encoded[len(data.training) :]
 
     # A label does not say which window is wrong, and TRL would cut the letter off a long row.
     limit = arguments.max_length or prompter.max_tokens
     fitting = [len(windows) == 1 and len(windows[0]) < limit for windows in training]
-    job.check_fitting(fitting)
+    data.check_fitting(fitting)
     letters = tokenizer.convert_tokens_to_ids(list(LETTERS))
     rows = [
         {
             "input_ids": [*windows[0], letters[LABELS.index(output.label)]],
             "completion_mask": [0] * len(windows[0]) + [1],
         }
-        for output, windows, fits in zip(job.training, training, fitting, strict=True)
+        for output, windows, fits in zip(data.training, training, fitting, strict=True)
         if fits
     ]
     dataset = datasets.Dataset.from_list(rows)
@@ -69,7 +70,7 @@ def train(job: TrainingJob) -> Trained:
 
     stopwatch = Stopwatch()
     scores = [_score(model, windows, letters) for windows in with_progress("Testing", test)]
-    return Trained(Scored(scores, stopwatch.per_verdict(len(test))), prompter)
+    return Trained(scores, stopwatch.per_verdict(len(test)), prompter.version, prompter.max_tokens)
 
 
 def prompt_tokens(tokenizer: Any, text: str) -> list[int]:

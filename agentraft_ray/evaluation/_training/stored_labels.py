@@ -2,72 +2,226 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
 
-from agentraft_ray.checkpoint._batches.table import BatchTable
+from msgspec import structs
+
+from agentraft_ray._protocol.impact import BY_HUMAN
+from agentraft_ray._protocol.plan import StepSpec
+from agentraft_ray._util.terminal import ProgressLine, with_progress
+from agentraft_ray._values.codec import decode_output
+from agentraft_ray._values.comparison import canonical_bytes
+from agentraft_ray.checkpoint._batches.table import BatchTable, Entry
 from agentraft_ray.checkpoint._log.wait_index import batch_of
 from agentraft_ray.checkpoint._run_store import RunMeta
 from agentraft_ray.client._client import Client
 from agentraft_ray.coordinator._coordinator import Coordinator
-from agentraft_ray.errors import BatchNotFound
+from agentraft_ray.errors import BatchNotFound, ErrorType, InvalidConfig, RunExpired, RunNotFound
 from agentraft_ray.evaluation._audit.audit import Audit
-from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.evaluation._audit.drawing import has_outcome
+from agentraft_ray.evaluation._audit.grading import RowGrader
+from agentraft_ray.evaluation._audit.rows import AuditReader
+from agentraft_ray.evaluation._audit.sample import AuditRow, SampleStore
+from agentraft_ray.evaluation._audit.step_log import StepLog, read_step
+from agentraft_ray.evaluation._audit.trained_rows import add_rows
 from agentraft_ray.evaluation._training.dataset import LabelledOutput, row_keys
+from agentraft_ray.evaluation._training.sampling import RowSampler
+from agentraft_ray.evaluation._training.settings import MAX_ROWS
 from agentraft_ray.verifier._prompt import compact
-from agentraft_ray.verifier.calibration._cases import AUDIT, LabelledCase
+from agentraft_ray.verifier.calibration._cases import AUDIT, UNLABELLED, LabelledCase
+
+_DENIED = "log:denied"
+_WRONG = ErrorType.GOAL_DRIFT  # A human names no type of error.
 
 
-async def stored_outputs(
-    client: Client,
-    batches: Sequence[str],
-    load: Callable[[Client, str], Awaitable[Coordinator | None]] | None = None,
-) -> list[LabelledOutput]:
-    """Return the labelled outputs of batches, or else of all finished runs.
+@dataclass(frozen=True)
+class _Row:
+    """A row of a batch, and its record in the audit."""
 
-    An audit's label or a known answer replaces the label that a log gives the same output, unless
-    a reviewer has rejected or corrected it. `load` returns a batch's pipeline, whose key decides
-    the labels of further outputs.
-    """
-    cases = [] if batches else await client.labelled_cases(trust_verifiers=True)
-    for name in batches:
-        coordinator = await load(client, name) if load else None
-        cases += (
-            await _logged_cases(client, name) + await Audit(coordinator or client, name).cases()
+    entry: Entry
+    audited: AuditRow | None
+
+    @property
+    def is_labelled(self) -> bool:
+        row = self.audited
+        return bool(self.entry.answer or (row and (row.judgment or row.value or row.answer)))
+
+    @property
+    def is_reviewed(self) -> bool:
+        entry = self.entry
+        return bool(entry.decided or entry.edited_by or entry.accepted == BY_HUMAN)
+
+
+@dataclass(frozen=True)
+class BatchSample:
+    """The rows of one batch that training reads. Create it with `draw`."""
+
+    client: Client
+    table: BatchTable
+    rows: list[tuple[_Row, bool]]
+    id_column: str | None
+
+    @classmethod
+    async def draw(cls, client: Client, name: str, max_rows: int = MAX_ROWS) -> BatchSample:
+        """Sample the rows that have run, without reading their logs. Raises BatchNotFound."""
+        table, sampler = BatchTable(client.logs, name), RowSampler[_Row](max_rows)
+        head, bar = await table.head(), ProgressLine()
+        try:
+            async for entries in table.scan():
+                audited = await SampleStore(table).rows([entry.position for entry in entries])
+                for entry in entries:
+                    row = _Row(entry, audited.get(entry.position))
+                    # A label still holds after its row has left the input.
+                    has_label = entry.has_run and (row.is_labelled or row.is_reviewed)
+                    if has_outcome(entry) or (has_label and not entry.is_erased):
+                        sampler.add(row, is_labelled=row.is_labelled, is_reviewed=row.is_reviewed)
+                bar.update(f"Sampling {name}: {sampler.count:,} rows", sampler.count, head.size)
+        finally:
+            bar.erase()
+        return cls(client, table, sampler.rows(f"batch {name!r}"), head.settings.id_column)
+
+    async def step(self, name: str | None) -> StepSpec:
+        """Return the named step, or else the audited or last step, as its latest rows ran it."""
+        version, names = (await self.table.head()).version, list[str]()
+        audited = (await SampleStore(self.table).sample()).step
+        for row, _ in sorted(self.rows, key=lambda item: item[0].entry.is_stale(version)):
+            with suppress(RunExpired, RunNotFound):
+                plan = (await self.client.logs.fold(self.table.run_id(row.entry))).plan
+                at = plan.index_of(name or audited)
+                if at is not None or name is None:
+                    at = plan.size - 1 if at is None else at
+                    return structs.replace(plan.step(at), name=plan.name(at))
+                names = [step.name for step in plan.spec.block]
+                break
+        if names:
+            raise InvalidConfig(f"--step must be one of {', '.join(names)}, got {name!r}.")
+        raise InvalidConfig(
+            f"batch {self.table.name!r} must have finished rows whose logs have not expired, got "
+            "none. Run the batch first."
         )
-    distinct: dict[tuple[str, str, str], LabelledCase] = {}
-    for case in cases:
-        key = case.request.task.id, case.request.step.name, compact(case.request.output)
-        is_denied = key in distinct and distinct[key].origin == "log:denied"
-        if not (is_denied and case.origin == AUDIT and case.is_right):
-            distinct[key] = case
+
+    async def labelled_outputs(self, pipeline: Coordinator | None = None) -> list[LabelledOutput]:
+        """Return every output of any step that is labelled as right or wrong.
+
+        An audit's label or a known answer replaces the label that a log gives the same output,
+        unless a reviewer has rejected or corrected it. The key of the `pipeline` decides the labels
+        of further outputs.
+        """
+        grader = RowGrader(self.client.logs, self.table, pipeline.compiled if pipeline else None)
+        reader, sample = (
+            AuditReader(self.client, self.table),
+            await SampleStore(self.table).sample(),
+        )
+        distinct: dict[tuple[str, str, str], LabelledCase] = {}
+        for row, _ in with_progress("Reading rows", self.rows):
+            cases = await self._logged_cases(row.entry)
+            cases += await reader.labelled_cases(row.entry, row.audited, grader, sample)
+            for case in cases:
+                key = case.request.task.id, case.request.step.name, compact(case.request.output)
+                is_denied = key in distinct and distinct[key].origin == _DENIED
+                if not (is_denied and case.origin == AUDIT and case.is_right):
+                    distinct[key] = case
+        return list(map(self._output, distinct.values()))
+
+    async def class_outputs(self, step: str) -> list[LabelledOutput]:
+        """Return the model's own output of a step for each row, with any correct value."""
+        outputs = []
+        for row, is_sampled in with_progress("Reading rows", self.rows):
+            with suppress(RunExpired, RunNotFound):
+                log = await read_step(self.client, self.table.run_id(row.entry), step)
+                if output := await self._class_output(row, log, step):
+                    outputs.append(output._replace(is_sampled=is_sampled))
+        if skipped := len(self.rows) - len(outputs):
+            print(f"Skipped {skipped:,} rows without a stored output of the step {step!r}.")
+        return outputs
+
+    async def _class_output(self, row: _Row, log: StepLog, step: str) -> LabelledOutput | None:
+        own = next((reply.data for reply in reversed(log.replies) if reply.data), None)
+        data = (own or log.committed) if row.is_reviewed else (log.committed or own)
+        if data is None:
+            return None
+        request = replace(log.request(data), calls=())
+        case = LabelledCase(request, pipeline=log.state.plan.spec.name, origin=UNLABELLED)
+        reviews = [
+            one
+            for one in (await self._logged_cases(row.entry) if row.is_reviewed else ())
+            if one.is_reviewed and _question(one) == _question(case)
+        ]
+        # A later decision about an output replaces an earlier one.
+        decided = {canonical_bytes(one.request.output): one for one in reviews}
+        denied = {output for output, one in decided.items() if not one.is_right}
+        accepted = [one for one in reviews if decided[canonical_bytes(one.request.output)].is_right]
+        entered = accepted[-1].request.output if accepted else ...
+        answer, is_right = _audit_label(row, log, step, data)
+        if answer is not ... and canonical_bytes(answer) in denied and accepted:
+            answer, is_right = entered, None
+        if is_right is False and answer is ...:
+            answer = entered
+        if answer is not ... or is_right is not None:
+            case = replace(case, origin=AUDIT, answer=answer)
+        elif accepted:
+            case = replace(case, origin="log:approved", answer=entered)
+        elif canonical_bytes(request.output) in denied:
+            case, is_right = replace(case, origin=_DENIED), False
+        case = replace(case, expected=_WRONG if is_right is False else ErrorType.NONE)
+        return self._output(case)._replace(is_graded=is_right is not None)
+
+    async def _logged_cases(self, entry: Entry) -> list[LabelledCase]:
+        run_ids = [self.table.run_id(entry, number) for number in range(entry.generation + 1)]
+        metas = zip(run_ids, await self.client.store.metas(run_ids), strict=True)
+        kept = [run_id for run_id, meta in metas if isinstance(meta, RunMeta) and not meta.expired]
+        return await self.client.labelled_cases(kept, trust_verifiers=True)
+
+    def _output(self, case: LabelledCase) -> LabelledOutput:
+        return LabelledOutput(case, place=f"run {case.request.task.id}", id_column=self.id_column)
+
+
+def _question(case: LabelledCase) -> bytes:
+    """Return a key of the step and its inputs. A decision about other inputs does not apply."""
+    request = case.request
+    return canonical_bytes([request.step.name, request.task.inputs, dict(request.history)])
+
+
+def _audit_label(row: _Row, log: StepLog, step: str, output: bytes) -> tuple[Any, bool | None]:
+    """Return a row's audited or known answer or ``...``, and whether `output` is right or None."""
+    audited, is_last = row.audited, log.index == log.state.plan.size - 1
+    known = row.entry.answer if is_last else None
+    is_same_step = audited and (audited.step == step or (audited.is_last_step and is_last))
+    if audited is None or not is_same_step or audited.content != row.entry.content:
+        return decode_output(known) if known else ..., None
+    if audited.judgment == "unsure":
+        return ..., None
+    if audited.judgment == "wrong":
+        return ..., False if output == audited.outputs[audited.shown] else None
+    correct = structs.replace(audited, known=known).correct
+    return decode_output(correct) if correct else ..., None
+
+
+async def reviewed_outputs(client: Client) -> list[LabelledOutput]:
+    """Return the outputs of all finished runs that a reviewer or a verifier has labelled."""
+    cases = await client.labelled_cases(trust_verifiers=True)
     ids: dict[str | None, str | None] = {}
-    for name in filter(None, {batch_of(key[0]) for key in distinct}):
+    for name in filter(None, {batch_of(case.request.task.id) for case in cases}):
         with suppress(BatchNotFound):
             ids[name] = (await BatchTable(client.logs, name).head()).settings.id_column
+    runs = [case.request.task.id for case in cases]
     return [
-        LabelledOutput(case, place=f"run {key[0]}", id_column=ids.get(batch_of(key[0])))
-        for key, case in distinct.items()
+        LabelledOutput(case, place=f"run {run_id}", id_column=ids.get(batch_of(run_id)))
+        for case, run_id in zip(cases, runs, strict=True)
     ]
-
-
-async def _logged_cases(client: Client, batch: str) -> list[LabelledCase]:
-    table, cases = BatchTable(client.logs, batch), []
-    async for entries in table.scan():
-        run_ids = sorted(run_id for entry in entries for run_id in table.run_ids(entry))
-        metas = zip(run_ids, await client.store.metas(run_ids), strict=True)
-        kept = [run_id for run_id, meta in metas if isinstance(meta, RunMeta) and not meta.expired]
-        cases += await client.labelled_cases(kept, trust_verifiers=True)
-    return cases
 
 
 async def mark_trained(client: Client, outputs: Sequence[LabelledOutput]) -> None:
     """Keep the rows of these outputs from certifying an error bound."""
-    await TrainedRows(client.logs).add(row_keys(outputs))
-    cases = [output.case for output in outputs]
+    await add_rows(client.logs, row_keys(outputs))
+    # Rows without labels are a uniform sample, so the other rows of their batch remain one too.
+    labelled = [output.case for output in outputs if output.case.origin != UNLABELLED]
     for name in batches_of(outputs):
         with suppress(BatchNotFound):  # A file may come from another store.
-            await Audit(client, name).mark_trained(cases)
+            await Audit(client, name).mark_trained(labelled)
 
 
 def batches_of(outputs: Sequence[LabelledOutput]) -> set[str]:

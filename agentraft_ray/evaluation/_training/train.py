@@ -1,4 +1,4 @@
-"""Trains a verifier, tests it, and saves it if it has a clear gain."""
+"""Trains a verifier, measures it, and saves it unless the measurement speaks against it."""
 
 from __future__ import annotations
 
@@ -7,142 +7,297 @@ import json
 import math
 import os
 import tempfile
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import NamedTuple
 
+from agentraft_ray._util.blocking import in_thread
 from agentraft_ray._util.extras import require_extra
-from agentraft_ray._util.ray_jobs import require_permanent
+from agentraft_ray.client._client import Client
+from agentraft_ray.coordinator._coordinator import Coordinator
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._measurement.measure import measure_scores
+from agentraft_ray.evaluation._measurement.report import MIN_GROUPS, Scored, VerifierReport
+from agentraft_ray.evaluation._training import gate
+from agentraft_ray.evaluation._training.class_examples import ClassData
 from agentraft_ray.evaluation._training.dataset import (
-    MIN_TEST_GROUPS,
     MIN_TRAINING_GROUPS,
     LabelledOutput,
-    check_labels,
-    folds,
-    grouped,
+    OutputData,
+    has_labels,
     row_keys,
 )
-from agentraft_ray.evaluation._training.gate import QualityGate, score
 from agentraft_ray.evaluation._training.job import Trained, TrainingJob
-from agentraft_ray.verifier.faithfulness import FaithfulnessVerifier
+from agentraft_ray.evaluation._training.settings import MAX_ROWS, Method, Settings
+from agentraft_ray.evaluation._training.sources import Sources, Store, read_sources, training_data
+from agentraft_ray.evaluation._training.stored_labels import batches_of, mark_trained
+from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
 from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
-BASE_MODELS = {"head": "cross-encoder/nli-MiniLM2-L6-H768", "lora": "Qwen/Qwen2.5-7B-Instruct"}
-"""The default base of each method. A method is a module that has a function ``train(job)``."""
+__all__ = ["TrainingResult", "train", "train_verifier"]
 
-_HOLDOUT_FOLDS = 4
+_Path = str | os.PathLike[str]
+
+# With fewer right outputs, their quantile is less exact than that of all outputs.
+_MIN_THRESHOLD_LABELS = 50
 
 
 @dataclass(frozen=True, kw_only=True)
-class Settings:
-    """The options of the command. Raises InvalidConfig if one is invalid."""
+class TrainingResult:
+    """The result of `train_verifier`. Print it for a report.
 
-    out: Path
-    method: str = "head"
-    model: str | None = None
-    max_prompt_tokens: int | None = None
-    trainer_options: str = ""
-    force: bool = False
+    Attributes:
+        address: The place of the saved model, or None if it was not saved.
+        method: "classifier", "head" or "lora".
+        report: The results on rows that the scoring weights have not seen, or None if there were
+            too few labels from audits, known answers and files.
+        objection: The reason why the model has not passed the gate, or "".
+        pass_threshold: The model's default `pass_threshold`.
+        threshold_basis: The outputs that set the threshold, such as "right outputs".
+        stopped_share: The share of those outputs that the model does not pass, from 0 to 1.
+        cost: The time that the model took for one verdict, as text.
+    """
 
-    def __post_init__(self) -> None:
-        out = self.out
-        if out.exists() and (not out.is_dir() or any(out.iterdir())):
-            raise InvalidConfig(
-                f"--out must be a new or empty folder, got {out}. Remove it or choose another name."
+    address: str | None
+    method: Method
+    report: VerifierReport | None
+    objection: str
+    pass_threshold: float
+    threshold_basis: str
+    stopped_share: float
+    cost: str
+
+    def __str__(self) -> str:
+        if self.report:
+            lines = [f"Results on rows that the scoring weights have not seen:\n{self.report}"]
+        else:
+            lines = [
+                f"The accuracy was not measured. That needs {MIN_TRAINING_GROUPS} right and "
+                f"{MIN_TRAINING_GROUPS} wrong outputs from an audit, known answers or a file."
+            ]
+        lines.append(
+            f"The default pass_threshold is {self.pass_threshold:.3f}, which stops "
+            f"{100 * self.stopped_share:.0f} % of the {self.threshold_basis}. A verdict took "
+            f"{self.cost}."
+        )
+        if self.address is None:
+            lines.append(
+                f"The model was not saved, because {self.objection}. Label more outputs, try "
+                "another --model, or pass --force to save it anyway."
             )
-        require_permanent("--out", out)
-        if self.method == "head" and self.trainer_options:
-            raise InvalidConfig("--trainer-options requires --method lora.")
-
-    @property
-    def base(self) -> str:
-        """The base model. A folder is made absolute, because an adapter refers to it."""
-        name = self.model or BASE_MODELS[self.method]
-        return str(path.resolve()) if (path := Path(name).expanduser()).is_dir() else name
+        else:
+            saved = f"Saved by force, although {self.objection}" if self.objection else "Saved"
+            verifier = "VLLMVerifier" if self.method == "lora" else "TrainedVerifier"
+            lines.append(f"{saved}. Use it with {verifier}({self.address!r}).")
+        return "\n".join(lines)
 
 
-def train(
-    outputs: Sequence[LabelledOutput],
-    test: Sequence[LabelledOutput] | None,
-    settings: Settings,
-    before_saving: Callable[[], None],
-) -> bool:
-    """Train and test a model, print the result, and return whether the model was saved."""
-    training, test = _split(outputs, test, settings.method)
-    require_extra("Training a verifier", "lora" if settings.method == "lora" else "train")
-    # With several GPUs, transformers would copy the model to all of them in every step.
-    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ.get("CUDA_VISIBLE_DEVICES", "0").split(",")[0]
-    os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")  # TRL would report each run.
-    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
-    print(f"Training on {settings.base} with the method {settings.method} ...", flush=True)
-    method = importlib.import_module(f"{__package__}.{settings.method}")
-    out = settings.out.resolve()
+async def train_verifier(
+    out: _Path,
+    *,
+    batch: str | Sequence[str] = (),
+    files: _Path | Sequence[_Path] = (),
+    client: Client | Coordinator | None = None,
+    step: str | None = None,
+    field: str | None = None,
+    inputs: str | Sequence[str] = (),
+    method: Method | None = None,
+    model: _Path | None = None,
+    test: _Path | None = None,
+    max_rows: int = MAX_ROWS,
+    max_prompt_tokens: int | None = None,
+    trust_verifiers: bool = False,
+    trainer_options: str = "",
+    force: bool = False,
+) -> TrainingResult:
+    """Train a verifier on a batch or on files, measure it, and save it if it passes the gate.
+
+    This is ``agentraft verifier train``. It prints its progress and its warnings about the data.
+
+    Example::
+
+        result = await train_verifier("models/intents", batch="june", client=coordinator)
+        print(result)
+        step = Step("sort", prompt, verifier=TrainedVerifier("models/intents"))
+
+    Args:
+        out: The folder to create.
+        batch: The names of batches, whose outputs, audits, known answers and reviews are used.
+        files: JSONL files in the format of `read_cases`. Without files and batches, the data are
+            the reviews of all finished runs.
+        client: The client or coordinator of the store. Defaults to ``Client()``.
+        step: The step to verify. For a classifier, it defaults to the audited or the last step.
+        field: The field of a record that holds the class, such as ``order.kind``.
+        inputs: The inputs and earlier steps from which a classifier predicts the class. Defaults to
+            those that the step's prompt names, or to its only input.
+        method: "classifier" predicts the class from the inputs, and is the default for a `Literal`,
+            an enum or a bool. "head" tells right from wrong outputs, and is the default otherwise.
+            "lora" fine-tunes an instruct model.
+        model: The base model's folder or Hugging Face id. Each method has a default.
+        test: A file whose labels measure the model, in place of the labels of the training data.
+        max_rows: The size of the random sample of each batch or file. Up to as many labelled rows
+            and reviewed rows are added.
+        max_prompt_tokens: The number of tokens that the model reads. Defaults to its context size.
+        trust_verifiers: Whether the verdicts of the pipeline's checks also train a head or adapter.
+        trainer_options: Command-line options for TRL, with the method "lora".
+        force: Whether to save a model that fails the gate. The model is marked as such.
+
+    Returns:
+        The result, whose `address` is None if the model was not saved.
+
+    Raises:
+        InvalidConfig: An argument is invalid, or the data cannot train a model.
+        BatchNotFound: The store has no such batch.
+        MissingExtra: The extra `train`, or `lora` for that method, is not installed.
+    """
+    settings = Settings(
+        out=Path(out),
+        batches=_listed(batch),
+        files=[Path(name) for name in _listed(files)],
+        test=None if test is None else Path(test),
+        step=step,
+        field=field,
+        inputs=_listed(inputs),
+        method=method,
+        model=None if model is None else os.fspath(model),
+        max_rows=max_rows,
+        max_prompt_tokens=max_prompt_tokens,
+        trust_verifiers=trust_verifiers,
+        trainer_options=trainer_options,
+        force=force,
+    )
+
+    @asynccontextmanager
+    async def connect() -> AsyncIterator[Client]:
+        if client is None:
+            async with Client() as own:
+                yield own
+        else:
+            yield client if isinstance(client, Client) else client.client
+
+    async def pipeline_of(_client: Client, _batch: str) -> Coordinator | None:
+        return None if isinstance(client, Client) else client
+
+    return await train(settings, Store(connect, pipeline_of))
+
+
+def _listed(names: _Path | Sequence[_Path]) -> list[str]:
+    if not isinstance(names, str | os.PathLike | Sequence):
+        raise InvalidConfig(f"batch, files and inputs must be names, got {type(names).__name__}.")
+    return list(map(os.fspath, [names] if isinstance(names, str | os.PathLike) else names))
+
+
+async def train(settings: Settings, store: Store) -> TrainingResult:
+    """Run `train_verifier` with these settings."""
+    sources = await read_sources(settings, store)
+    data: ClassData | OutputData = await in_thread(training_data, sources, settings)
+    method, out = sources.method, settings.out.resolve()
+    require_extra("Training a verifier", "lora" if method == "lora" else "train")
+    print(f"Training on {settings.base(method)} with the method {method} ...", flush=True)
     out.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".training-", dir=out.parent) as temporary:
-        folder = Path(temporary, "model")
-        options = settings.max_prompt_tokens, settings.trainer_options
-        trained: Trained = method.train(
-            TrainingJob(training, test, settings.base, folder, *options)
+        job = TrainingJob(
+            settings.base(method),
+            Path(temporary, "model"),
+            settings.max_prompt_tokens,
+            settings.trainer_options,
         )
-        if any(map(math.isnan, trained.scored.scores)):
-            raise InvalidConfig("Training diverged. Lower --learning_rate in --trainer-options.")
-        tested = test or training
-        gate = QualityGate(tested, trained.scored, score(FaithfulnessVerifier(), tested))
-        source = "on the test data" if test else "of cross-validation by group"
-        print(f"\nResults {source}:\n{gate}\n")
-        if not gate.is_passed and not settings.force:
-            print(
-                "The model has no clear gain, so it was not saved. Label more outputs, try another "
-                "--method, or pass --force to save it anyway."
-            )
-            return False
-        _write_record(folder, settings, training, test, trained, gate)
-        before_saving()
-        folder.replace(out)
-    caveat = "" if gate.is_passed else " without a clear gain"
-    print(f"Saved{caveat}. Use it with VLLMVerifier({str(settings.out)!r}).")
-    return True
+        trained: Trained = await in_thread(_fit, method, job, data)
+        result = await _measured(sources, data, trained)
+        if result.objection and not settings.force:
+            return result
+        _write_record(job, data.outputs, trained, result)
+        if batches_of(data.outputs):
+            async with store.connect() as client:
+                await mark_trained(client, data.outputs)
+        job.folder.replace(out)
+    return replace(result, address=str(settings.out))
 
 
-def _split(
-    outputs: Sequence[LabelledOutput], test: Sequence[LabelledOutput] | None, method: str
-) -> tuple[list[LabelledOutput], list[LabelledOutput]]:
-    """Return the training and test outputs. A head is cheap enough for cross-validation."""
-    everything = grouped([*outputs, *(test or ())])
-    training, held_out = everything[: len(outputs)], everything[len(outputs) :]
-    seen = {output.group for output in training}
-    if leaked := [output for output in held_out if output.group in seen]:
-        raise InvalidConfig(
-            f"--test must have other groups than the training data, got {len(leaked)} outputs with "
-            f"a known group or input. Remove them, starting with {leaked[0].place}."
+def _fit(method: Method, job: TrainingJob, data: ClassData | OutputData) -> Trained:
+    if method == "lora":  # Transformers would copy the model to all GPUs in every step.
+        devices = os.environ.get("CUDA_VISIBLE_DEVICES", "0")
+        os.environ["CUDA_VISIBLE_DEVICES"] = devices.split(",")[0]
+    os.environ.setdefault("HF_HUB_DISABLE_TELEMETRY", "1")  # TRL would report each run.
+    os.environ.setdefault("TRANSFORMERS_VERBOSITY", "error")
+    trained: Trained = importlib.import_module(f"{__package__}.{method}").train(job, data)
+    if any(map(math.isnan, trained.scores)):
+        raise InvalidConfig("Training diverged. Lower --learning_rate in --trainer-options.")
+    return trained
+
+
+class _Evidence(NamedTuple):
+    """The scored outputs that measure a model, and the scores that set its threshold."""
+
+    tested: list[tuple[LabelledOutput, float]]
+    threshold_scores: list[float]
+    threshold_basis: str
+
+
+def _evidence(data: ClassData | OutputData, scores: Sequence[float]) -> _Evidence:
+    if isinstance(data, OutputData):
+        scored = list(zip(data.test or data.training, scores, strict=True))
+        tested = [(output, score) for output, score in scored if output.case.is_representative]
+        if not has_labels([output for output, _ in tested], MIN_GROUPS):
+            return _Evidence([], _right_scores(scored), "right outputs in reviews")
+        return _Evidence(tested, _right_scores(tested), "right outputs")
+    examples = list(zip(data.examples, scores, strict=True))
+    tested = [(example.source, score) for example, score in examples if example.is_test]
+    right = _right_scores(tested)
+    if not has_labels([output for output, _ in tested], MIN_TRAINING_GROUPS):
+        tested = []
+    if len(right) >= _MIN_THRESHOLD_LABELS:
+        return _Evidence(tested, right, "right outputs")
+    sampled = [score for example, score in examples if example.source.is_sampled]
+    return _Evidence(tested, sampled, "outputs")
+
+
+def _right_scores(scored: Sequence[tuple[LabelledOutput, float]]) -> list[float]:
+    return [score for output, score in scored if output.case.is_right]
+
+
+async def _measured(
+    sources: Sources, data: ClassData | OutputData, trained: Trained
+) -> TrainingResult:
+    tested, threshold_scores, basis = _evidence(data, trained.scores)
+    threshold, report = gate.pass_threshold(threshold_scores), None
+
+    def is_stopped(score: float) -> bool:
+        return score == MAX_SCORE or 1 - score < threshold  # An abstention has the highest score.
+
+    if tested:
+        report = await measure_scores(
+            [replace(output.case, group=output.group) for output, _ in tested],
+            Scored("The trained verifier", [score for _, score in tested]),
+            [is_stopped(score) for _, score in tested],
+            [data.field] if isinstance(data, ClassData) else sources.class_fields,
         )
-    if test is None and method != "head":
-        numbered = list(zip(training, folds(training, _HOLDOUT_FOLDS), strict=True))
-        training = [output for output, fold in numbered if fold]
-        held_out = [output for output, fold in numbered if not fold]
-    check_labels("Training data", training, MIN_TRAINING_GROUPS)
-    if test is not None or method != "head":
-        check_labels("Test data", held_out, MIN_TEST_GROUPS)
-    return training, held_out
+    return TrainingResult(
+        address=None,
+        method=sources.method,
+        report=report,
+        objection=gate.objection(sources.method, report),
+        pass_threshold=threshold,
+        threshold_basis=basis,
+        stopped_share=sum(map(is_stopped, threshold_scores)) / len(threshold_scores),
+        cost=trained.cost,
+    )
 
 
 def _write_record(
-    folder: Path,
-    settings: Settings,
-    training: Sequence[LabelledOutput],
-    test: Sequence[LabelledOutput],
-    trained: Trained,
-    gate: QualityGate,
+    job: TrainingJob, outputs: Sequence[LabelledOutput], trained: Trained, result: TrainingResult
 ) -> None:
     record: dict[str, object] = {
-        "method": settings.method,
-        "base": settings.base,
-        "trainer_options": settings.trainer_options,
-        "results": str(gate).splitlines(),
-        "trained_on": sorted({output.group for output in training}),
-        "rows": sorted({*row_keys([*training, *test])}),
-        "prompt": trained.prompter.version,
-        "max_prompt_tokens": trained.prompter.max_tokens,
+        "method": result.method,
+        "base": job.model,
+        "trainer_options": job.trainer_options,
+        "results": str(result.report or "The accuracy was not measured.").splitlines(),
+        "forced": result.objection or False,
+        "pass_threshold": result.pass_threshold,
+        "prompt": trained.prompt,
+        "max_prompt_tokens": trained.max_tokens,
+        "rows": sorted({*row_keys(outputs)}),
     }
-    (folder / TRAINING_RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+    (job.folder / TRAINING_RECORD).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")

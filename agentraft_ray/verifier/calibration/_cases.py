@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
-from agentraft_ray._values.shapes import kind_of
-from agentraft_ray._util.numbered_lines import numbered_lines
-from agentraft_ray._values.agreement import Comparer
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+from agentraft_ray._util.numbered_lines import numbered_lines
+from agentraft_ray._values.agreement import Comparer
 from agentraft_ray._values.content import strict_json
 from agentraft_ray._values.instances import json_value
+from agentraft_ray._values.shapes import kind_of
 from agentraft_ray.errors import ErrorType, InvalidConfig
 from agentraft_ray.pipeline import Criticality, Step, StepContext, Task, Vote
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 
-__all__ = ["UNLABELLED", "numbered_cases", 
+__all__ = [
     "AUDIT",
+    "UNLABELLED",
     "LabelledCase",
+    "numbered_cases",
     "placeholder_step",
     "read_cases",
     "with_attributes",

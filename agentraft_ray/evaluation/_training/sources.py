@@ -1,0 +1,125 @@
+"""Reads the files and batches of a training run, and chooses its method."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from agentraft_ray._values.classes import are_classes
+from agentraft_ray._values.shapes import Shape
+from agentraft_ray.client._client import Client
+from agentraft_ray.coordinator._coordinator import Coordinator
+from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation._training.class_examples import ClassData, choose_inputs, class_data
+from agentraft_ray.evaluation._training.dataset import (
+    LabelledOutput,
+    OutputData,
+    grouped,
+    of_step,
+    read_outputs,
+    split,
+    usable,
+)
+from agentraft_ray.evaluation._training.settings import Method, Settings
+from agentraft_ray.evaluation._training.stored_labels import BatchSample, reviewed_outputs
+
+
+@dataclass(frozen=True)
+class Store:
+    """Access to the store, which is opened only if training needs it.
+
+    Attributes:
+        connect: Returns a context with an open client.
+        pipeline_of: Returns the pipeline of the named batch, or None if it is not available.
+    """
+
+    connect: Callable[[], AbstractAsyncContextManager[Client]]
+    pipeline_of: Callable[[Client, str], Awaitable[Coordinator | None]]
+
+
+@dataclass
+class Sources:
+    """The outputs of a training run, and the declarations of their step.
+
+    Attributes:
+        class_fields: The declared classes of each field. See `Shape.class_fields`.
+        placeholders: The names in the step's prompt template.
+    """
+
+    method: Method
+    outputs: list[LabelledOutput]
+    class_fields: dict[str, list[Any]] = field(default_factory=dict)
+    placeholders: Sequence[str] = ()
+
+
+async def read_sources(settings: Settings, store: Store) -> Sources:
+    """Read the files and batches, or else the reviews of all finished runs."""
+    outputs = [one for path in settings.files for one in read_outputs(path, settings.max_rows)]
+    if not settings.files and not settings.batches:
+        async with store.connect() as client:
+            outputs = await reviewed_outputs(client)
+    outputs = of_step(outputs, settings.step)
+    if not settings.batches:
+        return Sources(_method(settings, is_class=_has_classes(outputs)), outputs)
+    async with store.connect() as client:
+        names = dict.fromkeys(settings.batches)
+        samples = [await BatchSample.draw(client, name, settings.max_rows) for name in names]
+        steps = [await sample.step(settings.step) for sample in samples]
+        class_fields = Shape.decode(steps[-1].shape).class_fields()
+        method = _method(settings, is_class="" in class_fields)
+        for sample, step in zip(samples, steps, strict=True):
+            if method == "classifier":
+                outputs += await sample.class_outputs(step.name)
+            else:
+                pipeline = await store.pipeline_of(client, sample.table.name)
+                outputs += of_step(await sample.labelled_outputs(pipeline), settings.step)
+    if method == "head" and settings.method is None:
+        _suggest_classifier(outputs, list(class_fields))
+    return Sources(method, outputs, class_fields, steps[-1].placeholders)
+
+
+def _method(settings: Settings, *, is_class: bool) -> Method:
+    is_declared = is_class or settings.field or settings.inputs
+    return settings.method or ("classifier" if is_declared else "head")
+
+
+def _has_classes(outputs: Sequence[LabelledOutput]) -> bool:
+    return are_classes([output.case.request.output for output in outputs])
+
+
+def _suggest_classifier(outputs: Sequence[LabelledOutput], class_fields: Sequence[str]) -> None:
+    if class_fields:
+        print(f"To train a classifier instead, pass one of {', '.join(class_fields)} as --field.")
+    elif _has_classes(outputs):
+        print("If these outputs are classes, pass --method classifier, which finds more errors.")
+
+
+def training_data(sources: Sources, settings: Settings) -> ClassData | OutputData:
+    """Return the data for the method, or raise InvalidConfig if they cannot train a model."""
+    outputs, test = sources.outputs, None
+    if settings.test:
+        test = of_step(read_outputs(settings.test, settings.max_rows), settings.step)
+    if sources.method != "classifier":
+        select = partial(usable, trust_verifiers=settings.trust_verifiers, method=sources.method)
+        return split(select(outputs), test and select(test), sources.method, force=settings.force)
+    if settings.trust_verifiers:
+        raise InvalidConfig(
+            "--trust-verifiers requires --method head or lora. A classifier learns from all "
+            "outputs."
+        )
+    if not outputs:
+        raise InvalidConfig("A classifier must have outputs to learn from, got none.")
+    steps = sorted({output.case.request.step.name for output in outputs})
+    if len(steps) > 1 and not settings.batches:
+        raise InvalidConfig(f"--step must select one of {', '.join(steps)} for a classifier.")
+    everything, path = grouped([*outputs, *(test or ())]), settings.field or ""
+    return class_data(
+        everything[: len(outputs)],
+        None if test is None else everything[len(outputs) :],
+        choose_inputs(outputs, settings.inputs, sources.placeholders),
+        path,
+        sources.class_fields.get(path, []),
+    )

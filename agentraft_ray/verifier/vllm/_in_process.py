@@ -1,0 +1,65 @@
+"""The engine of `TrainedVerifier`, which runs an encoder in a thread of this process."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TYPE_CHECKING, cast
+
+from agentraft_ray._providers.connections import loop_connections
+from agentraft_ray._util.batching import Batcher
+from agentraft_ray._util.extras import require_extra
+from agentraft_ray.verifier._engine_settings import EngineSettings, Input, Scores
+from agentraft_ray.verifier.vllm._models import servable_path
+
+if TYPE_CHECKING:
+    from agentraft_ray.verifier.vllm._encoder import Encoder
+
+__all__ = ["score_in_process"]
+
+_MAX_LOADED_MODELS = 8
+
+# PyTorch uses all cores for one batch, so further threads would only compete with this one.
+_thread = ThreadPoolExecutor(1, "agentraft-encoder")
+
+
+async def score_in_process(settings: EngineSettings, inputs: Sequence[Input]) -> Scores:
+    """Score token ids, in one batch with those of concurrent verdicts.
+
+    Raises:
+        InvalidConfig: The model's files cannot be read, or have changed.
+        MissingExtra: PyTorch or transformers is not installed.
+    """
+
+    async def create() -> _Queue:
+        return _Queue(functools.partial(_send, settings))
+
+    queue = await loop_connections().client(("encoder", settings), create)
+    assert isinstance(queue, _Queue)
+    results = await queue.map(cast("Sequence[list[int]]", inputs))
+    return Scores([row for row, _ in results], sum(map(len, inputs)), engine=results[0][1])
+
+
+class _Queue(Batcher[list[int], tuple[list[float], str]]):
+    """The waiting inputs of one model on one event loop."""
+
+    async def close(self) -> None:
+        """Do nothing, because the model belongs to the process."""
+
+
+async def _send(settings: EngineSettings, inputs: list[list[int]]) -> list[tuple[list[float], str]]:
+    def run() -> list[tuple[list[float], str]]:
+        encoder = _load(settings)
+        return [(row, encoder.description) for row in encoder.outputs(inputs)]
+
+    return await asyncio.get_running_loop().run_in_executor(_thread, run)
+
+
+@functools.lru_cache(maxsize=_MAX_LOADED_MODELS)
+def _load(settings: EngineSettings) -> Encoder:
+    require_extra("TrainedVerifier", "encoder")
+    from agentraft_ray.verifier.vllm._encoder import Encoder  # noqa: PLC0415 - it imports PyTorch
+
+    return Encoder(servable_path(settings), settings.mode, "cpu")

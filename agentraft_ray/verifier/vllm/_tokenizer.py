@@ -1,0 +1,38 @@
+"""The tokenizer of a head or classifier. Every engine receives the same token ids from it."""
+
+from __future__ import annotations
+
+import json
+
+from agentraft_ray._util.extras import importing_extra
+
+__all__ = ["Tokenizer"]
+
+_MAX_CHARS_PER_TOKEN = 100  # The rest of a long document is not tokenized.
+
+
+class Tokenizer:
+    """A tokenizer without padding or truncation, which several threads can use.
+
+    Args:
+        definition: The content of a model's tokenizer.json.
+    """
+
+    def __init__(self, definition: bytes) -> None:
+        with importing_extra("A trained verifier", "vllm-client"):
+            import tokenizers  # noqa: PLC0415 - optional dependency
+
+        settings = json.loads(definition) | {"padding": None, "truncation": None}
+        self._tokenizer = tokenizers.Tokenizer.from_str(json.dumps(settings))
+
+    def encode(self, text: str) -> list[int]:
+        """Return the token ids of a text, between the model's first and last special token."""
+        return list(self._tokenizer.encode(text.encode(errors="replace").decode()).ids)
+
+    def start_of(self, text: str, max_tokens: int) -> tuple[list[int], bool]:
+        """Return at most `max_tokens` ids of a text, and whether the text was cut."""
+        start = text[: max_tokens * _MAX_CHARS_PER_TOKEN]
+        tokens = self.encode(start)
+        if len(tokens) <= max_tokens:
+            return tokens, len(start) < len(text)
+        return [*tokens[: max_tokens - 1], tokens[-1]], True
