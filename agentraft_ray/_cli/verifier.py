@@ -51,7 +51,7 @@ def verifier_group() -> None:
 @click.option("--out", type=_PATH, help="Write the bound to this file.")
 @store_options
 @file_errors()
-def calibrate_command(deployment: ClusterSettings, **options: Any) -> int:
+def calibrate_command(deployment: ClusterSettings, out: Path | None, plot: Path | None, **options: Any) -> int:
     """Certify the voters and the score threshold of a step, from the labels of an audit.
 
     The exit code is 1 if no policy can be certified.
@@ -61,7 +61,11 @@ def calibrate_command(deployment: ClusterSettings, **options: Any) -> int:
       agentraft verifier calibrate --batch november --max-error-rate 0.05 \\
           --out bound.json --plot bound.svg
     """  # noqa: D301
-    return asyncio.run(_certify(deployment, **options))
+    if out and (out.is_dir() or not os.access(out.parent, os.W_OK)):
+        raise InvalidConfig(f"--out must be a file in a writable directory, got {out}.")
+    if plot:
+        check_plot(plot)
+    return asyncio.run(_certify(deployment, out, plot=plot, **options))
 
 
 async def _certify(
@@ -75,10 +79,6 @@ async def _certify(
 ) -> int:
     from agentraft_ray.evaluation import Audit  # noqa: PLC0415 - slow import
 
-    if out and (out.is_dir() or not os.access(out.parent, os.W_OK)):
-        raise InvalidConfig(f"--out must be a file in a writable directory, got {out}.")
-    if plot:
-        check_plot(plot)
     async with client_of(deployment) as client:
         report = await Audit(client, batch).calibrate(max_error_rate, review_cost=review_cost)
     echo(str(report))

@@ -22,8 +22,8 @@ from agentraft_ray.evaluation._training.job import (
     TrainingJob,
     encode,
 )
+from agentraft_ray.taxonomy import MAX_SCORE
 from agentraft_ray.verifier._prompt import LABELS
-from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
 from agentraft_ray.verifier.vllm._tokenizer import Tokenizer
 
 _FOLDS = 10

@@ -33,7 +33,7 @@ from agentraft_ray.evaluation._training.job import Trained, TrainingJob
 from agentraft_ray.evaluation._training.settings import MAX_ROWS, Method, Settings
 from agentraft_ray.evaluation._training.sources import Sources, Store, read_sources, training_data
 from agentraft_ray.evaluation._training.stored_labels import batches_of, mark_trained
-from agentraft_ray.verifier.calibration._measurement import MAX_SCORE
+from agentraft_ray.taxonomy import MAX_SCORE
 from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
 __all__ = ["TrainingResult", "train", "train_verifier"]
@@ -42,6 +42,10 @@ _Path = str | os.PathLike[str]
 
 # With fewer right outputs, their quantile is less exact than that of all outputs.
 _MIN_THRESHOLD_LABELS = 50
+_NOT_MEASURED = (
+    f"The accuracy was not measured. That needs {MIN_TRAINING_GROUPS} right and "
+    f"{MIN_TRAINING_GROUPS} wrong outputs from an audit, known answers or a file."
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -70,13 +74,8 @@ class TrainingResult:
     cost: str
 
     def __str__(self) -> str:
-        if self.report:
-            lines = [f"Results on rows that the scoring weights have not seen:\n{self.report}"]
-        else:
-            lines = [
-                f"The accuracy was not measured. That needs {MIN_TRAINING_GROUPS} right and "
-                f"{MIN_TRAINING_GROUPS} wrong outputs from an audit, known answers or a file."
-            ]
+        accuracy = f"Results on rows that the scoring weights have not seen:\n{self.report}"
+        lines = [accuracy if self.report else _NOT_MEASURED]
         lines.append(
             f"The default pass_threshold is {self.pass_threshold:.3f}, which stops "
             f"{100 * self.stopped_share:.0f} % of the {self.threshold_basis}. A verdict took "
@@ -293,7 +292,7 @@ def _write_record(
         "method": result.method,
         "base": job.model,
         "trainer_options": job.trainer_options,
-        "results": str(result.report or "The accuracy was not measured.").splitlines(),
+        "results": str(result.report or _NOT_MEASURED).splitlines(),
         "forced": result.objection or False,
         "pass_threshold": result.pass_threshold,
         "prompt": trained.prompt,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from typing import Any
 import json
 
 from agentraft_ray._util.extras import importing_extra
@@ -23,7 +24,9 @@ class Tokenizer:
             import tokenizers  # noqa: PLC0415 - optional dependency
 
         settings = json.loads(definition) | {"padding": None, "truncation": None}
-        self._tokenizer = tokenizers.Tokenizer.from_str(json.dumps(settings))
+        loaded: Any = tokenizers.Tokenizer.from_str(json.dumps(settings))
+        # Release 1.0 must compile it. Nodes with transformers have 0.x, which encodes directly.
+        self._tokenizer = loaded.compile() if hasattr(loaded, "compile") else loaded
 
     def encode(self, text: str) -> list[int]:
         """Return the token ids of a text, between the model's first and last special token."""
