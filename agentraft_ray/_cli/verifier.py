@@ -51,7 +51,9 @@ def verifier_group() -> None:
 @click.option("--out", type=_PATH, help="Write the bound to this file.")
 @store_options
 @file_errors()
-def calibrate_command(deployment: ClusterSettings, out: Path | None, plot: Path | None, **options: Any) -> int:
+def calibrate_command(
+    deployment: ClusterSettings, out: Path | None, plot: Path | None, **options: Any
+) -> int:
     """Certify the voters and the score threshold of a step, from the labels of an audit.
 
     The exit code is 1 if no policy can be certified.

@@ -91,6 +91,8 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
         is_certified: Whether the step has an error bound. The fingerprint omits it.
         prompts: `Step.prompt_texts` if there is no goal, so that labelled cases give a judge the
             same prompt as the run. The fingerprint omits it.
+        placeholders: The names in the step's template, which are the default inputs of a trained
+            classifier. The fingerprint omits them.
     """
 
     name: str
@@ -113,6 +115,7 @@ class StepSpec(msgspec.Struct, frozen=True, omit_defaults=True):
     shape: bytes = b""
     is_certified: bool = False
     prompts: tuple[tuple[str, str, str], ...] = ()
+    placeholders: tuple[str, ...] = ()
 
     def had_other_keys(self, output_keys: str) -> bool:
         """Return True if the output's keys are known, and differ from these."""
@@ -363,6 +366,7 @@ def identifying_part(spec: PlanSpec) -> PlanSpec:
         "is_certified": False,
         "shape": b"",
         "prompts": (),
+        "placeholders": (),
     }
     policies = Policies(
         verifier=spec.policies.verifier,

@@ -40,6 +40,7 @@ EXTRAS: dict[str, tuple[str, ...]] = {
     "report": ("jinja2",),
     "schema": ("jsonschema", "referencing"),
     "bench": ("numpy", "scipy"),
+    "encoder": ("torch", "transformers"),
     "train": ("sklearn", "torch", "transformers", *_GROUNDING),
     "lora": ("datasets", "peft", "torch", "transformers", "trl", *_GROUNDING),
     "vllm": ("vllm",),

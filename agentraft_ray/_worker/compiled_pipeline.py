@@ -411,6 +411,7 @@ def plan_of_pipeline(pipeline: Pipeline, verifier: Verifier, settings: RunSettin
                 is_certified=step.bound is not None,
                 shape=output.shape.encode(),
                 prompts=() if step.goal else step.prompt_texts,
+                placeholders=step.prompt.placeholders if step.prompt else (),
             )
         )
     own = tuple(map(_own_identity, pipeline.block))

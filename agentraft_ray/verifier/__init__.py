@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from agentraft_ray.verifier.rules import RulesVerifier
     from agentraft_ray.verifier.schema import SchemaVerifier
     from agentraft_ray.verifier.tiered import TieredVerifier
-    from agentraft_ray.verifier.vllm import Scaling, VLLMVerifier
+    from agentraft_ray.verifier.vllm import Scaling, TrainedVerifier, VLLMVerifier
 else:
     __getattr__, __dir__ = exports(
         __name__,
@@ -52,7 +52,7 @@ else:
             "rules": "RulesVerifier",
             "schema": "SchemaVerifier",
             "tiered": "TieredVerifier",
-            "vllm": "Scaling VLLMVerifier",
+            "vllm": "Scaling TrainedVerifier VLLMVerifier",
         },
     )
 
@@ -79,6 +79,7 @@ __all__ = [
     "SchemaVerifier",
     "Spending",
     "TieredVerifier",
+    "TrainedVerifier",
     "VLLMVerifier",
     "VerdictKind",
     "VerificationResult",

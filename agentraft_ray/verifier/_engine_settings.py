@@ -15,18 +15,26 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.taxonomy import VerifierFault
 
 __all__ = [
+    "ENCODER_MODES",
     "MAX_PROMPT_TOKENS",
     "EngineOptions",
     "EngineSettings",
     "Engines",
+    "Input",
     "Mode",
     "Scaling",
     "Scores",
     "encode_ray_options",
 ]
 
-Mode = Literal["classify", "generate", "head"]
+Mode = Literal["classify", "embed", "generate", "head"]
 """The kind of request. See `EngineSettings`."""
+
+ENCODER_MODES = ("embed", "head")
+"""The modes of trained classifiers and heads."""
+
+Input = str | list[int]
+"""A text, or its token ids in `ENCODER_MODES`."""
 
 MAX_PROMPT_TOKENS = 8_192
 """The default limit on the length of a prompt, for models that accept longer ones."""
@@ -100,8 +108,9 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         model: A folder, a Hugging Face id, or the URL of an object store. For an adapter, its base
             model.
-        mode: "classify" for texts, "generate" for an instruct model,
-            or "head" for a token classifier whose logits are averaged over the output.
+        mode: "classify" for texts, "generate" for an instruct model, "embed" for the mean vector of
+            a classifier's encoder, or "head" for a token classifier whose logits are averaged over
+            the output.
         form: The name of a published judge's prompt format, or "".
         revision: The branch, tag or commit of a model from the hub.
         digest: The digest of the model's files. A server that finds other files does not start. ""
@@ -162,7 +171,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(
                 f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}."
             )
-        if self.mode in ("classify", "head") and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
+        if self.mode != "generate" and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
             raise InvalidConfig(
                 f"max_prompt_tokens must be at least {_MIN_PROMPT_TOKENS}, got "
                 f"{self.max_prompt_tokens}."
@@ -226,7 +235,7 @@ class Scores(msgspec.Struct, frozen=True, array_like=True):
     """A model's response.
 
     Attributes:
-        probabilities: For each input, the probability of each label.
+        probabilities: For each input, the probability of each label, or in mode "embed" its vector.
         tokens: The number of tokens read and written.
         engine: The server's release and settings, or its address.
         top_labels: In mode "classify", the server's name for the most probable label of each input.
@@ -242,7 +251,7 @@ class Engines(Protocol):
     """The servers of a process or a cluster. A server starts when it is first needed."""
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[str]
+        self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs.
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from agentraft_ray.taxonomy import score_of
 import os
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
@@ -17,11 +16,11 @@ from agentraft_ray.evaluation._measurement.error_table import table_scores
 from agentraft_ray.evaluation._measurement.groups import groups_of
 from agentraft_ray.evaluation._measurement.report import Label, Scored, VerifierReport, report_of
 from agentraft_ray.pipeline._operations import VerifierLike
-from agentraft_ray.taxonomy import VerdictKind, VerificationResult
-from agentraft_ray.verifier.composite import as_verifier
+from agentraft_ray.taxonomy import VerdictKind, VerificationResult, score_of
 from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration._cases import LabelledCase, read_cases
 from agentraft_ray.verifier.calibration._measurement import verify_cases
+from agentraft_ray.verifier.composite import as_verifier
 
 __all__ = ["measure_scores", "measure_verifier"]
 

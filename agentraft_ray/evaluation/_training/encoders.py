@@ -33,6 +33,7 @@ class Layer(NamedTuple):
 
 def save_encoder(job: TrainingJob, auto_class: Any, labels: Sequence[str] = ()) -> Any:
     """Save the base model and its tokenizer in the job's folder, and return the model."""
+    transformers.logging.disable_progress_bar()
     with loading(job.model, "an encoder"):
         config = transformers.AutoConfig.from_pretrained(job.model, trust_remote_code=False)
     if config.model_type not in _SERVED_TYPES:

@@ -34,6 +34,7 @@ from agentraft_ray.evaluation._training.settings import MAX_ROWS, Method, Settin
 from agentraft_ray.evaluation._training.sources import Sources, Store, read_sources, training_data
 from agentraft_ray.evaluation._training.stored_labels import batches_of, mark_trained
 from agentraft_ray.taxonomy import MAX_SCORE
+from agentraft_ray.verifier._addresses import publish
 from agentraft_ray.verifier.vllm._models import TRAINING_RECORD
 
 __all__ = ["TrainingResult", "train", "train_verifier"]
@@ -211,7 +212,7 @@ async def train(settings: Settings, store: Store) -> TrainingResult:
         if batches_of(data.outputs):
             async with store.connect() as client:
                 await mark_trained(client, data.outputs)
-        job.folder.replace(out)
+        await in_thread(publish, job.folder, out)
     return replace(result, address=str(settings.out))
 
 

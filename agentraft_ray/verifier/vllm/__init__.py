@@ -1,4 +1,4 @@
-"""Verifiers that run on a vLLM server.
+"""Verifiers with a self-hosted model, on a vLLM server or in this process.
 
 AgentRaft starts the server as a child process and never imports vLLM.
 """
@@ -11,13 +11,15 @@ from agentraft_ray._util.exports import exports
 from agentraft_ray.verifier._engine_settings import Scaling
 
 if TYPE_CHECKING:
+    from agentraft_ray.verifier.vllm._trained import TrainedVerifier
     from agentraft_ray.verifier.vllm._verifier import VLLMVerifier
 else:
     __getattr__, __dir__ = exports(
         __name__,
         {
+            "_trained": "TrainedVerifier",
             "_verifier": "VLLMVerifier",
         },
     )
 
-__all__ = ["Scaling", "VLLMVerifier"]
+__all__ = ["Scaling", "TrainedVerifier", "VLLMVerifier"]

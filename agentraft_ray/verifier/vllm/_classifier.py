@@ -34,6 +34,7 @@ __all__ = [
     "CLASSIFIER_LAYERS",
     "FOLDS",
     "INPUT_VERSION",
+    "MEAN_POOLING",
     "UNSEEN_BIAS",
     "ClassInputs",
     "Classifier",
@@ -53,10 +54,15 @@ UNSEEN_BIAS = -1e4
 """The bias of a label without examples, which is therefore never predicted."""
 
 # With these files of sentence-transformers, any vLLM server returns the mean of the token vectors.
-_MEAN_POOLING = {
+MEAN_POOLING = {
     "modules.json": [
         {"idx": 0, "name": "0", "path": "", "type": "sentence_transformers.models.Transformer"},
-        {"idx": 1, "name": "1", "path": "1_Pooling", "type": "sentence_transformers.models.Pooling"},
+        {
+            "idx": 1,
+            "name": "1",
+            "path": "1_Pooling",
+            "type": "sentence_transformers.models.Pooling",
+        },
     ],
     "1_Pooling/config.json": {"pooling_mode_mean_tokens": True},
 }
@@ -158,7 +164,7 @@ class Classifier:
         """Add the classifier's files to the folder of its encoder."""
         import safetensors.numpy  # noqa: PLC0415 - optional dependency
 
-        files = {CLASSIFIER_CONFIG: msgspec.to_builtins(self.config), **_MEAN_POOLING}
+        files = {CLASSIFIER_CONFIG: msgspec.to_builtins(self.config), **MEAN_POOLING}
         for name, content in files.items():
             (folder / name).parent.mkdir(exist_ok=True)
             (folder / name).write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")

@@ -7,13 +7,21 @@ import importlib
 import json
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
+from agentraft_ray._util.batching import Batcher
 from agentraft_ray._util.blocking import runtime_threads
 from agentraft_ray._util.extras import require_extra
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
+from agentraft_ray.verifier._engine_settings import (
+    ENCODER_MODES,
+    EngineSettings,
+    Input,
+    Mode,
+    Scores,
+)
 from agentraft_ray.verifier.vllm._prompts import LETTERS, letter_request, output_start
 from agentraft_ray.verifier.vllm._published import FORMS, JudgeForm
 
@@ -48,6 +56,7 @@ class ServerClient:
         self._base_url = base_url
         self._session = session
         self._source = source
+        self._batchers: dict[tuple[str, Mode], Batcher[list[int], list[float]]] = {}
 
     @classmethod
     async def open(
@@ -90,7 +99,7 @@ class ServerClient:
         self,
         model: str,
         settings: EngineSettings,
-        inputs: Sequence[str],
+        inputs: Sequence[Input],
         engine: str,
     ) -> Scores | VerifierFault:
         """Score the inputs without truncating them.
@@ -106,8 +115,8 @@ class ServerClient:
         try:
             if settings.mode == "classify":
                 return await self._classify(model, inputs, engine)
-            if settings.mode == "head":
-                return await self._average_logits(model, inputs, engine)
+            if settings.mode in ENCODER_MODES:
+                return await self._encode(model, settings.mode, inputs, engine)
             return await self._generate(model, inputs, engine, FORMS.get(settings.form))
         except Exception as error:  # noqa: BLE001 - any request or parsing error becomes a fault
             return self._fault(error)
@@ -129,7 +138,7 @@ class ServerClient:
             return self._fault(error)
         return None
 
-    async def _classify(self, model: str, texts: Sequence[str], engine: str) -> Scores:
+    async def _classify(self, model: str, texts: Sequence[Input], engine: str) -> Scores:
         response = await self._request("POST", "/classify", {"model": model, "input": list(texts)})
         rows = _rows(response)
         probabilities = [[float(share) for share in row["probs"]] for row in rows]
@@ -138,10 +147,11 @@ class ServerClient:
         )
 
     async def _generate(
-        self, model: str, texts: Sequence[str], engine: str, form: JudgeForm | None
+        self, model: str, texts: Sequence[Input], engine: str, form: JudgeForm | None
     ) -> Scores:
         bodies = (
-            json.loads(text) if form else letter_request(text) | _ONE_LETTER for text in texts
+            json.loads(text) if form else letter_request(text) | _ONE_LETTER
+            for text in map(str, texts)
         )
         responses = await self._post_all(
             "/v1/chat/completions", ({"model": model, **body, **_SAMPLING} for body in bodies)
@@ -155,20 +165,27 @@ class ServerClient:
         ]
         return Scores(probabilities, sum(map(_tokens, responses)), engine)
 
-    async def _average_logits(self, model: str, texts: Sequence[str], engine: str) -> Scores:
-        """Apply a linear head to the mean of the output's tokens, by averaging their logits."""
-        options = {"task": "token_classify", "use_activation": False}
-        response = await self._request(
-            "POST", "/pooling", {"model": model, "input": list(texts), **options}
-        )
-        tokenized = await self._post_all(
-            "/tokenize", ({"model": model, "prompt": text} for text in texts)
-        )
-        probabilities = [
-            _softmax_of_mean(row["data"][output_start(found["tokens"]) :])
-            for row, found in zip(_rows(response), tokenized, strict=True)
+    async def _encode(self, model: str, mode: Mode, inputs: Sequence[Input], engine: str) -> Scores:
+        """Send token ids with those of concurrent verdicts, since a request costs more than a row.
+
+        The caller has checked their lengths, so no input can fail the others.
+        """
+        if (model, mode) not in self._batchers:
+            self._batchers[model, mode] = Batcher(partial(self._pool, model, mode))
+        rows = await self._batchers[model, mode].map(cast("Sequence[list[int]]", inputs))
+        return Scores(rows, sum(map(len, inputs)), engine)
+
+    async def _pool(self, model: str, mode: Mode, inputs: list[list[int]]) -> list[list[float]]:
+        task = "embed" if mode == "embed" else "token_classify"
+        body = {"model": model, "input": inputs, "task": task, "use_activation": False}
+        rows = _rows(await self._request("POST", "/pooling", body))
+        if mode == "embed":
+            return [[float(value) for value in row["data"]] for row in rows]
+        # The mean of the tokens' logits equals the linear head applied to their mean vector.
+        return [
+            _softmax_of_mean(row["data"][output_start(tokens) :])
+            for row, tokens in zip(rows, inputs, strict=True)
         ]
-        return Scores(probabilities, _tokens(response), engine)
 
     async def _post_all(
         self, path: str, bodies: Iterable[Mapping[str, Any]]

@@ -9,7 +9,7 @@ from functools import cache
 from pathlib import Path
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.verifier._engine_settings import EngineSettings
+from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings
 from agentraft_ray.verifier.vllm._models import is_quantized
 
 __all__ = [
@@ -56,7 +56,7 @@ def serve_command(settings: EngineSettings, path: str) -> list[str]:
     }
     if settings.mode == "generate":
         options |= {"runner": "generate", "logprobs-mode": "processed_logprobs"}
-    elif settings.mode == "head":
+    elif settings.mode in ENCODER_MODES:
         options |= {"runner": "pooling"}
     else:
         options |= {"runner": "pooling", "convert": "classify"}

@@ -13,6 +13,11 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._addresses import ModelVersion, is_hub_id, local_directory, resolve
 from agentraft_ray.verifier._engine_settings import MAX_PROMPT_TOKENS, EngineSettings
 from agentraft_ray.verifier._prompt import LABELS, PASS
+from agentraft_ray.verifier.vllm._classifier import (
+    CLASSIFIER_CONFIG,
+    CLASSIFIER_LAYERS,
+    MEAN_POOLING,
+)
 from agentraft_ray.verifier.vllm._published import JudgeForm, form_of
 
 __all__ = [
@@ -21,6 +26,7 @@ __all__ = [
     "Kind",
     "ModelFiles",
     "adapter_path",
+    "context_tokens",
     "is_quantized",
     "label_of",
     "open_model",
@@ -40,8 +46,8 @@ _LORA_WEIGHT = re.compile(r"base_model\.model\.(.+)\.lora_(?:[AB]\.weight|embedd
 _OTHER_WEIGHTS = (".score.weight", ".base_layer.weight")
 _UNSUPPORTED_LORA = ("use_dora", "alora_invocation_tokens", "lora_bias", "trainable_token_indices")
 
-Kind = Literal["classify", "generate", "head"]
-"""An error classifier, an instruct model or a trained head."""
+Kind = Literal["classify", "embed", "generate", "head"]
+"""An error classifier, the encoder of a trained classifier, an instruct model or a trained head."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +74,9 @@ class ModelFiles:
         adapter: The adapter, if any.
         base: The files of `model`, or None if only a remote server has them.
         form: The prompt format of a known third-party judge, or None.
+        pass_threshold: The threshold that training has chosen, or None.
+        forced: The reason why a model that was saved by force has failed the gate, or "".
+        vector_size: For the encoder of a classifier, the length of its mean vector.
     """
 
     model: str
@@ -81,6 +90,9 @@ class ModelFiles:
     adapter: Adapter | None = None
     base: ModelVersion | None = None
     form: JudgeForm | None = None
+    pass_threshold: float | None = None
+    forced: str = ""
+    vector_size: int = 0
 
     @property
     def version(self) -> ModelVersion | None:
@@ -117,6 +129,8 @@ def open_model(
         form=form,
         max_prompt_tokens=record.get("max_prompt_tokens", files.max_prompt_tokens),
         trained_prompt=record.get("prompt", ""),
+        pass_threshold=record.get("pass_threshold"),
+        forced=record.get("forced") or "",
     )
 
 
@@ -208,8 +222,27 @@ def label_of(name: str) -> str:
     return PASS if name.upper() in _PASSES else name.upper()
 
 
+def _classifier(source: ModelVersion, config: dict[str, Any]) -> ModelFiles:
+    for name in (CLASSIFIER_CONFIG, TRAINING_RECORD, "tokenizer.json", *MEAN_POOLING):
+        source.read(name)
+    for name in source.weights:
+        _shapes(source, name)
+    return ModelFiles(
+        source.address,
+        source.name,
+        source.digest,
+        kind="embed",
+        labels=(),
+        max_prompt_tokens=context_tokens(config),
+        base=source,
+        vector_size=_shapes(source, CLASSIFIER_LAYERS)["weight"][-1],
+    )
+
+
 def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
     config = source.json("config.json")
+    if CLASSIFIER_LAYERS in source and kind != "generate":
+        return _classifier(source, config)
     architecture = str((config.get("architectures") or ["none"])[0])
     if architecture.endswith("ForTokenClassification") and kind in (None, "classify"):
         kind = "head"
@@ -241,13 +274,14 @@ def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
             "Export the model again."
         )
     separator = _pair_separator(source, config) if kind == "head" else ""
-    tokens = _context_tokens(config)
+    tokens = context_tokens(config)
     return ModelFiles(
         source.address, source.name, source.digest, kind, labels, tokens, separator, base=source
     )
 
 
-def _context_tokens(config: dict[str, Any]) -> int:
+def context_tokens(config: dict[str, Any]) -> int:
+    """Return the default limit on the length of a prompt, from a model's config.json."""
     longest = int(
         (config.get("text_config") or config).get("max_position_embeddings") or MAX_PROMPT_TOKENS
     )

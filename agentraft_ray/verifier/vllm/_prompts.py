@@ -25,10 +25,16 @@ from agentraft_ray.verifier._prompt import (
     letter_prompt,
 )
 from agentraft_ray.verifier._rubric import NO_RUBRIC, Rubric
+from agentraft_ray.verifier.vllm._classifier import INPUT_VERSION
 from agentraft_ray.verifier.vllm._published import JudgeForm
 
 # Change a version with its text. Models that were trained on the old text are then rejected.
-_VERSIONS = {"classify": "classifier-7", "generate": "label-4", "head": "head-1"}
+_VERSIONS = {
+    "classify": "classifier-7",
+    "generate": "label-4",
+    "head": "head-1",
+    "embed": INPUT_VERSION,
+}
 
 MAX_WINDOWS = 64
 

@@ -17,9 +17,11 @@ from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import (
+    ENCODER_MODES,
     EngineOptions,
     Engines,
     EngineSettings,
+    Input,
     Scores,
     encode_ray_options,
 )
@@ -55,6 +57,8 @@ class ServedModel:
         form: The prompt format of a known third-party judge, or None.
     """
 
+    source = _SOURCE  # The start of the model's name.
+
     def __init__(
         self,
         model: str | os.PathLike[str],
@@ -83,7 +87,8 @@ class ServedModel:
         digests = "+".join(
             digest[:12] for digest in (self.settings.digest, self.settings.adapter_digest) if digest
         )
-        return f"vllm:{self.files.name}@{digests}" if digests else f"vllm:{self.files.name}"
+        name = f"{self.source}:{self.files.name}"
+        return f"{name}@{digests}" if digests else name
 
     @property
     def host(self) -> str:
@@ -149,7 +154,7 @@ class ServedModel:
         if not self._base_url:
             local_engines().close(self.settings)
 
-    async def score(self, inputs: Sequence[str], timeout_s: float) -> Scores | VerifierFault:
+    async def score(self, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
         """Return valid probabilities for every input, or a fault."""
         scope = current_verdict_scope()
         with scope.waiting():
@@ -160,23 +165,26 @@ class ServedModel:
         return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
 
     async def _score_on_engines(
-        self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float
+        self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
-        engines: Engines = scope.connections.engines or local_engines()
         try:
             async with asyncio.timeout(timeout_s) as timer:
-                return await engines.score(self.settings, inputs)
+                return await self._send(scope, inputs)
         except TimeoutError:
             if not timer.expired():
                 raise
             return VerifierFault(
                 FaultKind.TIMEOUT,
-                f"the vLLM server did not respond within {timeout_s:.3g} s",
-                _SOURCE,
+                f"the model did not respond within {timeout_s:.3g} s",
+                self.source,
             )
 
+    async def _send(self, scope: VerdictScope, inputs: Sequence[Input]) -> Scores | VerifierFault:
+        engines: Engines = scope.connections.engines or local_engines()
+        return await engines.score(self.settings, inputs)
+
     async def _score_remotely(
-        self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float
+        self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
         """Score the inputs on the user's server, with rate limits and a circuit breaker."""
         connections, started, endpoint = (
@@ -214,6 +222,10 @@ class ServedModel:
     def _flaw(self, scores: Scores, count: int) -> str:
         if len(scores.probabilities) != count:
             return f"the server returned {len(scores.probabilities)} results for {count} inputs"
+        if size := self.files.vector_size:
+            vectors = scores.probabilities
+            is_valid = all(len(row) == size and math.isfinite(sum(row)) for row in vectors)
+            return "" if is_valid else f"the model must return vectors of {size} finite numbers"
         for row in scores.probabilities:
             # This comparison also rejects NaN.
             if len(row) != len(self.labels) or not all(0.0 <= share < math.inf for share in row):
@@ -267,8 +279,8 @@ def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSet
                 f"max_lora_rank must be at least {adapter.rank} for {adapter.version}, got "
                 f"{values['max_lora_rank']}."
             )
-    if files.kind == "head":
-        values.setdefault("dtype", "float32")  # The head was fitted to exact vectors.
+    if files.kind in ENCODER_MODES:
+        values.setdefault("dtype", "float32")  # The layers were fitted to exact vectors.
     settings = EngineSettings(
         model=files.model, mode=files.kind, form=form, digest=files.digest, **values
     )

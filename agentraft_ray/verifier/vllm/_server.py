@@ -32,7 +32,7 @@ from agentraft_ray._util.private_files import private_folder
 from agentraft_ray._util.retries import retry
 from agentraft_ray.errors import AgentRaftError, InvalidConfig
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
-from agentraft_ray.verifier._engine_settings import EngineSettings, Scores
+from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings, Input, Scores
 from agentraft_ray.verifier.vllm._client import ServerClient
 from agentraft_ray.verifier.vllm._command import (
     BASE_MODEL,
@@ -87,8 +87,10 @@ class _ServerError(AgentRaftError):
     """The server has exited, hangs, or returns invalid scores."""
 
 
-def probe_inputs(settings: EngineSettings) -> list[str]:
+def probe_inputs(settings: EngineSettings) -> list[Input]:
     """Return the inputs of a health check, which every working model can score."""
+    if settings.mode in ENCODER_MODES:
+        return [[2, 4, 3, 4, 3]]  # Every vocabulary has these ids.
     if settings.form:
         return [FORMS[settings.form].text("Numbers: 3 and 8.", "8 is larger.")]
     return ["request: Numbers: 3 and 8. Larger: answer: 8"]
@@ -121,7 +123,7 @@ class SupervisedServer:
         return state.fault
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[str]
+        self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs, after waiting for startup and loading the adapter if needed."""
         if (fault := await self.ready()) is not None:
@@ -341,7 +343,7 @@ class LocalEngines:
         self._servers: dict[str, SupervisedServer] = {}
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[str]
+        self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs on the server for `settings`, starting it if necessary."""
         return await self.server(settings).score(settings, inputs)

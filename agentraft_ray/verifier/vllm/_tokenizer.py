@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
 import json
+from typing import Any
 
 from agentraft_ray._util.extras import importing_extra
 

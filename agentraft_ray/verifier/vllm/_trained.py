@@ -10,8 +10,8 @@ from agentraft_ray._util.extras import describe_missing
 from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings, Input, Scores
 from agentraft_ray.verifier.vllm._in_process import score_in_process
+from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
 from agentraft_ray.verifier.vllm._served_model import ServedModel
-from agentraft_ray.verifier.vllm._verifier import ModelVerifier
 
 __all__ = ["TrainedVerifier"]
 

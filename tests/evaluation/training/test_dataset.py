@@ -63,7 +63,7 @@ def test_each_form_of_a_line_is_read(row: dict[str, Any], tmp_path: Path) -> Non
         ([], "must be an object"),
         (ROW | {"wrong": True}, 'either "label" or "wrong"'),
         ({"sources": SOURCE, "output": OUTPUT, "wrong": "no"}, "must be true or false"),
-        (ROW | {"label": 1}, "must be one of supported, unsupported"),
+        (ROW | {"label": 1}, "must be one of NONE"),
         (ROW | {"sources": ""}, "must be a non-empty"),
         ({"output": OUTPUT, "label": "supported"}, "has no sources"),
         (ROW | {"span": [[0, 3]]}, "span"),
@@ -139,7 +139,9 @@ def test_every_error_class_is_a_label(tmp_path: Path) -> None:
         ({"origin": "log:committed"}, [], "Skipped 40 outputs that only a verifier has labelled"),
         ({"sources": "Same \ud83d"}, [], "40 outputs are labelled as both correct and wrong"),
         (EDITED, ["--method=lora"], "Skipped 40 outputs that a reviewer wrote"),
-        ({"output": ""}, [], "Skipped 40 outputs that are empty"),
+        ({"origin": "log:approved"}, [], "because reviews and verdicts only train"),
+        ({"label": None}, [], "Skipped 40 outputs without a label"),
+        ({"output": ""}, ["--method=head"], "Skipped 40 outputs that are empty"),
         ({}, ["--step", "reply"], "Skipped 40 outputs of the step 'step'"),
         ({}, ["--test", "outputs.jsonl"], "--test must have other groups"),
         ({}, ["--trainer-options", "--seed 1"], "requires --method lora"),
@@ -157,7 +159,7 @@ def test_invalid_input_is_rejected_before_loading_a_model(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     rows = [
-        {"sources": f"Note {at}", "output": OUTPUT, "label": ("supported", "unsupported")[at % 2]}
+        {"sources": f"Note {at}", "output": OUTPUT * 3, "label": ("supported", "unsupported")[at % 2]}
         | change
         for at in range(40)
     ]

@@ -15,7 +15,7 @@ from agentraft_ray import Coordinator, Step, Task, Vote, llm, wrap
 from agentraft_ray.client import Decision
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.evaluation._training.dataset import grouped, read_outputs, usable
-from agentraft_ray.evaluation._training.stored_labels import stored_outputs
+from agentraft_ray.evaluation._training.stored_labels import BatchSample
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from agentraft_ray.verifier import CallableVerifier, LabelledCase, VerifyInput
 from agentraft_ray.verifier._prompt import JudgeSources
@@ -107,7 +107,7 @@ async def test_batch_gives_the_texts_that_its_verifier_saw(has_vote: bool) -> No
         step = Step("read", read, vote=vote, verifier=CallableVerifier(check))
         async with wrap(step, store="memory", max_retries=0, keep_rejected=not has_vote) as shop:
             await shop.batch(rows, name="bills", answer_column="answer").aio.run()
-            outputs = await stored_outputs(shop.client, ["bills"])
+            outputs = await (await BatchSample.draw(shop.client, "bills")).labelled_outputs()
     assert {texts(output.case.request) for output in outputs} == seen
     labels = sorted((one.case.request.task.inputs["n"], one.case.is_right) for one in outputs)
     assert labels == [(0, True), (1, False), (2, False)]
@@ -145,5 +145,5 @@ async def test_correction_overrides_an_earlier_label_of_the_audit() -> None:
         await (audit := Audit(shop.client, "tickets")).draw()
         await audit.label(run_id := (await audit.unlabelled())[0].run_id, "right")
         await shop.correct(run_id, RIGHT)
-        outputs = await stored_outputs(shop.client, ["tickets"])
+        outputs = await (await BatchSample.draw(shop.client, "tickets")).labelled_outputs()
     assert [one.case.request.output for one in outputs if one.case.is_right] == [RIGHT]

@@ -1,0 +1,313 @@
+"""The verdicts of a self-hosted model, whichever engine runs it."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from cachetools import LRUCache, cached
+
+from agentraft_ray._util.blocking import in_thread
+from agentraft_ray._util.throttled_log import warn_once
+from agentraft_ray._values.classes import class_of
+from agentraft_ray.errors import BudgetExhausted, InvalidConfig
+from agentraft_ray.taxonomy import (
+    MAX_SCORE,
+    Cost,
+    ErrorType,
+    FaultKind,
+    VerificationResult,
+    VerifierFault,
+)
+from agentraft_ray.verifier._engine_settings import (
+    ENCODER_MODES,
+    EngineSettings,
+    Input,
+    Scores,
+)
+from agentraft_ray.verifier._files import abstention
+from agentraft_ray.verifier._prompt import PASS, JudgeSources
+from agentraft_ray.verifier._rubric import Rubric
+from agentraft_ray.verifier._threshold import ThresholdVerifier
+from agentraft_ray.verifier.base import (
+    VerifyInput,
+    empty_rejection,
+    nonblocking,
+    settable,
+    time_limit_s,
+    undecided,
+)
+from agentraft_ray.verifier.vllm._classifier import Classifier, named_values
+from agentraft_ray.verifier.vllm._models import TRAINING_RECORD, ModelFiles
+from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS
+from agentraft_ray.verifier.vllm._served_model import ServedModel
+from agentraft_ray.verifier.vllm._tokenizer import Tokenizer
+
+__all__ = ["ModelVerifier"]
+
+_MIN_TIMEOUT_S = 0.001
+_MAX_CACHED_MODELS = 16
+
+
+_Score = Callable[[Sequence[Input]], Awaitable[Scores | VerifierFault]]
+
+
+class _ClassRow(NamedTuple):
+    """A classifier, with the class in an output and the key and token ids of its row."""
+
+    classifier: Classifier
+    output: str
+    key: str
+    tokens: list[int]
+    is_cut: bool
+
+
+class _WorstWindow(NamedTuple):
+    """The scores of the part (window) of an output that is least likely to be correct.
+
+    Attributes:
+        right: The probability that the output is correct.
+        label: The most probable error type.
+        where: The window's index, starting at 0.
+    """
+
+    right: float
+    label: str
+    where: int
+
+
+class ModelVerifier(ThresholdVerifier):
+    """The base of `VLLMVerifier` and `TrainedVerifier`, which describe the arguments."""
+
+    def __init__(
+        self,
+        model: ServedModel,
+        pass_threshold: float | None,
+        rubric: str = "",
+        max_windows: int = MAX_WINDOWS,
+    ) -> None:
+        if max_windows < 1:
+            raise InvalidConfig(f"max_windows must be at least 1, got {max_windows}.")
+        self._model, self._settings, files = model, model.settings, model.files
+        self._prompter = replace(model.prompter(max_windows), rubric=Rubric(rubric))
+        self._set_threshold(files.pass_threshold if pass_threshold is None else pass_threshold)
+        if files.forced:
+            warn_once("%s was saved by force, although %s.", files.name, files.forced)
+
+    @property
+    def is_classifier(self) -> bool:
+        """Whether the model predicts the step's class from its inputs."""
+        return self._settings.mode == "embed"
+
+    def training_rows(self) -> list[str]:
+        """Read the digests of the rows that ``agentraft verifier train`` has used.
+
+        Raises:
+            InvalidConfig: The model was trained that way, but its list of rows cannot be read.
+        """
+        version, is_trained = self._model.files.version, self._settings.mode in ENCODER_MODES
+        if version is None or not (is_trained or TRAINING_RECORD in version):
+            return []
+        rows = version.json(TRAINING_RECORD).get("rows")
+        if not rows or not isinstance(rows, list) or not all(":" in str(row) for row in rows):
+            raise InvalidConfig(
+                f"{version}/{TRAINING_RECORD} must list the training rows, because they can "
+                "neither measure the model nor certify a bound. Restore the file, or train again."
+            )
+        return rows
+
+    @settable
+    def is_judge(self) -> bool:
+        """Whether a model gives the verdicts."""
+        return True
+
+    @settable
+    def name(self) -> str:
+        """The model's name, with the digests of its weights."""
+        return self._model.name
+
+    @property
+    def identity(self) -> str:
+        """The name and all settings that can change a verdict."""
+        facts = [
+            self._model.flags,
+            f"prompt={self._prompter.version}{self._prompter.rubric.identity}",
+            f"pass_threshold={self._threshold:g}",
+        ]
+        return f"{self.name}({', '.join(facts)})"
+
+    def engines(self) -> tuple[EngineSettings, ...]:
+        return self._model.engines()
+
+    def missing(self) -> tuple[str, ...]:
+        return self._model.missing()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.name}>"
+
+    @nonblocking
+    async def verify(self, request: VerifyInput) -> VerificationResult:
+        if request.is_unexpectedly_empty:
+            return empty_rejection(self.name)
+        started, spending = time.perf_counter(), request.spending.part()
+
+        async def score(inputs: Sequence[Input]) -> Scores | VerifierFault:
+            limit = self._settings.max_prompt_tokens
+            max_cost = Cost(sum(min(len(one), limit) for one in inputs))
+            await spending.permit(max_cost)
+            with spending.call(max_cost) as call:
+                answer = await self._model.score(inputs, _left_s(request, started))
+                call.cost = Cost(answer.tokens if isinstance(answer, Scores) else 0)
+            return answer
+
+        try:
+            if self.is_classifier:
+                verdict = replace(await self._verify_class(request, score), is_retryable=False)
+            else:
+                verdict = await self._verify_output(request, score)
+        except BudgetExhausted as short:
+            verdict = VerificationResult.fault(str(short), short_of=short.fields["resource"])
+        return replace(
+            verdict,
+            verifier=self.name,
+            prompt=verdict.prompt or self._prompter.version,
+            cost=spending.so_far() + Cost(0, 0.0, time.perf_counter() - started),
+        )
+
+    # --- classifiers ---
+
+    async def _verify_class(self, request: VerifyInput, score: _Score) -> VerificationResult:
+        row: _ClassRow | str = await in_thread(self._read_row, request)
+        if isinstance(row, str):
+            return VerificationResult.abstain(row, score=MAX_SCORE)
+        answer = await score([row.tokens])
+        if isinstance(answer, VerifierFault):
+            return undecided(answer, "the model gave no verdict")
+        doubt = row.classifier.doubt(answer.probabilities[0], row.key, row.output)
+        facts: dict[str, Any] = {"score": doubt.score, "prompt": self._prompt_of(answer)}
+        if row.is_cut:
+            facts["evidence"] = (f"the classifier read only the first {len(row.tokens)} tokens",)
+        if doubt.rival is None:
+            reasoning = f"the classifier has not learned the class {row.output:.200}"
+            return VerificationResult.abstain(reasoning, **facts)
+        if 1 - doubt.score >= self._threshold:
+            reasoning = f"the classifier gives {row.output} the score {doubt.score:.2f}"
+            return VerificationResult.ok(confidence=1 - doubt.score, reasoning=reasoning, **facts)
+        reasoning = (
+            f"the classifier doubts {row.output}; the class may be {doubt.rival} (score "
+            f"{doubt.score:.2f}, limit {1 - self._threshold:.2f})"
+        )
+        return VerificationResult.fail(
+            ErrorType.HALLUCINATION, confidence=doubt.score, reasoning=reasoning, **facts
+        )
+
+    def _read_row(self, request: VerifyInput) -> _ClassRow | str:
+        """Return the classifier's view of a request, or the reason for an abstention."""
+        classifier = _classifier_of(self._model.files)
+        field, inputs = classifier.config.field, classifier.config.inputs
+        values = named_values(request, inputs.names)
+        if not values:
+            raise InvalidConfig(
+                f"{inputs.flaw(values)} of {request.step.name!r}. Restore that name, or "
+                "train again."
+            )
+        if (output := class_of(request.output, field)) is None:
+            return f"the output has no class in {field!r}" if field else "the output is not a class"
+        if flaw := inputs.flaw(values):
+            return flaw
+        tokens, is_cut = _tokenizer_of(self._model.files).start_of(
+            inputs.text(values), self._settings.max_prompt_tokens
+        )
+        return _ClassRow(classifier, output, inputs.key(values), tokens, is_cut)
+
+    # --- models that read the output ---
+
+    async def _verify_output(self, request: VerifyInput, score: _Score) -> VerificationResult:
+        sources = await in_thread(JudgeSources, request)
+        if sources.files:
+            return abstention([file for _, file in sources.files], self.name)
+        questions = self._questions(request.output, sources)
+        answer: Scores | VerifierFault = VerifierFault(FaultKind.TOO_LONG, "no prompt fits")
+        notes: tuple[str, ...] = ()
+        while question := await in_thread(next, questions, None):
+            inputs, left_out = question
+            notes = (f"not shown to the model: {left_out}",) if left_out else ()
+            if not inputs:
+                return VerificationResult.abstain(
+                    f"the output needs more windows than max_windows={self._prompter.max_windows}. "
+                    "Split the step or raise max_windows."
+                )
+            answer = await score(inputs)
+            if isinstance(answer, Scores) or answer.kind is not FaultKind.TOO_LONG:
+                break
+        if isinstance(answer, VerifierFault):
+            return undecided(answer, "the model gave no verdict", evidence=notes)
+        verdict = self._verdict(self._worst_window(answer), len(answer.probabilities), notes)
+        return replace(verdict, prompt=self._prompt_of(answer))
+
+    def _questions(
+        self, output: Any, sources: JudgeSources
+    ) -> Iterator[tuple[Sequence[Input], str]]:
+        """Yield ever shorter inputs for the engine, each with a description of the omissions."""
+        for texts, left_out in self._prompter.questions(output, sources):
+            if self._settings.mode != "head":
+                yield texts, left_out
+                continue
+            windows = list(map(_tokenizer_of(self._model.files).encode, texts))
+            if all(len(window) <= self._settings.max_prompt_tokens for window in windows):
+                yield windows, left_out
+
+    def _prompt_of(self, answer: Scores) -> str:
+        return f"{self._prompter.version}@{answer.engine}"
+
+    def _worst_window(self, scores: Scores) -> _WorstWindow:
+        """Return the scores of the window with the lowest pass probability."""
+        found = [
+            dict(zip(self._model.labels, probability, strict=True))
+            for probability in scores.probabilities
+        ]
+        where = min(range(len(found)), key=lambda at: found[at][PASS])
+        wrong = {label: share for label, share in found[where].items() if label != PASS}
+        return _WorstWindow(
+            min(1.0, max(0.0, found[where][PASS])), max(wrong, key=wrong.__getitem__), where
+        )
+
+    def _verdict(
+        self, worst: _WorstWindow, count: int, notes: tuple[str, ...]
+    ) -> VerificationResult:
+        where = (f"window {worst.where + 1} of {count}",) if count > 1 else ()
+        if (right := worst.right) >= self._threshold:
+            return VerificationResult.ok(
+                confidence=right,
+                reasoning=f"the output is correct with probability {right:.3f}",
+                evidence=notes,
+            )
+        return VerificationResult.fail(
+            ErrorType(worst.label),
+            confidence=1.0 - right,
+            reasoning=(
+                f"the output is correct with probability {right:.3f}, under the threshold of "
+                f"{self._threshold:g}"
+            ),
+            evidence=notes + where,
+        )
+
+
+def _left_s(request: VerifyInput, started: float) -> float:
+    return max(_MIN_TIMEOUT_S, time_limit_s(request) - (time.perf_counter() - started))
+
+
+# These parts are not attributes, because a cluster receives the verifier in pickled form.
+@cached(LRUCache(_MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
+def _tokenizer_of(files: ModelFiles) -> Tokenizer:
+    assert files.base is not None
+    return Tokenizer(files.base.read("tokenizer.json"))
+
+
+@cached(LRUCache(_MAX_CACHED_MODELS), lambda files: files.digest, condition=threading.Condition())
+def _classifier_of(files: ModelFiles) -> Classifier:
+    assert files.base is not None
+    return Classifier.read(files.base)
