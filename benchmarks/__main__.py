@@ -63,6 +63,11 @@ _VERIFIERS = Suite(
             "Which failed runs and wrong writes of real agents are caught?",
             ("grounding",),
         ),
+        "classes": Entry(
+            "verifiers.classes:main",
+            "Does a classifier that learns from a batch guard a large model?",
+            ("openai",),
+        ),
         "validity": Entry(
             "verifiers.validity:main",
             "Do injected faults predict which real errors a check stops?",

@@ -30,8 +30,8 @@ class Prompt(TypedFunction):
 
     >>> from agentraft_ray import llm
     >>> prompt = llm("Is {order.id} in {text}?", output=bool, model="openai:MODEL")
-    >>> prompt.input_names(["id", "order", "text"])
-    ('order', 'text')
+    >>> prompt.placeholders
+    ('order.id', 'text')
     """
 
     template: str | None
@@ -55,21 +55,6 @@ class Prompt(TypedFunction):
     async def __call__(self, ctx: StepContext) -> Any:
         """Fill in the prompt from `ctx`, and return the model's typed reply."""
         return await self.run(ctx)
-
-    def input_names(self, available: Collection[str]) -> tuple[str, ...] | None:
-        """Return the inputs and earlier steps that the template reads, in order.
-
-        Args:
-            available: The names of the task's inputs and the earlier steps. They determine
-                whether ``{a.b}`` is an input with a dot in its name, or a field of ``a``.
-
-        Returns:
-            The names among `available`, or None for a function, which may read any of them.
-        """
-        if self.template is None:
-            return None
-        names = (name if name in available else name.split(".")[0] for name in self.placeholders)
-        return tuple(dict.fromkeys(name for name in names if name in available))
 
 
 class PromptText(NamedTuple):

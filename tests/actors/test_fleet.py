@@ -8,7 +8,7 @@ import pytest
 
 from agentraft_ray import TieredVerifier, Verifier
 from agentraft_ray.actors.fleet import batching
-from agentraft_ray.actors.fleet.batching import Batcher
+from agentraft_ray.actors.fleet.batching import ScoreSender
 from agentraft_ray.actors.fleet.table import FleetTable
 from agentraft_ray.cluster._fleet import version_of
 from agentraft_ray.errors import InvalidConfig
@@ -38,7 +38,7 @@ async def test_concurrent_requests_share_batches_and_get_their_own_results() -> 
         sizes.append(len(batch))
         return [Scores([], int(text), "") for (text,) in batch]
 
-    batcher = Batcher(send)
+    batcher = ScoreSender(send)
     results = await asyncio.gather(*(batcher.score([str(number)]) for number in range(40)))
     assert [result.tokens for result in results] == list(range(40))
     assert sizes == [16, 16, 8]
@@ -55,13 +55,13 @@ async def test_only_lost_requests_are_sent_again(
         sent.append(batch)
         return [VerifierFault(kind, "", "vllm")]
 
-    assert (await Batcher(send).score(["text"])).kind is kind
+    assert (await ScoreSender(send).score(["text"])).kind is kind
     assert len(sent) == tries
 
 
 async def test_batch_is_aborted_only_with_its_last_request() -> None:
     reply, sent = asyncio.get_running_loop().create_future(), []
-    batcher = Batcher(lambda batch: sent.append(batch) or reply)
+    batcher = ScoreSender(lambda batch: sent.append(batch) or reply)
     first, second = (asyncio.create_task(batcher.score([text])) for text in "ab")
     await until(lambda: sent, "the batch")
     first.cancel()

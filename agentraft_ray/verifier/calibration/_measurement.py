@@ -1,55 +1,45 @@
-"""Runs a verifier on labelled cases, and measures how well its scores separate them."""
+"""Runs a verifier on labelled cases."""
 
 from __future__ import annotations
 
 import asyncio
-import math
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 from agentraft_ray._util.import_paths import import_object
+from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.pipeline._step import accepts_arguments
 from agentraft_ray.taxonomy import VerificationResult
 from agentraft_ray.verifier.base import Verifier, ask
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 from agentraft_ray.verifier.composite import as_verifier
 
-__all__ = ["auroc", "verifier_at", "verify_cases"]
+__all__ = ["verifier_at", "verify_cases"]
 
 _DEADLINE_S = 120.0
-
-
-def auroc(right: Iterable[float], wrong: Sequence[float]) -> float:
-    """Return the probability that a wrong output scores higher than a correct one.
-
-    Ties count half. The result is NaN if either collection is empty.
-    """
-    ordered = sorted(right)
-    pairs = len(ordered) * len(wrong)
-    return (
-        sum(bisect_left(ordered, score) + bisect_right(ordered, score) for score in wrong)
-        / (2 * pairs)
-        if pairs
-        else math.nan
-    )
 
 
 async def verify_cases(
     verifier: Verifier,
     cases: Sequence[LabelledCase],
-    max_concurrency: int = 8,
+    max_concurrency: int = 16,
 ) -> list[VerificationResult]:
     """Verify each case, and return the verdicts in order."""
     pending, verdicts = enumerate(cases), dict[int, VerificationResult]()
 
+    bar = ProgressLine()
+
     async def work() -> None:
         for position, case in pending:
             verdicts[position] = await ask(verifier, replace(case.request, deadline_s=_DEADLINE_S))
+            bar.update(f"Verifying: {len(verdicts):,} of {len(cases):,}", len(verdicts), len(cases))
 
-    async with asyncio.TaskGroup() as workers:
-        for _ in range(max_concurrency):
-            workers.create_task(work())
+    try:
+        async with asyncio.TaskGroup() as workers:
+            for _ in range(max_concurrency):
+                workers.create_task(work())
+    finally:
+        bar.erase()
     return [verdicts[position] for position in range(len(cases))]
 
 

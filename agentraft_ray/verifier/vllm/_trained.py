@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Sequence
 
-from agentraft_ray._providers.connections import VerdictScope
 from agentraft_ray._util.extras import describe_missing
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import ENCODER_MODES, EngineSettings, Input, Scores
 from agentraft_ray.verifier.vllm._in_process import score_in_process
 from agentraft_ray.verifier.vllm._model_verifier import ModelVerifier
@@ -67,5 +68,12 @@ class _InProcessModel(ServedModel):
         message = describe_missing(f"The verifier {self.name}", "encoder")
         return (message,) if message else ()
 
-    async def _send(self, scope: VerdictScope, inputs: Sequence[Input]) -> Scores:
-        return await score_in_process(self.settings, inputs)
+    async def _score_on_engine(
+        self, inputs: Sequence[Input], timeout_s: float
+    ) -> Scores | VerifierFault:
+        try:
+            async with asyncio.timeout(timeout_s):
+                return await score_in_process(self.settings, inputs)
+        except TimeoutError:
+            message = f"the model was still loading or busy after {timeout_s:.3g} s"
+            return VerifierFault(FaultKind.TIMEOUT, message, self.name)

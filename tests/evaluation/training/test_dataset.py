@@ -159,7 +159,11 @@ def test_invalid_input_is_rejected_before_loading_a_model(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     rows = [
-        {"sources": f"Note {at}", "output": OUTPUT * 3, "label": ("supported", "unsupported")[at % 2]}
+        {
+            "sources": f"Note {at}",
+            "output": OUTPUT * 3,
+            "label": ("supported", "unsupported")[at % 2],
+        }
         | change
         for at in range(40)
     ]
