@@ -181,7 +181,7 @@ class Replay:
         rows = [{"id": at, "text": self._rows[at].inputs.text} for at in numbers]
         batch = coordinator.batch(rows, name="rows", id_column="id", max_failure_rate=1.0).aio
         await batch.run()
-        shipped = [row async for row in batch.rows() if row.status == "succeeded"]
+        shipped = [row for row in await batch.rows(limit=len(rows)) if row.status == "succeeded"]
         in_review = [entry async for entry in coordinator.client.reviews.entries()]
         if len(shipped) + len(in_review) != len(rows):
             raise RuntimeError(f"Every row must ship or wait for review: {await batch.causes()}")

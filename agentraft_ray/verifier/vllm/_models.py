@@ -223,7 +223,7 @@ def label_of(name: str) -> str:
 
 
 def _classifier(source: ModelVersion, config: dict[str, Any]) -> ModelFiles:
-    for name in (CLASSIFIER_CONFIG, TRAINING_RECORD, "tokenizer.json", *MEAN_POOLING):
+    for name in (CLASSIFIER_LAYERS, TRAINING_RECORD, "tokenizer.json", *MEAN_POOLING):
         source.read(name)
     for name in source.weights:
         _shapes(source, name)
@@ -241,7 +241,7 @@ def _classifier(source: ModelVersion, config: dict[str, Any]) -> ModelFiles:
 
 def _plain(source: ModelVersion, kind: Kind | None) -> ModelFiles:
     config = source.json("config.json")
-    if CLASSIFIER_LAYERS in source and kind != "generate":
+    if CLASSIFIER_CONFIG in source and kind != "generate":
         return _classifier(source, config)
     architecture = str((config.get("architectures") or ["none"])[0])
     if architecture.endswith("ForTokenClassification") and kind in (None, "classify"):

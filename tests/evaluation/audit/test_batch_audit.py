@@ -64,7 +64,8 @@ async def test_labels_are_stored_and_measure_a_shadow_verifier(coordinator: Coor
     shadow = CallableVerifier(lambda request: "7" not in request.output and bool(request.calls))
     found = (await audit.estimate(shadow=shadow)).shadow
     assert found is not None
-    assert (found.wrong_stopped, found.right_stopped) == (Proportion(1, 1), Proportion(1, 19))
+    assert found.wrong_stopped == Proportion(1, 1, groups=1)
+    assert found.right_stopped == Proportion(1, 19, groups=19)
     await audit.mark_trained(cases)
     with pytest.raises(InvalidConfig, match="trained no verifier"):
         await audit.estimate(shadow=shadow)

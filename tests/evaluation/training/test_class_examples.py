@@ -127,7 +127,7 @@ async def test_reviews_only_train_and_a_later_audit_tests_the_models_output(vote
     async with wrap(Step("sort", sort, verifier=doubts, vote=vote), store="memory") as shop:
         batch = shop.batch(ROWS, name="b", goal="Sort", id_column="id").aio
         await batch.run()
-        runs = [row.run_id async for row in batch.rows()]
+        runs = [row.run_id for row in await batch.rows()]
         await shop.client.accept(runs[0], "sort", truth(0))
         await shop.client.accept(runs[1], "sort")
         await batch.run()

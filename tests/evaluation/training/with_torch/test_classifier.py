@@ -119,7 +119,7 @@ async def test_doubt_escalates_in_batches_outside_the_event_loop(
     step = Step("sort", sort, vote=Vote([["cheap"], ["strong"]]), verifier=verifier)
     async with wrap(step, store="memory") as shop:
         await (batch := batch_of(shop, range(200, 260))).run()
-        assert [row.output async for row in batch.rows()] == list(map(truth, range(200, 260)))
+        assert [row.output for row in await batch.rows()] == list(map(truth, range(200, 260)))
     sizes, threads = zip(*passes, strict=True)
     assert (sum(sizes), max(sizes) > 1, threading.current_thread() in threads) == (72, True, False)
 
