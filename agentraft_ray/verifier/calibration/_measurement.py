@@ -10,7 +10,8 @@ from agentraft_ray._util.import_paths import import_object
 from agentraft_ray._util.terminal import ProgressLine
 from agentraft_ray.pipeline._step import accepts_arguments
 from agentraft_ray.taxonomy import VerificationResult
-from agentraft_ray.verifier.base import Verifier, ask
+from agentraft_ray.verifier._model_waits import ask_when_ready
+from agentraft_ray.verifier.base import Verifier
 from agentraft_ray.verifier.calibration._cases import LabelledCase
 from agentraft_ray.verifier.composite import as_verifier
 
@@ -31,7 +32,9 @@ async def verify_cases(
 
     async def work() -> None:
         for position, case in pending:
-            verdicts[position] = await ask(verifier, replace(case.request, deadline_s=_DEADLINE_S))
+            verdicts[position] = await ask_when_ready(
+                verifier, replace(case.request, deadline_s=_DEADLINE_S)
+            )
             bar.update(f"Verifying: {len(verdicts):,} of {len(cases):,}", len(verdicts), len(cases))
 
     try:
