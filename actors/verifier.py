@@ -147,6 +147,7 @@ class VerifierActor(RequestActor):
                 checked,
                 limits=limits,
                 only=command.only,
+                standing=command.standing,
             )
 
     async def _permit(

@@ -55,7 +55,7 @@ from agentraft_ray._cli.output import (
 )
 from agentraft_ray._cli.prompt_options import PromptJob, prompt_options
 from agentraft_ray._cli.row_options import filter_options
-from agentraft_ray._protocol.records import abbreviated
+from agentraft_ray._protocol.records import OnReject, abbreviated
 from agentraft_ray._util.display import cost_text
 from agentraft_ray._util.import_paths import add_project_to_path
 from agentraft_ray._util.terminal import ProgressLine
@@ -126,6 +126,7 @@ def batch() -> None:
           --id-column ticket_id --goal "Answer the ticket"
       agentraft batch status november
       agentraft batch retry november
+      agentraft batch retry november --stale --on-reject review
       agentraft batch export november results.parquet
     """  # noqa: D301
 
@@ -251,6 +252,12 @@ def run(
 @filter_options
 @pipeline_option
 @click.option("--step", help="Also run this committed step again, and the steps that depend on it.")
+@click.option(
+    "--on-reject",
+    type=click.Choice(["retry", "review"]),
+    default="retry",
+    help="If a new check rejects a stored output: run its step again (default), or ask a human.",
+)
 @fresh_option
 @discard_option
 @undone_option
@@ -262,6 +269,7 @@ def retry(
     filters: RowFilter,
     pipeline: str,
     step: str | None,
+    on_reject: OnReject,
     fresh: bool,
     discard: Discard,
     undone: tuple[str, ...],
@@ -272,6 +280,7 @@ def retry(
 
     Committed steps are kept unless they have changed, and no effect runs twice. An output or
     question that waits for a human is discarded. Pass INPUT if you have corrected rows.
+    If only the checks of a step have changed, the new checks run on its stored output.
 
     \b
     Examples:
@@ -281,13 +290,21 @@ def retry(
       agentraft batch retry november --status succeeded --step reply
     """  # noqa: D301
     job = _Job(name, **options)
+    if step and on_reject == "review":
+        raise click.UsageError("--on-reject review cannot be combined with --step.")
     if all(value is None for value in filters.values()):
         filters["status"] = "failed"
 
     def start(opened: AsyncBatch, shared: _Options) -> Awaitable[BatchStatus]:
         if step is None:
             return opened.retry(
-                fresh=fresh, discard=discard, undone=undone, by=by, **shared, **filters
+                on_reject=on_reject,
+                fresh=fresh,
+                discard=discard,
+                undone=undone,
+                by=by,
+                **shared,
+                **filters,
             )
         return opened.fork(step, discard=discard, undone=undone, by=by, **shared, **filters)
 
@@ -295,6 +312,7 @@ def retry(
         return opened.plan(
             "fork" if step else "retry",
             step or "",
+            fresh=fresh and not step,
             discard=discard,
             undone=undone,
             allow=job.allow,

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from agentraft_ray._engine.forking import fork
 from agentraft_ray._protocol import blame
+from agentraft_ray._protocol.kept_outputs import kept_outputs
 from agentraft_ray._protocol.messages import Finding
 from agentraft_ray._protocol.records import BLAME, HUMAN, HumanDecision, Rerun, StepCommitted
 from agentraft_ray._worker.child_runs import ChildRequest, Revision
@@ -37,9 +38,20 @@ async def fork_child(
         revision.has_new_hint
         and not revision.changed
         and (not revision.outdated or revision.outdated == {plan.name(at)})
-        and (has_new_note or blame.may_run_again(origin, at))
+        and (has_new_note or origin.may_run_again(at))
     )
-    if not is_revised and (names := revision.changed | revision.outdated):
+    kept = None
+    if revision.is_check and not revision.changed:
+        on_reject = (await logs.first_record(child.task.parent)).on_reject
+        kept = kept_outputs(origin, plan, (), [step.name for step in plan.spec.block], on_reject)
+        if kept is not None:
+            at = plan.require_index(kept.first_missing(plan), child.run_id)
+        elif origin.plan.fingerprint == plan.fingerprint and not origin.started_children:
+            return False
+        else:  # The changed steps have no output that can be checked.
+            at, changed = 0, set(range(plan.size))
+        task = replace(task, hint=origin.task.hint, note=origin.task.note)
+    elif not is_revised and (names := revision.changed | revision.outdated):
         if revision.keeps_hint and not task.hint:
             task = replace(task, hint=origin.task.hint, note=task.note or origin.task.note)
         done = {origin.plan.name(it) for it in range(origin.plan.size) if origin.is_committed(it)}
@@ -79,6 +91,7 @@ async def fork_child(
                 changed=set(map(plan.name, changed)),
                 amend=amend,
                 recall=recall,
+                kept=kept,
                 may_skip_effects=revision.may_skip_effects,
                 discard="samples" if revision.rerun is Rerun.REDRAW else (),
                 reruns=dict.fromkeys(map(plan.name, range(plan.width)), revision.inner_rerun),

@@ -12,6 +12,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from agentraft_ray._engine.kept_samples import copied_samples
+from agentraft_ray._protocol.kept_outputs import KeptOutputs
 from agentraft_ray._protocol.plan import Plan, plan_of
 from agentraft_ray._protocol.records import (
     AttemptFailed,
@@ -19,6 +20,7 @@ from agentraft_ray._protocol.records import (
     AttemptStarted,
     CallRecorded,
     CallsForgotten,
+    CheckRequested,
     ChildCharged,
     CommandTaken,
     CostBooked,
@@ -116,15 +118,21 @@ class Sharing:
     """
 
     def __init__(
-        self, origin: RunState, records: list[Record], plan: Plan, at: int, changed: Collection[str]
+        self,
+        origin: RunState,
+        records: list[Record],
+        plan: Plan,
+        at: int,
+        changed: Collection[str],
+        kept: KeptOutputs | None = None,
     ) -> None:
-        self._changed = changed
+        self._changed, self._kept = changed, kept
         self._origin, self._records, self._plan = origin, records, plan
         old = origin.plan
         self._new_indexes = {step: plan.index_of(old.name(step)) for step in range(old.size)}
         self._rerun_steps = {at, *plan.descendants(at)}
         self._cut = self._first_record_of(at)
-        committed = sorted(filter(origin.is_committed, range(old.size)), key=origin.position)
+        committed = sorted(filter(origin.has_commit, range(old.size)), key=origin.position)
         self._check_unchanged(committed, {at, *plan.ancestors(at)}, at)
         accused = {step for record in records[self._cut :] for step in _accused_in(record)}
         self._later = self._unchanged(committed, accused)
@@ -142,6 +150,9 @@ class Sharing:
 
         The first list includes the commits of parallel branches, and the second omits them.
         """
+        if self._kept or any(isinstance(record, CheckRequested) for record in self._records):
+            yield self._of_kept_steps()
+            return
         last = max(map(self._origin.position, self._later), default=-1)
         if last >= self._cut:
             yield [*self._before(), *self._of_other_branches(last + 1)]
@@ -151,6 +162,31 @@ class Sharing:
         """Return all records, for a fork that continues where a successful run has ended."""
         self._cut, self._undone = len(self._records), set()
         return list(self._before())
+
+    def _of_kept_steps(self) -> list[Record]:
+        """Return all records of the steps that keep their outputs.
+
+        The check of a stored output follows the records of its dependents, so no single position
+        separates the kept work from the rest.
+        """
+        origin = self._origin
+        for step, new_index in () if self._kept else self._new_indexes.items():
+            if new_index in self._rerun_steps or not origin.has_commit(step):
+                self._left_out.add(step)
+        for position, record in enumerate(records := [*self._records]):
+            if isinstance(record, RunReopened):
+                end = records[position - 1]
+                error = end.error if isinstance(end, RunFinished) else None
+                is_kept = error is None or error.fields.get("step_index") not in self._left_out
+                records[position] = replace(
+                    record,
+                    steps=tuple(step for step in record.steps if step not in self._left_out),
+                    is_completion=record.is_completion and is_kept,
+                )
+        if origin.finished is not None:
+            records[-1] = NOTHING
+        self._records = records
+        return self.everything()
 
     def _first_record_of(self, at: int) -> int:
         """Return the log position where the step first ran on its current inputs.
@@ -186,6 +222,8 @@ class Sharing:
         return len(self._records)
 
     def _is_same(self, step: int) -> bool:
+        if self._kept:
+            return self._origin.plan.name(step) in self._kept.steps
         new_index = self._new_indexes[step]
         if new_index is None or self._plan.name(new_index) in self._changed:
             return False
@@ -361,6 +399,7 @@ async def fork(
     amend: Callable[[_Decisions], Awaitable[_Decisions]] | None = None,
     recall: _Recall | None = None,
     reruns: Mapping[str, Rerun] | None = None,
+    kept: KeptOutputs | None = None,
 ) -> RunState:
     """Create a run that copies the log of `run_id` up to the point where `step` started.
 
@@ -384,6 +423,7 @@ async def fork(
         recall: If given, the fork copies the whole log of a successful run. This function then
             returns the records that remove the commit of `step`.
         reruns: The child runs that run again, by the name of their step.
+        kept: If given, the fork keeps exactly these outputs, and runs their new verifiers.
 
     Raises:
         RunNotFound: The original run does not exist.
@@ -430,9 +470,14 @@ async def fork(
         discards,
         reruns=_reruns(origin, plan, reruns or {}, discards),
     )
+    if is_same(admitted.task, origin.task):
+        restarted = () if recall else (index, *plan.descendants(index))
+        admitted = _with_checks(admitted, origin, restarted, kept)
     # Use a thread, because replaying a long log takes seconds and would delay lease renewals.
     select = (
-        partial(_recalled, recall=recall) if recall else partial(_shared, at=index, edited=changed)
+        partial(_recalled, recall=recall)
+        if recall
+        else partial(_shared, at=index, edited=changed, kept=kept)
     )
     admitted, shared = await asyncio.get_running_loop().run_in_executor(
         runtime_threads, select, origin, records, admitted
@@ -451,6 +496,27 @@ async def fork(
         await add_fork(logs, origin, new_id)
     await _copy(logs, origin, shared[state.index - 1 :], state, meta.token, owner)
     return state
+
+
+def _with_checks(
+    admitted: RunAdmitted, origin: RunState, restarted: Iterable[int], kept: KeptOutputs | None
+) -> RunAdmitted:
+    """Note in a fork's first record which of its stored outputs have received other verifiers."""
+    if not (kept or origin.rechecked):
+        return admitted
+    plan = plan_of(admitted.plan)
+    # A vote that runs again reuses its samples.
+    renewed = {plan.name(step) for step in restarted if not plan.step(step).votes}
+    names = origin.rechecked - (renewed - kept.steps if kept else renewed)
+    policies = {*origin.former_policies}
+    for verifier in (origin.plan.policies.verifier, *origin.former_verifiers):
+        policies.update(origin.plan.policy_digest(it, verifier) for it in range(origin.plan.width))
+    return replace(
+        admitted,
+        rechecked=tuple(sorted(names | kept.checked if kept else names)),
+        former_policies=tuple(sorted(policies)),
+        on_reject=kept.on_reject if kept else origin.on_reject,
+    )
 
 
 def _for_new_keys(decisions: _Decisions, old_root: str, new_root: str) -> Iterator[HumanDecision]:
@@ -634,7 +700,12 @@ async def _copied_blobs(
 
 
 def _shared(
-    origin: RunState, records: list[Record], admitted: RunAdmitted, at: int, edited: Collection[str]
+    origin: RunState,
+    records: list[Record],
+    admitted: RunAdmitted,
+    at: int,
+    edited: Collection[str],
+    kept: KeptOutputs | None,
 ) -> tuple[RunAdmitted, list[Record]]:
     """Return a fork's first record and the longest valid list of records to copy after it.
 
@@ -647,12 +718,14 @@ def _shared(
     problem: LogCorrupted | None = None
     candidates: Iterable[list[Record]] = [[]]
     if is_same(admitted.task, origin.task):
-        candidates = Sharing(origin, records, plan, at, edited).candidates()
+        candidates = Sharing(origin, records, plan, at, edited, kept).candidates()
     for shared in candidates:
         if admitted.keys_of:
             shared += _later_effects(origin, records, shared, plan, at)  # noqa: PLW2901
         else:
             shared = _without_effects(shared, {at, *plan.descendants(at)})  # noqa: PLW2901
+        if kept:
+            shared.extend(kept.requests(origin, records, plan, admitted.at))
         begun = replace(admitted, forked_from=(origin.run_id, 1 + len(shared)))
         try:
             state = _folded(begun, shared)
@@ -674,7 +747,7 @@ def _shared(
                 forked_from=(origin.run_id, 1 + len(shared)),
                 repeated=_repeated(origin, state),
             )
-            return _with_decisions(begun, state, origin.run_id), shared
+            return _with_decisions(begun, state, origin.run_id, keeps_labels=bool(kept)), shared
     changed = changed_between(origin.plan, plan)
     raise FingerprintMismatch(
         f"run {origin.run_id!r} cannot be forked at this step: {changed}, and the steps that the "
@@ -693,7 +766,7 @@ def _repeated(origin: RunState, fork: RunState) -> tuple[int, ...]:
         and (old := origin.plan.index_of(fork.plan.name(step))) is not None
         and (
             old in origin.impact.repeated
-            or (origin.has_started(old) and not fork.is_committed(step))
+            or (origin.has_started(old) and not fork.is_committed(step) and step not in fork.checks)
         )
     )
 
@@ -708,12 +781,14 @@ def _recalled(
     return replace(admitted, forked_from=(origin.run_id, 1 + len(shared))), shared
 
 
-def _with_decisions(admitted: RunAdmitted, fork: RunState, origin: str) -> RunAdmitted:
+def _with_decisions(
+    admitted: RunAdmitted, fork: RunState, origin: str, *, keeps_labels: bool
+) -> RunAdmitted:
     """Apply `discard` to a fork's decisions, and check that its copied commits obey them."""
-    kept = set(filter(fork.is_committed, fork.decisions.by_step))
+    kept = set(filter(fork.has_commit, fork.decisions.by_step))
     if "decisions" in admitted.discards:
         return replace(admitted, decisions=discarded(admitted.decisions, kept))
-    if objections := fork.objections():
+    if objections := [it for it in fork.objections() if it.about != "label" or not keeps_labels]:
         other = objections[0]
         raise FingerprintMismatch(
             f"run {origin!r} cannot be forked at this step, because a reviewer has "

@@ -92,6 +92,7 @@ async def verify_output(
     *,
     limits: LimitScope | None,
     only: Members | None = None,
+    standing: tuple[str, ...] = (),
 ) -> VerificationResult | None:
     """Verify an output with the pipeline's and the step's verifiers, and apply `checked`.
 
@@ -100,8 +101,11 @@ async def verify_output(
 
     If `previous` names a verifier, the verdict must come from a different verifier. If there is no
     other verifier, return None. With `only`, return the findings of these members, or None.
+    The members in `standing` do not run.
     """
     verifier, spending = compiled.verifier_of(step), Spending()
+    if standing:
+        verifier = compiled.new_verifier_of(step, standing)
     priced, limited = pipeline_prices.set(compiled.prices), current_limits.set(limits)
     metered = current_meter.set(None)  # A child run inherits the context of its parent's step.
     try:
@@ -231,6 +235,7 @@ async def judge(
         hosted.checked,
         limits=limits,
         only=command.only,
+        standing=command.standing,
     )
 
 

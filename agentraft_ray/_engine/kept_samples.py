@@ -24,7 +24,8 @@ def copied_samples(origin: RunState, records: list[Record], fork: RunState) -> l
         for step in heirs(origin.plan, kept.step, plan, plan.size - 1):
             # The samples of a removed step must not replace those of a remaining step.
             is_other = origin.plan.index_of(plan.name(step)) not in (None, kept.step)
-            if fork.is_committed(step) or is_other or not plan.step(step).votes:
+            is_kept = fork.is_committed(step) or step in fork.checks
+            if is_kept or is_other or not plan.step(step).votes:
                 continue
             if step == plan.size - 1 and fork.task.hint not in ("", origin.task.hint):
                 continue  # The hint of a child's parent changes the prompt.

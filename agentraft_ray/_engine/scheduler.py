@@ -338,7 +338,7 @@ class _UnreadTrace(Sequence[TracedCall]):
 def _instant_verdict(run: ActiveRun, command: Verify) -> VerificationResult | None:
     """Return the verdict of fast inline rules, or None if the executor must call a verifier."""
     # A large output may be in the store only.
-    if command.output.data is None or command.previous or command.only:
+    if command.output.data is None or command.previous or command.only or command.standing:
         return None
     hosted, step, data = run.hosted, command.step, command.output.data
     known = hosted.block[step % hosted.width]

@@ -33,7 +33,6 @@ from agentraft_ray.taxonomy import FREE, ErrorType
 __all__ = [
     "commit_read",
     "hold",
-    "may_run_again",
     "notice_undone",
     "recall",
     "resolve",
@@ -61,6 +60,8 @@ def resolve(run: Run, attempt: Attempt) -> None:
         _ask(run, attempt, key, progress.questions[key])
         return
     is_allowed = progress.journal is not None and key in progress.journal.answers
+    if state.replaces_commit(step) and not state.plan.children(step):
+        is_allowed = True  # No step runs again.
     listed = () if is_allowed else started_effects(state, step, finding.child)
     if stopping.stop(run, attempt, step, listed):
         _go_back(run, attempt, ())
@@ -87,7 +88,9 @@ def _go_back(run: Run, attempt: Attempt, effects: tuple[ListedEffect, ...]) -> N
     if effects:
         question = rollback_question(_reason(state, step, finding), effects)
         _ask(run, attempt, _question_id(state, step, finding), question)
-    elif finding.is_human or may_run_again(state, step, finding.child):
+    elif step == attempt.step and state.replaces_commit(step):
+        roll_back(run, step, step, finding, "replace")
+    elif finding.is_human or state.may_run_again(step, finding.child):
         roll_back(run, step, attempt.step, finding, "retry")
     else:  # A human must see the blamed output.
         attempt.phase = Phase.READING
@@ -117,22 +120,12 @@ def hold(run: Run, attempt: Attempt) -> None:
     if state.blamed_steps or any(it.phase is Phase.STOPPING for it in run.attempts.values()):
         attempt.phase = Phase.BLAME
         return
-    attempt.redone = next(it for it in state.steps_to_redo() if attempt.step in state.cone(it))
-    if stopping.stop(run, attempt, attempt.redone):
+    receivers = (it for it in state.steps_to_redo() if attempt.step in state.cone(it))
+    attempt.redone = next(receivers, -1)
+    if attempt.redone < 0:  # The commit of an earlier step is being checked.
+        attempt.phase = Phase.BLAME
+    elif stopping.stop(run, attempt, attempt.redone):
         roll_back(run, attempt.redone, -1, _UNDONE, "redo")
-
-
-def may_run_again(state: RunState, step: int, child: str = "") -> bool:
-    """Return True if a committed step has a retry left and no human's value.
-
-    A blamed child run uses its own retries instead of the step's. An output that is blamed for a
-    second time goes to a human, unless other voters follow.
-    """
-    if step in state.decisions.chosen or state.rollbacks >= state.plan.policies.max_rollbacks:
-        return False
-    if not child and state.repeats_blamed_output(step) and not state.plan.step(step).voters:
-        return False
-    return bool(child) or not state.is_last_attempt(step)
 
 
 def started_effects(state: RunState, step: int, child: str = "") -> dict[bytes, Effect]:
@@ -157,7 +150,7 @@ def roll_back(
     step: int,
     accuser: int,
     finding: Finding,
-    then: Literal["retry", "revise", "redo"] | Payload,
+    then: Literal["retry", "revise", "redo", "replace"] | Payload,
 ) -> None:
     """Remove the commits of a step and its dependents. See `RolledBack` for the arguments.
 
@@ -204,7 +197,7 @@ def recall(state: RunState, finding: Finding, output: Payload | None, now: float
         roll_back(run, last, -1, finding, "revise")
     else:
         roll_back(
-            run, last, -1, finding, output if effects or not may_run_again(state, last) else "retry"
+            run, last, -1, finding, output if effects or not state.may_run_again(last) else "retry"
         )
     # The run's first owner decides whether it may wait.
     return [it for it in run._decided if isinstance(it, RolledBack | OutputProposed)]
@@ -227,6 +220,8 @@ def _question_id(state: RunState, step: int, finding: Finding) -> bytes:
 
 def _reason(state: RunState, step: int, finding: Finding) -> str:
     blamed = "/".join(filter(None, [state.plan.name(step), finding.child]))
+    if state.replaces_commit(step):
+        return f"The steps after {blamed!r} are to run again, because {finding.text}"
     if finding.is_human:
         return f"Step {blamed!r} is to run again, because {finding.text}"
     return f"A check blames step {blamed!r}: {finding.text}"

@@ -98,6 +98,7 @@ def replay_for(run: Run, attempt: Attempt) -> Replay:
         follows_dropped=state.task.follows_dropped,
         removed_keys=_removed_keys(state, step) if state.key_reads else (),
         blamed_child=state.of(step).blamed_child,
+        checks_children=state.checks_children(step),
         only_child=history.only_child,
         note=note_for(state, step),
         noted_child=noted.only_child if noted else "",

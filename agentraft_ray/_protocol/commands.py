@@ -6,8 +6,9 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from agentraft_ray._protocol import dispatch, send_back, verification
+from agentraft_ray._protocol import dispatch, new_checks, send_back, verification
 from agentraft_ray._protocol.attempt import Attempt, Phase
+from agentraft_ray._protocol.blame_targets import BlameTarget
 from agentraft_ray._protocol.messages import (
     CommandReceived,
 )
@@ -246,14 +247,14 @@ def _decide_approval(run: Run, attempt: Attempt, command: CommandReceived) -> No
     hint = command.note or found or "A person refused this output."
     why = f"{command.by or 'a reviewer'} denied the output{_because(command)}"
     by = HUMAN + command.by
-    verification.reject(
-        run,
-        attempt,
-        VerificationResult.fail(
-            ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True
-        ),
-        is_free=may_retry and is_first and not certificate.passed,
+    verdict = VerificationResult.fail(
+        ErrorType.GOAL_DRIFT, hint=hint, reasoning=why, verifier=by, is_fact=True
     )
+    if run.state.has_commit(attempt.step):
+        new_checks.blame(run, attempt, verdict, BlameTarget(), decision=command.wait)
+    else:
+        is_free = may_retry and is_first and not certificate.passed
+        verification.reject(run, attempt, verdict, is_free=is_free)
 
 
 def _because(command: CommandReceived) -> str:

@@ -17,6 +17,7 @@ from agentraft_ray._protocol.records import (
     AttemptRejected,
     CallRecorded,
     Certificate,
+    CheckRequested,
     ChildCharged,
     CostReported,
     OutputProposed,
@@ -105,6 +106,9 @@ class Impact(msgspec.Struct, gc=False):
                 cause = record.cause if isinstance(record, AttemptFailed) else ""
                 if not is_extra and cause == FailureCause.NO_MAJORITY.value:
                     self._add_reply(record.step, UNKNOWN_REPLY, plan)
+            case CheckRequested():
+                is_extra = True
+                self.replies.setdefault(record.step, FirstReply(position, record.output.digest))
             case RolledBack():
                 is_extra, self.baseline = True, self.baseline or UNKNOWN_REPLY
                 # A child's revision is part of its parent's retry, which the parent's bound covers.

@@ -750,6 +750,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
         has_child_answers: Whether the step keeps answers that its new child runs must inherit.
         removed_keys: The positions at which removed steps have read their idempotency keys. It is
             empty if this step has read its own key, and so is not their successor.
+        checks_children: Whether the step replays only to verify the outputs of its child runs.
     """
 
     entries: tuple[ReplayEntry, ...] = ()
@@ -777,6 +778,7 @@ class Replay(msgspec.Struct, frozen=True, array_like=True, gc=False):
     noted_child: str = ""
     has_child_answers: bool = False
     removed_keys: tuple[int, ...] = ()
+    checks_children: bool = False
 
 
 class RunStep(_Event, frozen=True):
@@ -820,6 +822,7 @@ class Verify(_Event, frozen=True):
         trace: The log positions of the step's recorded calls, which the verifier receives.
         is_batch: Whether the work has the low priority of a batch. The run's owner sets it.
         only: The members whose findings are requested, instead of a verdict that can commit.
+        standing: The ids of the members that do not run, because their earlier verdicts stand.
     """
 
     call: Call
@@ -832,6 +835,7 @@ class Verify(_Event, frozen=True):
     trace: tuple[int, ...] = ()
     is_batch: bool = False
     only: Members | None = None
+    standing: tuple[str, ...] = ()
 
 
 class CountFields(_Event, frozen=True):

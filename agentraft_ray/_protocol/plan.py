@@ -269,6 +269,11 @@ class Plan:
         """Return the digest of the goal that the step's outputs are verified against."""
         return self.standards[index % self.width][0]
 
+    def verifiers(self, index: int) -> tuple[str, str]:
+        """Return the identities of the pipeline's verifier and of the step's own ("" for none)."""
+        own = self.policies.step_verifiers
+        return self.policies.verifier, own[index % self.width] if own else ""
+
     def policy_digest(self, index: int, verifier: str) -> bytes:
         """Return the digest of the step's verification policy.
 

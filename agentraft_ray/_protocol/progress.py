@@ -6,11 +6,33 @@ import msgspec
 
 from agentraft_ray._protocol.journal import Journal
 from agentraft_ray._protocol.messages import Finding
-from agentraft_ray._protocol.records import CommandTaken, OutputProposed, Payload, Question
+from agentraft_ray._protocol.records import (
+    CheckRequested,
+    CommandTaken,
+    HumanDecision,
+    OutputProposed,
+    Payload,
+    Question,
+)
 from agentraft_ray._protocol.votes import Poll
 from agentraft_ray.taxonomy import FREE, Cost
 
-__all__ = ["StepProgress"]
+__all__ = ["PendingCheck", "StepProgress"]
+
+
+class PendingCheck(msgspec.Struct, gc=False):
+    """A stored output that its step's new verifiers have not passed yet.
+
+    Attributes:
+        attempt: The number of the step's attempt when the check was requested.
+        chosen: The decision behind the output at that time, or None.
+        is_kept: Whether a human has declined a rollback since.
+    """
+
+    request: CheckRequested
+    attempt: int
+    chosen: HumanDecision | None
+    is_kept: bool = False
 
 
 class StepProgress(msgspec.Struct, gc=False):

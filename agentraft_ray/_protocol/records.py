@@ -43,9 +43,11 @@ __all__ = [
     "CallsEstimated",
     "CallsForgotten",
     "Certificate",
+    "CheckRequested",
     "ChildCharged",
     "ChildInfo",
     "CommandTaken",
+    "CommitBlamed",
     "CostBooked",
     "CostReported",
     "DecisionApplied",
@@ -61,6 +63,7 @@ __all__ = [
     "HumanDecision",
     "ListedCall",
     "ListedEffect",
+    "OnReject",
     "OutputProposed",
     "OwnerClaimed",
     "OwnerCode",
@@ -404,6 +407,10 @@ class Rerun(IntEnum):
         return cls.ALL if discards or is_fresh else cls.NONE
 
 
+OnReject = Literal["retry", "review"]
+"""The action after a new verifier rejects a stored output: run its step again, or ask a human."""
+
+
 class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all records."""
 
@@ -424,6 +431,10 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
         discards: The user's `discard` argument.
         repeated: See `Impact.repeated`.
         reruns: The children that a fork runs again, by `StepSpec.name`. The default is `CODE`.
+        rechecked: The steps whose stored outputs or samples have received other verifiers, in this
+            run or its origins.
+        former_policies: The policy digests of those steps in the copied records.
+        on_reject: See `OnReject`.
     """
 
     run: str
@@ -442,6 +453,9 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     discards: tuple[str, ...] = ()
     repeated: tuple[int, ...] = ()
     reruns: dict[str, Rerun] = {}
+    rechecked: tuple[str, ...] = ()
+    former_policies: tuple[bytes, ...] = ()
+    on_reject: OnReject = "retry"
 
 
 class OwnerCode(_Value, frozen=True):
@@ -1075,6 +1089,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
             a repeat. "review" passes the output to a human now. "restart" occurs only in logs of
             release 0.4, and resets the step's retries. "redo" runs a step again, committed or
             not, because it has received an undone effect. It uses no retry.
+            "replace" keeps the output that the step has proposed in place of its commit.
         child: The name of the step's only child run that receives the hint, or "".
         keeps_keys: False in the logs of 0.4 and 0.5, whose rollbacks changed idempotency keys.
         recheck: When a repeated output is first committed, so that the accuser tests it again.
@@ -1088,10 +1103,51 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     cost: Cost
     at: float
     is_fact: bool = False
-    then: Literal["retry", "revise", "review", "restart", "redo"] = "restart"
+    then: Literal["retry", "revise", "review", "restart", "redo", "replace"] = "restart"
     child: str = ""
     keeps_keys: bool = False
     recheck: Recheck = "never"
+
+
+class CheckRequested(_Record, frozen=True, tag="check.1"):
+    """The record of a stored output that a fork must verify with the step's new verifiers.
+
+    Attributes:
+        certificate: The latest verdict on the output, or None.
+        cost: The cost of the output, which is already charged.
+        is_committed: Whether the output was committed, and not only waiting.
+        passed: The ids of the verifiers that have passed the output, or that a human has overruled.
+        undecided: The ids of the verifiers behind a `certificate` that still needs a human.
+        replays: Whether the step replays its calls first, so that its child runs are checked.
+    """
+
+    step: int
+    output: Payload
+    certificate: Certificate | None
+    cost: Cost
+    is_committed: bool
+    passed: tuple[str, ...] = ()
+    undecided: tuple[str, ...] = ()
+    replays: bool = False
+    at: float = 0.0
+
+
+class CommitBlamed(_Record, frozen=True, tag="blamed.1"):
+    """The record of a blame by a step whose commit is being checked. See `Finding` for the fields.
+
+    `suspect` is that step itself, or one of its ancestors.
+    """
+
+    accuser: int
+    suspect: int
+    check: str
+    error_type: str
+    hint: str
+    reasoning: str
+    at: float
+    child: str = ""
+    recheck: Recheck = "never"
+    decision: str = ""
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
@@ -1480,6 +1536,8 @@ Record = (
     | CallsForgotten
     | RolledBack
     | SuspectCleared
+    | CheckRequested
+    | CommitBlamed
     | CommandTaken
     | RunParked
     | RunResumed

@@ -24,12 +24,12 @@ from msgspec.structs import replace
 from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.effect_answers import answers_to, as_decision
 from agentraft_ray._protocol.history import BlamedOutput, StepHistory
-from agentraft_ray._protocol.impact import BY_HUMAN, Impact
+from agentraft_ray._protocol.impact import BY_HUMAN, REDRAWN, Impact
 from agentraft_ray._protocol.journal import CLARIFICATION, Journal, repeat_id
 from agentraft_ray._protocol.legacy_text import asked_action
 from agentraft_ray._protocol.messages import CommandReceived, Finding
 from agentraft_ray._protocol.plan import Plan, Stage, StepSpec, fingerprint_of, plan_of
-from agentraft_ray._protocol.progress import StepProgress
+from agentraft_ray._protocol.progress import PendingCheck, StepProgress
 from agentraft_ray._protocol.records import (
     BLAME,
     EFFECT_END_STAGES,
@@ -44,8 +44,10 @@ from agentraft_ray._protocol.records import (
     CallsEstimated,
     CallsForgotten,
     Certificate,
+    CheckRequested,
     ChildCharged,
     CommandTaken,
+    CommitBlamed,
     CostBooked,
     CostReported,
     DecisionApplied,
@@ -54,6 +56,7 @@ from agentraft_ray._protocol.records import (
     FieldsCounted,
     GuardCheck,
     HumanDecision,
+    OnReject,
     OutputProposed,
     OwnerClaimed,
     Payload,
@@ -199,6 +202,7 @@ class RunState:
         "_digests",
         "_fork_reruns",
         "_hashed",
+        "_journals",
         "_positions",
         "_status",
         "admitted_at",
@@ -207,6 +211,7 @@ class RunState:
         "attempts_started",
         "blocked",
         "charged",
+        "checks",
         "child_totals",
         "children",
         "claims",
@@ -219,6 +224,7 @@ class RunState:
         "estimated",
         "finished",
         "forked_from",
+        "former_policies",
         "former_verifiers",
         "has_answered",
         "has_discarded",
@@ -235,6 +241,7 @@ class RunState:
         "keys_of",
         "not_performed",
         "of_children",
+        "on_reject",
         "parked",
         "parked_at",
         "parked_position",
@@ -243,6 +250,7 @@ class RunState:
         "progress",
         "ready",
         "receivers",
+        "rechecked",
         "rejected_count",
         "reopened_position",
         "reruns",
@@ -293,6 +301,7 @@ class RunState:
         # The reservations of this epoch, by (step, attempt, sample).
         self.reservations: dict[tuple[int, int, int], Cost] = {}
         self._init_effects()
+        self._init_checks()
         self.committed_traces: dict[int, Trace] = {}  # only for steps that made calls
         # The positions of all blocked and refused calls, including those of shadow mode.
         self.blocked: tuple[int, ...] = ()
@@ -327,6 +336,14 @@ class RunState:
         self.in_flight = FREE  # See `CallsEstimated`.
         # The values of `cost` and `charged` at the end of the records that a fork has copied.
         self.inherited = _NOTHING_INHERITED
+
+    def _init_checks(self) -> None:
+        # See `RunAdmitted` for the first three.
+        self.rechecked: Set[str] = _NOTHING
+        self.former_policies: tuple[bytes, ...] = ()
+        self.on_reject: OnReject = "retry"
+        self.checks: dict[int, PendingCheck] = {}
+        self._journals: dict[int, Journal | None] = {}  # of the committed steps in `rechecked`
 
     def _init_waits(self) -> None:
         self.parked_position = self.reopened_position = 0
@@ -383,6 +400,33 @@ class RunState:
 
     def is_committed(self, step: int) -> bool:
         return self._status[step] == _COMMITTED
+
+    def has_commit(self, step: int) -> bool:
+        """Return True if a step is committed, or is ready only because its commit is checked."""
+        check = self.checks.get(step)
+        return check.request.is_committed if check else self.is_committed(step)
+
+    def check_of(self, step: int, output: bytes) -> CheckRequested | None:
+        """Return the open request to check this output, or None."""
+        check = self.checks.get(step)
+        return check.request if check and check.request.output.digest == output else None
+
+    def repeats_commit(self, step: int, output: bytes) -> bool:
+        """Return True if the output is the step's commit, which is being checked."""
+        request = self.check_of(step, output)
+        return request is not None and request.is_committed
+
+    def replaces_commit(self, step: int) -> bool:
+        """Return True if another output waits in place of a commit that is being checked."""
+        proposal = self.of(step).proposal
+        if proposal is None or not self.has_commit(step):
+            return False
+        return proposal.output.digest != self.output_digest(step)
+
+    def checks_children(self, step: int) -> bool:
+        """Return True if a step's open attempt only replays, so that its children are checked."""
+        check = self.checks.get(step)
+        return bool(check and check.request.replays and check.attempt == self.history(step).attempt)
 
     def position(self, step: int) -> int:
         """Return the log position of a committed step's current commit."""
@@ -492,6 +536,8 @@ class RunState:
 
         The step that has raised a blame is not stopped, because it leads the rollback.
         """
+        if self.checks and any(self.plan.depends_on(step, other) for other in self.checks):
+            return True
         return not self.of(step).blame and any(
             step == first or self.plan.depends_on(step, first)
             for first in (*self.blamed_steps, *self.steps_to_redo())
@@ -729,7 +775,7 @@ class RunState:
         """Return the decisions that contradict committed outputs, such as the label "wrong"."""
         found = (
             self.decisions.against(step, self.subject(step), self.output_digest(step))
-            for step in sorted(filter(self.is_committed, self.decisions.by_step))
+            for step in sorted(filter(self.has_commit, self.decisions.by_step))
         )
         return list(filter(None, found))
 
@@ -802,6 +848,18 @@ class RunState:
         """Return True if no retry or stage would follow a rejection of the open attempt."""
         return self.exhausted(step, further_rejections=1)
 
+    def may_run_again(self, step: int, child: str = "") -> bool:
+        """Return True if a committed step has a retry left and no human's value.
+
+        A blamed child run uses its own retries instead of the step's. An output that is blamed for
+        a second time goes to a human, unless other voters follow.
+        """
+        if step in self.decisions.chosen or self.rollbacks >= self.plan.policies.max_rollbacks:
+            return False
+        if not child and self.repeats_blamed_output(step) and not self.plan.step(step).voters:
+            return False
+        return bool(child) or not self.is_last_attempt(step)
+
     def stage(self, step: int) -> Stage:
         """Return the stage of a voting step's open attempt."""
         return self.plan.step(step).stage(self.history(step).rejections)
@@ -834,6 +892,8 @@ class RunState:
 
     def needs_approval(self, certificate: Certificate) -> bool:
         """Return True if a passing output needs an approval. An edit usually includes one."""
+        if self.checks and self.repeats_commit(certificate.step, certificate.output):
+            return certificate.is_held
         chosen = self.decisions.choice(certificate.step, certificate.output)
         if chosen and (chosen.needs_approval or self.of(certificate.step).original):
             return chosen.needs_approval
@@ -886,7 +946,7 @@ class RunState:
 
     def dependents(self, blamed: int) -> tuple[tuple[int, int], ...]:
         """Return (step, position) for each commit that a rollback of a step removes."""
-        steps = sorted(filter(self.is_committed, self.cone(blamed)))
+        steps = sorted(filter(self.has_commit, self.cone(blamed)))
         return tuple((step, self._positions[step]) for step in steps)
 
     def children_of(self, step: int) -> dict[str, Effect]:
@@ -1010,6 +1070,9 @@ class RunState:
         self.forked_from = record.forked_from
         self.former_verifiers = record.former_verifiers
         self.keys_of = record.keys_of
+        if record.rechecked:
+            self.rechecked, self.on_reject = frozenset(record.rechecked), record.on_reject
+            self.former_policies = record.former_policies
         self._fork_reruns = record.reruns
         if record.may_skip_effects and record.forked_from is not None:
             self.skippable_before = record.forked_from[1]
@@ -1017,6 +1080,9 @@ class RunState:
             self._inherit(record)
         self.trace = record.trace
         self.impact.repeated = frozenset(record.repeated)
+        for step in self.plan.covered:
+            if self.plan.name(step) in self.rechecked:
+                self.impact.note(step, REDRAWN, self.plan)
         size = self.plan.size
         self._status = bytearray(size)
         self._positions = array("Q", bytes(8 * size))
@@ -1168,6 +1234,8 @@ class RunState:
             self.poll(record.step).outputs[output].finding = finding
         self._settle(record.step, record.attempt, record.cost)
         self._open(record.step).proposal = record
+        if not self.check_of(record.step, record.output.digest):
+            self._drop_check(record.step)
         if chosen := self.decisions.choice(record.step, record.output.digest):
             self._add_decision(replace(chosen, output=record.output))
         self._open(record.step).opened[b""] = self.index
@@ -1187,6 +1255,8 @@ class RunState:
         self._check_vote(certificate)
         self._settle(step, certificate.attempt, record.cost)
         self.attempts_ended += 1
+        if self.rechecked or self.checks:
+            self._end_check(step, output.digest)
         if (trace := self.trace_of(step, certificate.sample)).positions:
             self.committed_traces[step] = trace
         if step in self.decisions.chosen:
@@ -1205,6 +1275,93 @@ class RunState:
                 self.ready.add(child)
         self._advance(record.at)
 
+    def _check_requested(self, record: CheckRequested) -> None:
+        step, waiting = record.step, self.of(record.step).proposal
+        if not self._is_copied() or record.is_committed != self.has_commit(step):
+            self._reject_record("only a fork can check the outputs that it has copied")
+        is_waiting = waiting is not None and not record.is_committed
+        stored = waiting.output.digest if waiting and is_waiting else self.output_digest(step)
+        self._check_payload(record.output, stored)
+        if self.is_committed(step):
+            self._status[step] = 0
+            self.committed -= 1
+            self.ready.add(step)
+            self._open(step).journal = self._journals.pop(step, None)
+        self._renew_retries(step)
+        chosen = self.decisions.choice(step, stored)
+        if chosen is not None:  # The copied records have only the first stage of the decision.
+            chosen = next((it for it in self.decisions.of(step) if it.id == chosen.id), chosen)
+        self.checks[step] = PendingCheck(record, self.history(step).attempt, chosen)
+        self._restore_output(step)
+        if record.replays:
+            self._open(step).proposal, self._open(step).is_recalled = None, False
+            self.committed_traces.pop(step, None)
+
+    def _renew_retries(self, step: int) -> None:
+        """Give fresh retries to the steps that a new check may blame. A vote keeps its stage."""
+        for other, history in self.histories.items():
+            if other == step or self.plan.depends_on(step, other):
+                history.errors = 0
+                if not self.plan.step(other).voters:
+                    history.rejections = 0
+        if step in self.histories:  # The verifiers of these rejections may be gone.
+            self.histories[step].rejected = {}
+
+    def _restore_output(self, step: int) -> None:
+        """Let the stored output of a pending check wait for its verdict."""
+        check, progress, history = self.checks[step], self._open(step), self.history(step)
+        request, earlier = check.request, progress.proposal or check.request.certificate
+        progress.proposal = OutputProposed(
+            step=step,
+            lineage=history.lineage,
+            attempt=history.attempt,
+            inputs=self.inputs_digest(step),
+            output=request.output,
+            certificate=None,
+            cost=request.cost,
+            at=request.at,
+            sample=earlier.sample if earlier else 0,
+        )
+        progress.blame, progress.questions = None, {}
+        self.decisions.chosen.pop(step, None)
+        if check.chosen is not None:
+            self.decisions.chosen[step] = check.chosen
+        if request.is_committed:
+            progress.original, progress.is_recalled = None, True
+
+    def _commit_blamed(self, record: CommitBlamed) -> None:
+        step, blamed = record.accuser, record.suspect
+        if step not in self.checks or not (blamed == step or self.plan.depends_on(step, blamed)):
+            self._reject_record("the blame does not come from the check of a stored output")
+        finding = Finding(
+            check=record.check,
+            error_type=record.error_type,
+            hint=record.hint,
+            reasoning=record.reasoning,
+            child=record.child,
+            position=self.index,
+            recheck=record.recheck,
+            decision=record.decision,
+        )
+        self._open(step).blame = blamed, finding
+        self._advance(record.at)
+
+    def _end_check(self, step: int, output: bytes) -> None:
+        """Prepare the commit of an output in a run that checks stored outputs."""
+        if self.has_commit(step) and output != self.output_digest(step):
+            self._reject_record("another output cannot replace a commit without a rollback")
+        if self.checks.pop(step, None):
+            self.attempts_ended -= 1  # The origin has counted the attempt.
+            # The dependents that are ready are bound to the position of the earlier commit.
+            self._binding_cache = {step: self._binding_cache[step]}
+        if self.plan.name(step) in self.rechecked:
+            self._journals[step] = self.of(step).journal
+
+    def _drop_check(self, step: int) -> None:
+        """End the check of a waiting output that is discarded. A commit needs a rollback."""
+        if step in self.checks and not self.has_commit(step):
+            del self.checks[step]
+
     def _rejected(self, record: AttemptRejected) -> None:
         certificate = record.certificate
         step = certificate.step
@@ -1215,6 +1372,7 @@ class RunState:
             )
         self.decisions.chosen.pop(step, None)
         self._settle(step, certificate.attempt, record.cost)
+        self._drop_check(step)
         self.attempts_ended += 1
         history = self.histories.setdefault(step, StepHistory())
         if record.goes_back:
@@ -1293,7 +1451,7 @@ class RunState:
             step = self.started_children[key].step
             if step is None:  # Any step may take the place of a removed step.
                 self._outdate([key], max(self._fork_reruns.values(), default=Rerun.CODE))
-            elif not self.is_committed(step):
+            elif not self.is_committed(step) and step not in self.checks:
                 self._outdate([key], self.rerun_in_fork(step))
 
     def _outdate_on_request(self, rerun: Rerun) -> None:
@@ -1581,6 +1739,10 @@ class RunState:
     def _rolled_back(self, record: RolledBack) -> None:
         self._check_rollback(record)
         self._charge(record.cost)
+        if record.then == "replace":
+            self._replace_commit(record.suspect)
+            self._advance(record.at)
+            return
         self.rollbacks += record.then != "redo"
         blamed, cone, is_review = record.suspect, self.cone(record.suspect), record.then == "review"
         finding = self._finding_in(record, record.certificate.verifier)
@@ -1602,10 +1764,7 @@ class RunState:
                 self.histories[step].key_number += 1
         if record.then == "revise":  # Like a rejection, it needs no new approval to run.
             history.lineage -= 1
-        for step in (released := cone[1:] if is_review else cone):
-            self.committed_traces.pop(step, None)
-        self._release(set(released))
-        self.receivers = {key: steps.difference(released) for key, steps in self.receivers.items()}
+        self._release_calls(cone[1:] if is_review else cone)
         if record.then != "revise":  # The parent has chosen the rule; see `rerun_in_fork`.
             self._outdate(self._children_in(set(cone)), Rerun.CODE)
         self._binding_cache.clear()
@@ -1619,6 +1778,27 @@ class RunState:
             is_recalled=is_review,
         )
         self._advance(record.at)
+
+    def _release_calls(self, removed: list[int]) -> None:
+        """Forget the traces of steps that are rolled back, and release their effects."""
+        for step in removed:
+            self.committed_traces.pop(step, None)
+        self._release(set(removed))
+        self.receivers = {key: steps.difference(removed) for key, steps in self.receivers.items()}
+
+    def _replace_commit(self, step: int) -> None:
+        """Roll back the dependents of a step, whose waiting output then needs all verifiers."""
+        dependents = self.cone(step)[1:]
+        for other in dependents:
+            self._remove_work(other)
+            self.histories[other].forget_failures()
+        self._release_calls(dependents)
+        self._outdate(self._children_in(set(dependents)), Rerun.CODE)
+        self._binding_cache.clear()
+        del self.checks[step]
+        self._open(step).blame = None
+        if not self.decisions.choice(step, self.proposed[step].output.digest):
+            self.decisions.restart(step)
 
     def _reject_commit(self, record: RolledBack, finding: Finding) -> None:
         """Prepare the retry of a step whose committed output is blamed."""
@@ -1635,7 +1815,7 @@ class RunState:
     def _check_rollback(self, record: RolledBack) -> None:
         blamed, blame = record.suspect, self.of(record.accuser).blame
         is_open = record.then == "redo" and blamed in self.ready
-        if not is_open and (not 0 <= blamed < self.plan.size or not self._status[blamed]):
+        if not is_open and (not 0 <= blamed < self.plan.size or not self.has_commit(blamed)):
             self._reject_record("the rolled-back step is not committed")
         needs_blame = record.accuser >= 0 and record.then != "restart"
         if needs_blame and (blame is None or blame[0] != blamed):
@@ -1646,7 +1826,7 @@ class RunState:
             self._reject_record("the rollback has no verdict that rejects the blamed step")
         self._check_binding(record.certificate, self.output_digest(blamed))
         is_human = record.certificate.verifier.startswith(HUMAN)
-        is_limited = record.then not in ("review", "redo") and not is_human
+        is_limited = record.then not in ("review", "redo", "replace") and not is_human
         if is_limited and self.rollbacks >= self.plan.policies.max_rollbacks:
             self._reject_record("the run has no rollbacks left")
 
@@ -1656,7 +1836,8 @@ class RunState:
         self.decisions.restart(step)
         history = self.histories.setdefault(step, StepHistory())
         history.start_lineage()
-        history.attempts_ended += self._status[step]
+        history.attempts_ended += self.has_commit(step)
+        self.checks.pop(step, None)
         self.committed -= self._status[step]
         self._status[step] = 0
         self.ready.discard(step)
@@ -1699,6 +1880,9 @@ class RunState:
                 self.decisions.withdraw(progress.blame[0], progress.blame[1].decision)
             progress.blame = None
             self.revived_position = self.index
+            if self.has_commit(record.step):
+                self.checks[record.step].is_kept = True
+                self._restore_output(record.step)
         else:
             self._journal(record.step).answers[record.output] = record.note
 
@@ -1857,6 +2041,7 @@ class RunState:
         self._end_poll(step)
         self.decisions.restart(step)
         self._end_recall(step)
+        self._drop_check(step)
         self._rewind_journal(step)
         if self.of(step).proposal:  # The attempt that proposed the output is over.
             history.attempt += 1
@@ -2022,6 +2207,7 @@ class RunState:
         """Check that the output of a voting step has won its stage or was picked by a reviewer."""
         step = certificate.step
         is_known = self._is_copied() or self._is_proposed(certificate)
+        is_known = is_known or step in self.checks
         is_known = is_known or (certificate.tally is None and step in self.decisions.chosen)
         if certificate.is_disagreement or not (
             is_known
@@ -2065,7 +2251,7 @@ class RunState:
             self.plan.policy_digest(certificate.step, verifier)
             for verifier in self.former_verifiers
         ]
-        return certificate.policy in former and (
+        return certificate.policy in (*former, *self.former_policies) and (
             self._is_copied() or self._is_proposed(certificate)
         )
 
@@ -2111,6 +2297,8 @@ _APPLY: dict[type, Callable[[RunState, Any], None]] = {
     CallsForgotten: RunState._forgotten,
     RolledBack: RunState._rolled_back,
     SuspectCleared: RunState._cleared,
+    CheckRequested: RunState._check_requested,
+    CommitBlamed: RunState._commit_blamed,
     CommandTaken: RunState._command,
     RunParked: RunState._parked,
     RunResumed: RunState._resumed,

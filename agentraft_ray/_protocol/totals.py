@@ -72,7 +72,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
         decisions = state.decisions
         return cls(
             state.index,
-            state.attempts_ended + len(state.proposed),
+            state.attempts_ended + len(state.proposed.keys() - state.checks.keys()),
             state.charged,
             state.inherited,
             versions=state.versions,

@@ -8,9 +8,9 @@ from functools import partial
 
 import msgspec
 
-from agentraft_ray._protocol import budget, outage
+from agentraft_ray._protocol import budget, new_checks, outage
 from agentraft_ray._protocol.attempt import Attempt, Phase
-from agentraft_ray._protocol.blame_targets import target_of
+from agentraft_ray._protocol.blame_targets import BlameTarget, target_of
 from agentraft_ray._protocol.decisions import describe
 from agentraft_ray._protocol.history import REPEAT_NOTICE
 from agentraft_ray._protocol.messages import (
@@ -87,6 +87,8 @@ def verify(run: Run, attempt: Attempt) -> None:
         return
     state, step, output = run.state, attempt.step, attempt.payload.digest
     attempt.opinion, attempt.rejection = "", None
+    if step in state.checks and _check_stored_output(run, attempt, output):
+        return
     if finding := state.blame_of(step, output, attempt.sample):
         _collect(run, attempt, "checks", partial(_settle_blame, finding.verdict))
         return
@@ -103,6 +105,31 @@ def verify(run: Run, attempt: Attempt) -> None:
     _request(run, attempt)
 
 
+def _check_stored_output(run: Run, attempt: Attempt, output: bytes) -> bool:
+    """Verify a stored output, or begin to replace its commit. Return False if neither applies."""
+    if run.state.check_of(attempt.step, output):
+        run.announce("step_verifying", attempt.step, attempt.number)
+        _request(run, attempt)
+    elif run.state.has_commit(attempt.step):
+        run.persist(_proposal(run, attempt, None))
+        new_checks.blame_for_replacement(run, attempt, output)
+    else:
+        return False
+    return True
+
+
+def _stored_output_failed(
+    run: Run, attempt: Attempt, verdict: VerificationResult, target: BlameTarget
+) -> None:
+    """Handle a new verifier's rejection of a stored output, or its abstention."""
+    if new_checks.needs_review(run.state, attempt.step, verdict, target):
+        pass_to_human(run, attempt, verdict)
+    elif run.state.has_commit(attempt.step):
+        new_checks.blame(run, attempt, verdict, target, recheck=_recheck_of(verdict))
+    else:
+        reject(run, attempt, verdict)
+
+
 def _request(
     run: Run, attempt: Attempt, only: Members | None = None, candidate: Candidate | None = None
 ) -> None:
@@ -112,6 +139,7 @@ def _request(
     trace = run.state.trace_of(attempt.step, attempt.sample)
     attempt.phase = Phase.VERIFYING if only is None else Phase.COLLECTING
     attempt.due, attempt.trace = run.now + timeout_s, trace.digest
+    check = run.state.check_of(attempt.step, attempt.payload.digest)
     calls = {call.position for call in candidate.calls} if candidate else ()
     run.command(
         Verify(
@@ -124,6 +152,7 @@ def _request(
             budget.allowance(run, attempt),
             tuple(sorted({*trace.positions, *calls})) if calls else trace.positions,
             only=only,
+            standing=check.passed + check.undecided if check else (),
         )
     )
 
@@ -169,6 +198,8 @@ def _compare(run: Run, attempt: Attempt, output: Payload) -> bool:
     decisions = run.state.decisions
     decided = [decision.output for decision in decisions.of(attempt.step)]
     if not decided or attempt.is_held is not None or decisions.choice(attempt.step, output.digest):
+        return False
+    if new_checks.is_settled(run.state, attempt.step, output.digest):
         return False
     attempt.phase, attempt.due = Phase.COMPARING, None
     run.command(ComputeKeys(run.open_call(attempt), attempt.step, (*decided, output)))
@@ -258,6 +289,9 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             _settle_repeat(rejection, run, attempt)
         return
     attempt.cost = attempt.cost + event.cost
+    assert attempt.payload is not None
+    if check := run.state.check_of(attempt.step, attempt.payload.digest):
+        result = new_checks.with_standing(check, result)
     target = target_of(run.state, attempt.step, result)
     match result.kind:
         case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(
@@ -274,6 +308,8 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             why = f"{target.problem} The finding was: {result.reasoning or result.hint}"
             fault = VerificationResult.fault(why, verifier=result.verifier, skipped=result.skipped)
             verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
+        case VerdictKind.REJECT | VerdictKind.ABSTAIN if check:
+            _stored_output_failed(run, attempt, result, target)
         case _ if target.is_overruled or (
             target.is_due and _contradicts_human(run, attempt, result)
         ):
@@ -489,6 +525,9 @@ def _certify_attempt(
 ) -> Certificate:
     assert attempt.payload is not None
     verdict = certify(run, attempt.step, attempt.payload.digest, result, remarks, attempt.sample)
+    check = run.state.check_of(attempt.step, verdict.output)
+    if check and check.is_committed and (earlier := check.certificate):
+        verdict = msgspec.structs.replace(verdict, tally=earlier.tally, approval=earlier.approval)
     return msgspec.structs.replace(verdict, is_held=True) if attempt.is_held else verdict
 
 
@@ -496,7 +535,7 @@ def commit(run: Run, attempt: Attempt, certificate: Certificate) -> None:
     assert attempt.payload is not None
     run.close(attempt, "success")
     run.persist(StepCommitted(certificate, run.stored(attempt.payload), attempt.cost, run.now))
-    if run.state.rollbacks:  # See `RunState.awaits_recheck`.
+    if run.state.rollbacks or run.state.rechecked:  # See `awaits_recheck` and `is_stopped`.
         for other in list(run.attempts.values()):
             if other.phase is Phase.BLAME and not run.state.of(other.step).blame:
                 run.abandon(other)

@@ -117,6 +117,7 @@ class Revision:
         may_skip_effects: See `RunAdmitted`.
         undone: The decisions that have undone effects which the child may have received.
         parent_note: The reviewer's note on the calling step, or "".
+        is_check: Whether the child keeps its outputs, and only its new verifiers run.
     """
 
     origin: str
@@ -130,11 +131,13 @@ class Revision:
     may_skip_effects: bool
     undone: tuple[HumanDecision, ...] = ()
     parent_note: str = ""
+    is_check: bool = False
 
     @property
     def is_needed(self) -> bool:
         """Whether the child run must run again."""
-        return bool(self.changed or self.outdated or self.blame or self.has_new_hint or self.undone)
+        has_feedback = self.blame or self.has_new_hint
+        return bool(self.changed or self.outdated or has_feedback or self.undone or self.is_check)
 
 
 _Fork = Callable[[RunLogs, CompiledPipeline, ChildRequest, Revision], Coroutine[Any, Any, bool]]
@@ -243,7 +246,7 @@ class ChildRuns:
             if not revision.is_needed:
                 return False
             # Reviewers must not decide in a run that is replaced.
-            if revision.changed or revision.outdated:
+            if revision.changed or revision.outdated or revision.is_check:
                 await coordinator.cancel(revision.origin, by_parent=True)
             return await call(self._fork(logs, coordinator.compiled, child, revision))
 

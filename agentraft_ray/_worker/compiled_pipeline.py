@@ -55,7 +55,8 @@ from agentraft_ray.verifier._checks import as_verifier, checks_in
 from agentraft_ray.verifier._combined import may_call_model
 from agentraft_ray.verifier._engine_settings import EngineSettings
 from agentraft_ray.verifier.base import Verifier
-from agentraft_ray.verifier.composite import StepVerifier
+from agentraft_ray.verifier.callable import CallableVerifier
+from agentraft_ray.verifier.composite import StepVerifier, without
 
 __all__ = [
     "CompiledPipeline",
@@ -73,6 +74,7 @@ _MAX_INLINE_BYTES = 64 * 1024
 _VERIFIER_HOLD_S = 5.0
 _MAX_INPUT_SETS = 1_000
 _NO_VERDICT = VerificationResult.fault("no verdict has been given yet")
+_EARLIER_VERDICTS = CallableVerifier(lambda _: True, "earlier verdicts")
 _warned: set[str] = set()
 
 
@@ -184,6 +186,14 @@ class CompiledPipeline:
         }
 
     @cached_property
+    def work_settings(self) -> dict[str, str]:
+        """The values that `step_settings` would have if no declared child had a verifier."""
+        return {
+            spec.name: short_digest(self.versions[spec.name].work, spec.voters)
+            for spec in self.plan.spec.block
+        }
+
+    @cached_property
     def version(self) -> str:
         """A digest of everything that the pipeline declares about its results."""
         return short_digest(self.plan.fingerprint, self.step_settings)
@@ -207,6 +217,14 @@ class CompiledPipeline:
     def verifier_of(self, step: int) -> Verifier:
         """Return the verifier of the step at this position in the pipeline."""
         return self.verifiers[step % len(self.verifiers)]
+
+    def new_verifier_of(self, step: int, standing: Iterable[str]) -> Verifier:
+        """Return the step's verifier without the members in `Verify.standing`."""
+        ids, declared = frozenset(standing), self.pipeline.block[step % self.plan.width]
+        general = without(self.verifier, ids) or _EARLIER_VERDICTS
+        own = None if declared.verifier is None else without(as_verifier(declared.verifier), ids)
+        general = _general_for(declared, general)
+        return general if own is None else StepVerifier(general, own)
 
     @cached_property
     def _valid_inputs(self) -> set[frozenset[str]]:
@@ -353,11 +371,16 @@ def _approval_of(step: Step) -> bool | Literal["by_output"]:
     return bool(step.needs_approval)
 
 
-def _combined(step: Step, general: Verifier) -> Verifier:
+def _general_for(step: Step, general: Verifier) -> Verifier:
     from agentraft_ray.verifier.tiered import ImplicitVerifier, TieredVerifier  # noqa: PLC0415 - slow import
 
     if isinstance(general, ImplicitVerifier) and not general.judges(step):
-        general = TieredVerifier(l1=general.l1)
+        return TieredVerifier(l1=general.l1)
+    return general
+
+
+def _combined(step: Step, general: Verifier) -> Verifier:
+    general = _general_for(step, general)
     if step.verifier is None:
         return general
     return StepVerifier(general, as_verifier(step.verifier, f"step {step.name!r}: verifier"))

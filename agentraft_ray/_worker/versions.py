@@ -9,7 +9,7 @@ import contextlib
 import inspect
 import re
 from collections.abc import Callable, Iterable, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -64,12 +64,14 @@ class StepVersion:
             the step runs none of the user's code.
         has_source: Whether all that code is in files, so that `code` changes with it.
         source: A digest of the settings and code that produce a sample, without key and verifiers.
+        work: The `settings` that the step would have if no declared child had a verifier.
     """
 
     settings: dict[str, str]
     code: str
     has_source: bool
     source: str = ""
+    work: dict[str, str] = field(default_factory=dict)
 
 
 def step_versions(pipeline: Pipeline, general: Verifier | None) -> dict[str, StepVersion]:
@@ -205,6 +207,9 @@ def _version(
         survey.code_digest(read),
         all(map(has_source, survey.modules)),
         short_digest(prompt, settings["output type"], own.code_digest(read)) if step.vote else "",
+        _Survey([step.fn], has_verifiers=False).settings(step, output, general)
+        if step.children
+        else settings,
     )
 
 
@@ -216,7 +221,8 @@ class _Survey:
         names: Their names, and the plain arguments that are bound to a step's function.
     """
 
-    def __init__(self, functions: Iterable[object]) -> None:
+    def __init__(self, functions: Iterable[object], *, has_verifiers: bool = True) -> None:
+        self._has_verifiers = has_verifiers
         layers = [layer for function in functions for layer in _layers(function)]
         self._homes = {_module_of(layer) for layer in layers}
         self._packages = frozenset(name.partition(".")[0] for name in self._homes)
@@ -278,7 +284,7 @@ class _Survey:
             (step.goal, step.version, step.criticality.value),
             (bool(step.needs_approval), step.approve_before, step.bound and step.bound.threshold),
             step.vote and (step.vote.stages, step.vote.margin, step.vote.max_samples),
-            step.verifier and as_verifier(step.verifier).identity,
+            as_verifier(step.verifier).identity if step.verifier and self._has_verifiers else None,
         )
 
     def describe(self, value: Any, depth: int = _MAX_DEPTH) -> object:

@@ -33,6 +33,7 @@ from typing import (
     ParamSpec,
     TypeVar,
     Unpack,
+    get_args,
 )
 
 from msgspec import msgpack
@@ -41,6 +42,7 @@ from msgspec.structs import replace
 from agentraft_ray._engine.connection import ManagerConnection
 from agentraft_ray._engine.decided_values import may_continue
 from agentraft_ray._engine.definitions import importable_part
+from agentraft_ray._protocol.records import OnReject
 from agentraft_ray._util.blocking import runtime_threads, user_threads
 from agentraft_ray._util.extras import importing_extra, require_extra
 from agentraft_ray._util.in_evaluation import in_evaluation, mark_of_new_work
@@ -62,6 +64,7 @@ from agentraft_ray.batch._included import Included
 from agentraft_ray.batch._input import BatchInput, InputRow, RowReader
 from agentraft_ray.batch._layout import Layout
 from agentraft_ray.batch._limits import pause, publish_budget, unpause
+from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED, decided_rows, refresh
 from agentraft_ray.batch._output_columns import add_output_type, columns_in_use
 from agentraft_ray.batch._plan import Allow, BatchPlan, Risk, checked_risks, reject
@@ -329,6 +332,7 @@ class AsyncBatch:
         step: str = "",
         *,
         pipeline: Pipeline | Step | str | None = None,
+        fresh: bool = False,
         discard: Discard = (),
         undone: Collection[str] = (),
         allow: Allow = (),
@@ -340,6 +344,7 @@ class AsyncBatch:
             command: The method to plan.
             step: The step of a fork.
             pipeline: See `retry`.
+            fresh: See `retry`.
             discard: See `retry`.
             undone: See `retry`.
             allow: See `run`.
@@ -348,10 +353,10 @@ class AsyncBatch:
         Raises:
             InvalidConfig: The input is invalid, or the command does not take these arguments.
         """
-        if command == "run" and not (step or pipeline or discard or undone or filters):
+        if command == "run" and not (step or pipeline or fresh or discard or undone or filters):
             planned = _Command(self._require_runner(), checked_risks(allow))
         elif command == ("fork" if step else "retry"):
-            redo = Redo(step=step, forgets=checked_discard(discard))
+            redo = Redo(step=step, fresh=fresh, forgets=checked_discard(discard))
             planned = await self._command(redo, pipeline, allow, filters, undone)
         else:
             raise InvalidConfig(
@@ -419,6 +424,7 @@ class AsyncBatch:
             command.redo,
             is_chosen,
             has_bound=bool(runner and runner.compiled.plan.covered),
+            new_checks=NewChecks(self._client.logs, table, runner.compiled) if runner else None,
             shows_progress=self.shows_progress,
         )
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
@@ -1178,6 +1184,7 @@ class AsyncBatch:
         self,
         *,
         pipeline: Pipeline | Step | str | None = None,
+        on_reject: OnReject = "retry",
         fresh: bool = False,
         discard: Discard = (),
         undone: Collection[str] = (),
@@ -1194,10 +1201,15 @@ class AsyncBatch:
         it is stale or its input has changed. A held row must be selected by `ids`, `positions` or
         `changed`. Like `run`, this compares the input first, but it adds no rows.
 
+        If only the verifiers of a step have changed, the added and changed verifiers run on its
+        stored output. After a pass, the step and its dependents keep their outputs.
+
         Args:
             pipeline: A changed pipeline or its import path, for this call only. A
-                step has changed if its name, goal, `version`, `after`, verifier, output type,
+                step has changed if its name, goal, `version`, `after`, output type,
                 vote, prompt or model has. Passing it allows other rows to keep an earlier version.
+            on_reject: What happens if a new verifier rejects a stored output. "retry" runs the step
+                again. "review" sends the output to the inbox, and calls none of the step's models.
             fresh: See `Coordinator.retry`.
             discard: See `Coordinator.retry`.
             undone: See `Coordinator.retry`. It requires `ids` or `positions` with one ended row.
@@ -1210,7 +1222,14 @@ class AsyncBatch:
         Returns:
             The status when the rows have ended or wait again, or the batch has paused.
         """
-        redo = Redo(fresh=fresh, by=by, forgets=checked_discard(discard))
+        if on_reject not in get_args(OnReject):
+            raise InvalidConfig(f"on_reject must be 'retry' or 'review', got {on_reject!r}.")
+        if on_reject == "review" and (fresh or discard or undone):
+            raise InvalidConfig(
+                "on_reject must be 'retry' with fresh, discard or undone, got 'review'. These "
+                "options run the steps again, so no stored output is checked."
+            )
+        redo = Redo(fresh=fresh, by=by, forgets=checked_discard(discard), on_reject=on_reject)
         command = await self._command(redo, pipeline, allow, filters, undone)
         return await self._apply(command, on_plan, progress)
 

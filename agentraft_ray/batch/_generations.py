@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 
 from msgspec.structs import replace
 
@@ -22,6 +22,7 @@ from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.retries import retry
 from agentraft_ray.batch._coordinator_port import CoordinatorPort
 from agentraft_ray.batch._limits import publish_budget
+from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import entry_with, outcome_from
 from agentraft_ray.batch._versions import PipelineVersion, version_after
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Head, Redo
@@ -54,6 +55,10 @@ class Generations:
         plan = self.coordinator.compiled.plan
         return plan if self.budget is None else plan.within(budget_spec(self.budget))
 
+    @cached_property
+    def _new_checks(self) -> NewChecks:
+        return NewChecks(self.coordinator.client.logs, self.table, self.coordinator.compiled)
+
     async def advance(self, entry: Entry, *, may_be_new: bool) -> Entry:
         """Reopen or fork a row's run, and return the row without its request.
 
@@ -80,6 +85,7 @@ class Generations:
         try:
             state = await client.logs.fold(run_id)
         except (RunExpired, RunNotFound):
+            task = task or redo.task
             if task is None or entry.has_effects:  # Their receipts have expired too.
                 raise
             return await self._restart(entry, redo, task)
@@ -160,7 +166,7 @@ class Generations:
         return unusable | {
             old.name(step)
             for step in range(old.size)
-            if (state.is_committed(step) or step in state.proposed)
+            if (state.has_commit(step) or step in state.proposed)
             and (index := new.index_of(old.name(step))) is not None
             and (
                 old.step(step).name in edited
@@ -207,6 +213,8 @@ class Generations:
         kept = kept - changed if task is None or is_same(task, origin.task) else set()
         names = map(plan.name, range(plan.size))
         step = next((name for name in names if name not in kept), plan.name(plan.size - 1))
+        if checked := await self._new_checks.kept(entry, redo, origin):
+            step = checked.first_missing(plan)
         wanted, generation = (step, task or origin.task, plan.fingerprint), entry.generation + 1
         while meta := await client.store.meta(new_id := self.table.run_id(entry, generation)):
             if await self.table.entries([entry.position]) != [entry]:
@@ -235,6 +243,7 @@ class Generations:
                 owner.id,
                 task=task,
                 changed=changed,
+                kept=checked,
                 discard=redo.forgets,
                 reruns=dict.fromkeys(fresh_steps, Rerun.ALL),
                 may_skip_effects=redo.may_skip_effects,

@@ -48,7 +48,9 @@ class BatchPlan:
         renamed_ids: The new ids of the first ten such rows, by their old ids.
         gone_decided: The number of rows with decisions that may have returned under other ids.
         gone_decided_ids: The ids of the first ten such rows.
-        again: The number of rows that will run again.
+        again: The number of rows that will run again, without those in `checked`.
+        checked: The number of rows whose stored outputs are only checked by new verifiers.
+        expired: The number of stale rows in `again` whose log has expired.
         held: The number of changed or gone rows that run again only if they are selected by id.
         held_ids: The ids of the first ten held rows.
         with_effects: The number of rows that will run again, and have effects. A row asks a human
@@ -78,6 +80,8 @@ class BatchPlan:
     gone_decided: int = 0
     gone_decided_ids: tuple[str, ...] = ()
     again: int = 0
+    checked: int = 0
+    expired: int = 0
     held: int = 0
     held_ids: tuple[str, ...] = ()
     with_effects: int = 0
@@ -105,6 +109,8 @@ class BatchPlan:
                 f"{self.new:,} new, {self.unchanged:,} unchanged, {self.changed:,} changed, "
                 f"{self.stale:,} stale, {self.gone:,} gone; {self.again:,} to run again"
             )
+        if self.checked:
+            counts += f"; {self.checked:,} only to check"
         if self.renamed:
             counts += f"; {self.renamed:,} renamed"
         names = ", ".join(self.skipped[:_MAX_LISTED])
@@ -114,6 +120,11 @@ class BatchPlan:
         """Yield a description of the rows that need attention, without any of their data."""
         if self.erased:
             yield f"{self.erased:,} erased rows are skipped."
+        if self.expired:
+            yield (
+                f"{self.expired:,} rows run again from the start, because their logs have expired. "
+                "Such a row fails if it has effects, or if its input is not available."
+            )
         if self.ignored:
             yield (
                 f"The input has {self.ignored:,} new, edited or removed rows that this command "

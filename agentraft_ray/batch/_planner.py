@@ -21,6 +21,7 @@ from agentraft_ray._util.blocking import user_threads
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray.batch._display import counting
 from agentraft_ray.batch._input import InputRow, RowReader
+from agentraft_ray.batch._new_checks import NewChecks
 from agentraft_ray.batch._outcomes import FINISHED
 from agentraft_ray.batch._plan import BatchPlan, Risk, reject
 from agentraft_ray.batch._renames import keyed_chunks, rename_rows
@@ -41,11 +42,12 @@ from agentraft_ray.checkpoint._log.inherited_decisions import lineage_decisions
 from agentraft_ray.checkpoint._log.lineage import require_task
 from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client._held import HeldDecisions
-from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunExpired, RunNotFound
+from agentraft_ray.errors import InvalidConfig, LogCorrupted, RunExpired, RunNotFound, StoreError
 
 __all__ = ["PlanRequest", "Planner", "check_ids", "corrections", "mixing", "with_known_columns"]
 
 _MAX_LISTED_IDS = 10
+_MAX_READS = 32
 _RENAME_ADVICE = (
     "Run the whole input with one copy of each document at a new path, and no file at its old path"
 )
@@ -63,6 +65,7 @@ class PlanRequest:
         selection: The rows to run again as `redo` describes, or None to run the new rows.
         is_version_chosen: Whether the command itself asks for this version beside others.
         has_bound: Whether a step of the pipeline has an error bound.
+        new_checks: The comparison with the pipeline, or None if this process lacks the pipeline.
     """
 
     pipeline: str
@@ -73,6 +76,7 @@ class PlanRequest:
     is_version_chosen: bool = False
     has_bound: bool = False
     shows_progress: bool = False
+    new_checks: NewChecks | None = None
 
 
 class Planner:
@@ -99,6 +103,8 @@ class Planner:
         self._checksum = RowChecksum()
         self._digest: bytes | None = None  # The digest of the files that `_checksum` describes.
         self._is_unchanged = False
+        self._queued_rows: list[Entry] = []  # The rows of one chunk that are not counted yet.
+        self._expired: set[int] = set()
 
     @property
     def input_id(self) -> str:
@@ -139,6 +145,8 @@ class Planner:
             async for entries in self._table.scan():
                 for entry in entries:
                     if not entry.is_gone and not entry.is_erased:
+                        if self._request.selection and entry.is_stale(self._request.version):
+                            return False  # Its log may have expired.
                         if not entry.log_index and entry.status not in idle:
                             return False
                         found.add_entry(entry)
@@ -204,6 +212,7 @@ class Planner:
                     for entry in entries:
                         if entry.position < self._head.size:
                             await self._classify(entry, is_selected=not is_whole)
+                    await self._count_queued_rows()
                     advance(len(entries))
         return BatchPlan(
             **self._counts,
@@ -275,12 +284,7 @@ class Planner:
         kind = self._kind(seen, is_missing=is_missing, is_startable=is_startable)
         self._counts[kind] += 1
         if new.redo is not None:
-            self._counts["again"] += 1
-            self._count_effects(new)
-            self._counts["discarded_samples"] += "samples" in new.redo.forgets
-            self._counts["uncovered"] += self._request.has_bound and not new.input_changed
-            is_kept = "decisions" not in new.redo.forgets
-            self._counts["decided" if is_kept else "discarded_decisions"] += bool(new.decided)
+            self._queued_rows.append(new)
         elif new.input_changed or (is_selected and new.is_gone):
             self._counts["held"] += 1
             self._held_ids += [str(new.id)][: _MAX_LISTED_IDS - len(self._held_ids)]
@@ -291,6 +295,40 @@ class Planner:
             await self._count_losses(old, row)
         elif self._has_reference and not self._unreadable:
             self._counts["ignored"] += self._differs_from_reference(old, row)
+
+    async def _count_queued_rows(self) -> None:
+        entries, self._queued_rows = self._queued_rows, []
+        stale = [it for it in entries if it.log_index and it.version != self._request.version]
+        metas = await self._logs.store.metas([*map(self._table.run_id, stale)]) if stale else []
+        for entry, meta in zip(stale, metas, strict=True):
+            if isinstance(meta, StoreError):
+                raise meta
+            if (meta is None or meta.expired) and not entry.input_changed:
+                self._expired.add(entry.position)
+                self._counts["expired"] += 1
+        reads, checks = asyncio.Semaphore(_MAX_READS), self._request.new_checks
+
+        async def is_only_checked(entry: Entry) -> bool:
+            async with reads:
+                return bool(
+                    checks and entry.redo and await checks.is_only_checked(entry, entry.redo)
+                )
+
+        found = await asyncio.gather(*map(is_only_checked, stale))
+        checked = {entry.position for entry in itertools.compress(stale, found)}
+        self._counts["checked"] += len(checked)
+        for entry in entries:
+            if entry.position not in checked:
+                self._count_again(entry)
+
+    def _count_again(self, new: Entry) -> None:
+        assert new.redo is not None
+        self._counts["again"] += 1
+        self._count_effects(new)
+        self._counts["discarded_samples"] += "samples" in new.redo.forgets
+        self._counts["uncovered"] += self._request.has_bound and not new.input_changed
+        is_kept = "decisions" not in new.redo.forgets
+        self._counts["decided" if is_kept else "discarded_decisions"] += bool(new.decided)
 
     def _differs_from_reference(self, old: Entry, row: InputRow | None) -> bool:
         if row is None:
@@ -376,7 +414,9 @@ class Planner:
         if request.selection is None and (risks["added"] or risks["starting"]):
             return True
         is_known = request.is_version_chosen or request.version in self._head.versions
-        return not is_known and bool(self._counts["again"] or risks["starting"])
+        return not is_known and bool(
+            self._counts["again"] or self._counts["checked"] or risks["starting"]
+        )
 
     def _stops(self) -> dict[Risk, str]:
         head, request, risks = self._head, self._request, self._risks
@@ -452,7 +492,10 @@ class Planner:
     def _edited(self, edit: Edit, row: InputRow | None, _: Head, entry: Entry) -> Entry:
         is_same = (entry.status, entry.generation) == (edit.status, edit.generation)
         entry = _withdrawn(edit, self._compared(entry, row))
-        return self._queued(entry, is_selected=edit.is_selected and is_same)
+        entry = self._queued(entry, is_selected=edit.is_selected and is_same)
+        if entry.position in self._expired and entry.redo and row and row.content == entry.content:
+            return replace(entry, redo=replace(entry.redo, task=row.task))
+        return entry
 
     async def rows(self, salt: bytes) -> AsyncIterator[list[InputRow]]:
         """Yield the rows of the input that may need a first run, in chunks."""

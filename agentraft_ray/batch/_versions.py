@@ -20,15 +20,17 @@ class PipelineVersion:
     Attributes:
         steps: A digest for each step of the settings outside the fingerprint.
         code: The digest of the steps' code, which is not part of `id`.
+        work: The digests in `steps` without the verifiers of declared children.
     """
 
     id: str
     steps: dict[str, str]
     code: str
+    work: dict[str, str]
 
     @classmethod
     def of(cls, compiled: CompiledPipeline) -> PipelineVersion:
-        return cls(compiled.version, compiled.step_settings, compiled.code)
+        return cls(compiled.version, compiled.step_settings, compiled.code, compiled.work_settings)
 
     def added_to(self, ids: str) -> str:
         """Return the version of a row that has run under `ids`, and continues under this one."""
@@ -40,6 +42,8 @@ class PipelineVersion:
 
         async def write(transaction: Transaction) -> None:
             transaction.writes[field] = msgpack.encode(self.steps)
+            if self.work != self.steps:
+                transaction.writes[f"w{self.id}"] = msgpack.encode(self.work)
 
         if not (await table.read([field]))[1]:
             await table.transact(write)
@@ -50,6 +54,17 @@ class PipelineVersion:
         found = (await table.read(fields))[1] if fields else {}
         others = [msgpack.decode(found[field]) if field in found else {} for field in fields]
         return {name for steps in others for name, _ in self.steps.items() - steps.items()}
+
+    async def changed_work(self, table: BatchTable, ids: str) -> set[str]:
+        """Return the steps that differ in more than the verifiers of their declared children."""
+        changed = set[str]()
+        for part in ids.split("+"):
+            names = await self.changed_steps(table, part)
+            found = (await table.read([f"w{part}", f"v{part}"]))[1] if names else {}
+            stored = found.get(f"w{part}") or found.get(f"v{part}")
+            work = msgpack.decode(stored) if stored else {}
+            changed |= {name for name in names if work.get(name) != self.work[name]}
+        return changed
 
 
 def version_after(entry: Entry, claims: Mapping[str, int]) -> str:

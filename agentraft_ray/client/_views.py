@@ -24,8 +24,10 @@ from agentraft_ray._protocol.records import (
     CallsEstimated,
     CallsForgotten,
     Certificate,
+    CheckRequested,
     ChildCharged,
     CommandTaken,
+    CommitBlamed,
     CostBooked,
     CostReported,
     DecisionApplied,
@@ -997,6 +999,15 @@ def _rolled_back(plan: Plan, record: RolledBack) -> dict[str, Any]:
     }
 
 
+def _check_requested(_: Plan, record: CheckRequested) -> dict[str, Any]:
+    subject = "outputs of its child runs are" if record.replays else "output is"
+    return {"detail": f"the stored {subject} checked again"}
+
+
+def _commit_blamed(plan: Plan, record: CommitBlamed) -> dict[str, Any]:
+    return {"detail": f"the stored output of {plan.name(record.suspect)}: {record.reasoning}"}
+
+
 def _cleared(plan: Plan, record: SuspectCleared) -> dict[str, Any]:
     return {
         "detail": f"passed verification again; blamed by {_name(plan, record.accuser)}",
@@ -1076,6 +1087,8 @@ _ENTRIES: dict[type, tuple[str, Callable[[Plan, Any], dict[str, Any]]]] = {
     CallsForgotten: ("forgotten", _forgotten),
     RolledBack: ("rolled_back", _rolled_back),
     SuspectCleared: ("cleared", _cleared),
+    CheckRequested: ("rechecked", _check_requested),
+    CommitBlamed: ("blamed", _commit_blamed),
     CommandTaken: ("command", _command),
     RunParked: ("parked", _parked),
     RunResumed: ("resumed", _nothing),

@@ -6,7 +6,7 @@ from abc import abstractmethod
 from collections.abc import Collection, Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from agentraft_ray._util.identity import digest
+from agentraft_ray._util.members import id_of
 from agentraft_ray.pipeline import Criticality
 from agentraft_ray.verifier.base import Verifier, settable
 
@@ -47,7 +47,7 @@ class CombinedVerifier(Verifier):
 
 def member_id(verifier: Verifier) -> str:
     """Return the id of a verifier in `VerificationResult.skipped`."""
-    return digest(ascii(verifier.identity).encode()).hex()[:16]
+    return id_of(verifier.identity)
 
 
 def members_with(ids: Collection[str], verifier: Verifier) -> Iterator[Verifier]:

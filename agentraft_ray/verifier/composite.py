@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from dataclasses import replace
 from typing import Literal
 
+from agentraft_ray._util.members import member_ids
 from agentraft_ray._util.tracebacks import brief
 from agentraft_ray._util.verdicts import describe_findings, merged
 from agentraft_ray.errors import InvalidConfig
@@ -37,7 +38,7 @@ from agentraft_ray.verifier.base import (
 )
 from agentraft_ray.verifier.schema import SchemaVerifier
 
-__all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "ask_all"]
+__all__ = ["AllOf", "QuorumVerifier", "StepVerifier", "ask_all", "without"]
 
 # A panel combines several verifiers into one verdict with as few calls as possible.
 #
@@ -317,6 +318,17 @@ class AllOf(QuorumVerifier):
 
     def __init__(self, *verifiers: Verifier, name: str = "all-of") -> None:
         super().__init__(verifiers, rule="veto", name=name)
+
+
+def without(verifier: Verifier, ids: Set[str]) -> Verifier | None:
+    """Return a verifier without the `member_ids` in `ids`, or None if no member remains."""
+    own = member_ids(verifier.identity)
+    if own <= ids:
+        return None
+    if own.isdisjoint(ids) or not isinstance(verifier, QuorumVerifier):
+        return verifier
+    rest = (without(part, ids) for part in verifier._parts())
+    return AllOf(*(part for part in rest if part is not None), name=verifier.name)
 
 
 def _tally(votes: list[VerificationResult]) -> tuple[int, int, int]:

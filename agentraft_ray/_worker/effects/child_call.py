@@ -151,7 +151,7 @@ class ChildCall(StepCall):
         if record.kind != "run" or record.id not in self._history.known:
             return False
         revision = self._revision(record)
-        if revision.blame or revision.outdated or revision.undone:
+        if revision.blame or revision.outdated or revision.undone or revision.is_check:
             return True
         is_reopened = _is_exhausted(record) and not self._is_final(record)
         return (revision.is_needed or is_reopened) and not self._history.has_effect_after(position)
@@ -359,7 +359,8 @@ class ChildCall(StepCall):
                 run_id = run_id if self._replaces else earlier.name
             elif earlier.has_acted or (earlier.details and earlier.details.accepted == BY_HUMAN):
                 # Without the log, a new run would lose those effects or decisions.
-                if not (revision.changed or revision.blame or revision.rerun >= Rerun.ALL):
+                is_required = revision.changed or revision.blame or revision.is_check
+                if not (is_required or revision.rerun >= Rerun.ALL):
                     return False
                 await execution.abort_with(error)
         except AgentRaftError as error:

@@ -117,6 +117,19 @@ class ChildSpec:
         `replaces` means that the record belongs to a call with another task or pipeline.
         """
         old, feedback = earlier.child, self.feedback(earlier)
+        if self.replay.checks_children and not replaces:
+            return Revision(
+                origin=earlier.name,
+                changed=frozenset(),
+                outdated=frozenset(),
+                rerun=Rerun.NONE,
+                inner_rerun=Rerun.CODE,
+                blame=None,
+                has_new_hint=False,
+                keeps_hint=True,
+                may_skip_effects=known.may_be_skipped,
+                is_check=old is None or old.parent != self.info.parent,
+            )
         changed = self._changed_steps(old, in_fork=in_fork)
         if replaces:
             changed = frozenset(self.info.versions)

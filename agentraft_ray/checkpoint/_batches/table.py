@@ -9,6 +9,7 @@
 | `i<page>` | with encryption, the keys of 256 rows; see `key_list` |
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
+| `w<version>` | the same digests without the verifiers of declared children, if they differ |
 | `audit.sample`, `audit.r<position>` | the sample of the audit, and its rows |
 | `layout` | the columns and types of the latest input |
 | `retention` | the plain `Retention` that its runs inherit |
@@ -49,7 +50,7 @@ from agentraft_ray._protocol.impact import (
     UNKNOWN_REPLY,
     FirstReply,
 )
-from agentraft_ray._protocol.records import TaskRecord
+from agentraft_ray._protocol.records import OnReject, TaskRecord
 from agentraft_ray._util.identity import digest_of_parts
 from agentraft_ray.checkpoint._batches.counters import (
     NOTHING,
@@ -213,6 +214,8 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
         may_skip_effects: Whether its steps may start new effects in place of the completed ones.
         forgets: The `discard` argument of the request.
         has_undone: Whether the request has marked effects of the row as undone.
+        on_reject: The `on_reject` argument of the request.
+        task: The input of a stale row whose log has expired.
     """
 
     status: RowStatus = "failed"
@@ -225,6 +228,8 @@ class Redo(msgspec.Struct, frozen=True, omit_defaults=True):
     may_skip_effects: bool = False
     forgets: tuple[Discardable, ...] = ()
     has_undone: bool = False
+    on_reject: OnReject = "retry"
+    task: TaskRecord | None = None
 
 
 class Correction(msgspec.Struct, frozen=True, array_like=True):

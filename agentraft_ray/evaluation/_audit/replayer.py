@@ -99,6 +99,10 @@ class Replayer:
         A row that stopped at an earlier step has no draws, and counts as held under every policy.
         """
         logs = await self._generations(entry, row.run_id)
+        covered = map(self._compiled.plan.name, (*self._ancestors, self._position))
+        if not logs[-1].state.rechecked.isdisjoint(covered):
+            row.results = []
+            return
         log, latest = await self._first_pass(entry, logs), logs[-1]
         assert log.index is not None
         await check_children(

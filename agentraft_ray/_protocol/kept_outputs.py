@@ -1,0 +1,182 @@
+"""The stored outputs that a fork keeps and verifies, because only their verifiers have changed."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from agentraft_ray._protocol.plan import Plan, identifying_part
+from agentraft_ray._protocol.records import CheckRequested, OnReject, Record, StepCommitted
+from agentraft_ray._protocol.state import RunState
+from agentraft_ray._util.members import member_ids
+
+__all__ = ["KeptOutputs", "kept_outputs"]
+
+
+@dataclass(frozen=True, slots=True)
+class KeptOutputs:
+    """The outputs that a fork keeps. Steps are given by name.
+
+    Attributes:
+        steps: The steps whose committed or waiting outputs are kept.
+        checked: The steps among them that have other verifiers, or whose child runs may have.
+        replayed: The steps among them that replay their calls, to reach their child runs.
+        on_reject: See `RunAdmitted`.
+    """
+
+    steps: frozenset[str]
+    checked: frozenset[str]
+    replayed: frozenset[str]
+    on_reject: OnReject
+
+    def first_missing(self, plan: Plan) -> str:
+        """Return the first step that must run, or the last step if all outputs are kept."""
+        names = map(plan.name, range(plan.size))
+        return next((it for it in names if it not in self.steps), plan.name(plan.size - 1))
+
+    def requests(
+        self, origin: RunState, records: Sequence[Record], plan: Plan, now: float
+    ) -> list[Record]:
+        """Return the records that follow the copied log of `origin` in a fork with this plan."""
+        found: list[Record] = []
+        for step in range(plan.size):
+            name = plan.name(step)
+            old = origin.plan.index_of(name)
+            if old is None or name not in self.steps:
+                continue
+            if name in self.checked or not origin.is_committed(old):
+                request = _request(origin, records, old, _verifiers(plan, step))
+                verdict = request.certificate and replace(request.certificate, step=step)
+                replays = name in self.replayed
+                found.append(
+                    replace(request, step=step, certificate=verdict, replays=replays, at=now)
+                )
+        return found
+
+
+def kept_outputs(
+    origin: RunState,
+    plan: Plan,
+    edited: Collection[str],
+    parents: Collection[str],
+    on_reject: OnReject,
+) -> KeptOutputs | None:
+    """Return the outputs that a fork keeps, or None if none of them needs a check.
+
+    Args:
+        origin: The run to fork.
+        plan: The plan of the fork.
+        edited: The steps that must run again, although `plan` may show no difference.
+        parents: The steps whose child runs may have other verifiers.
+        on_reject: See `RunAdmitted`.
+    """
+    old = origin.plan
+    kept, checked, replayed = set[str](), set[str](), set[str]()
+    with_children = {child.step for child in origin.started_children.values()}
+    excluded = {*edited, *_redefined(old, plan), *_found_wrong(origin, plan)}
+    for step in range(plan.size):
+        name, spec = plan.name(step), plan.step(step)
+        index, inputs = old.index_of(name), [*map(plan.name, plan.parents(step))]
+        if index is None or name in excluded or spec.name in excluded:
+            continue
+        if inputs != [*map(old.name, old.parents(index))] or not kept.issuperset(inputs):
+            continue
+        pending = origin.checks.get(index)
+        replays = index in with_children and (
+            spec.name in parents
+            or old.policies.verifier != plan.policies.verifier
+            or (pending is not None and pending.request.replays)
+        )
+        is_checked = replays or pending or old.verifiers(index) != plan.verifiers(step)
+        if not _has_output(origin, index) or (is_checked and step in plan.covered):
+            continue
+        if replays and (spec.votes or not origin.has_commit(index)):
+            continue
+        kept.add(name)
+        if is_checked:
+            checked.add(name)
+        if replays:
+            replayed.add(name)
+    if not checked:
+        return None
+    return KeptOutputs(frozenset(kept), frozenset(checked), frozenset(replayed), on_reject)
+
+
+def _redefined(old: Plan, new: Plan) -> set[str]:
+    """Return the steps that two plans describe differently, apart from edges and verifiers."""
+    before, after = (
+        {step.name: replace(step, parents=()) for step in identifying_part(plan.spec).block}
+        for plan in (old, new)
+    )
+    keys = {step.name: step.output_keys for step in new.spec.block}
+    return {name for name, step in after.items() if step != before.get(name)} | {
+        step.name for step in old.spec.block if step.had_other_keys(keys.get(step.name, ""))
+    }
+
+
+def _found_wrong(origin: RunState, plan: Plan) -> set[str]:
+    """Return the steps that must run again, because of a human's decision.
+
+    An output that an auditor has labelled keeps its label, unless new work could depend on it.
+    """
+
+    def may_run(step: int) -> bool:
+        index = origin.plan.index_of(plan.name(step))
+        if index is None or not origin.is_committed(index):
+            return True
+        return origin.plan.verifiers(index) != plan.verifiers(step)
+
+    names = set(map(origin.plan.name, origin.steps_to_redo()))
+    for decision in origin.objections():
+        step = plan.index_of(decision.name)
+        if step is None or decision.about != "label" or any(map(may_run, plan.descendants(step))):
+            names.add(decision.name)
+    return names
+
+
+def _has_output(state: RunState, step: int) -> bool:
+    """Return True if a step has a commit, or a single waiting output that nobody has rejected."""
+    proposal = state.of(step).proposal
+    if proposal is None or state.has_commit(step):
+        return state.has_commit(step)
+    if state.of(step).blame or (proposal.certificate and proposal.certificate.is_disagreement):
+        return False
+    return not any(it.kind == "reject" and it.at >= proposal.at for it in state.decisions.of(step))
+
+
+def _verifiers(plan: Plan, step: int) -> frozenset[str]:
+    return frozenset().union(*map(member_ids, plan.verifiers(step)))
+
+
+def _request(
+    origin: RunState, records: Sequence[Record], step: int, wanted: frozenset[str]
+) -> CheckRequested:
+    """Return the request for a step of `origin`, whose output needs the `wanted` verifiers."""
+    known, proposal = _verifiers(origin.plan, step), origin.of(step).proposal
+    if origin.is_committed(step):
+        commit = records[origin.position(step)]
+        assert isinstance(commit, StepCommitted)
+        passed = tuple(sorted(known & wanted))
+        return CheckRequested(step, commit.output, commit.certificate, commit.cost, True, passed)
+    if step in origin.checks:
+        request = origin.checks[step].request
+    else:
+        assert proposal is not None
+        request = CheckRequested(step, proposal.output, None, proposal.cost, False)
+    verdict, standing = request.certificate, frozenset(request.passed)
+    undecided = frozenset(request.undecided)
+    if proposal and proposal.certificate and not proposal.certificate.has_fault:
+        verdict = proposal.certificate
+        standing = known if verdict.passed else standing
+        undecided = known - standing
+    # The log does not show which of these verifiers has the finding.
+    if not undecided <= wanted and not (verdict and verdict.is_blame):
+        undecided = frozenset()
+    return replace(
+        request,
+        certificate=verdict,
+        passed=tuple(sorted(standing & wanted)),
+        undecided=tuple(sorted(undecided)),
+    )
