@@ -54,7 +54,7 @@ from agentraft_ray.client import (
 )
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions, send_held
-from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES
+from agentraft_ray.client._review_inbox import CAUSES, MAX_PAGE_ENTRIES, ReviewOrder
 
 __all__ = ["review"]
 
@@ -169,7 +169,13 @@ def _filter_options(command: Command) -> Command:
     )
     batch = click.option("--batch", default="", help="Only the items of this batch.")
     pipeline = click.option("--pipeline", multiple=True, help="Only the items of this pipeline.")
-    return cause(batch(pipeline(command)))
+    order = click.option(
+        "--order",
+        type=click.Choice(["oldest", "score"]),
+        default="oldest",
+        help="Start with the oldest run (default), or with the most suspect output.",
+    )
+    return cause(batch(pipeline(order(command))))
 
 
 def _decision_options(command: Command) -> Command:
@@ -192,6 +198,7 @@ async def list_items(
     cause: tuple[WaitCause, ...],
     batch: str,
     pipeline: tuple[str, ...],
+    order: ReviewOrder,
 ) -> None:
     """List the waiting items.
 
@@ -199,7 +206,7 @@ async def list_items(
     Examples:
       agentraft review list --batch november --cause rejected
     """  # noqa: D301
-    wanted = ReviewFilter(cause, batch, pipeline)
+    wanted = ReviewFilter(cause, batch, pipeline, order)
     page = await client.reviews.page(wanted, limit=MAX_PAGE_ENTRIES)
     while page.next and not page.entries:
         page = await client.reviews.page(wanted, limit=MAX_PAGE_ENTRIES, after=page.next)
@@ -209,6 +216,8 @@ async def list_items(
     for entry in page.entries:  # A table would cut the ids.
         wait, row = entry.wait, f"  row {entry.row_id}" if entry.row_id else ""
         about = abbreviated(entry.finding or wait.question or entry.goal, 100)
+        if order == "score" and entry.score is not None:
+            row += f"  score {entry.score:.2f}"
         printer.line(f"{item_id(wait)}  {wait.cause}:{wait.step}{row}  {about}".replace("\n", " "))
     counts = ", ".join(f"{cause}: {total:,}" for cause, total in page.counts.items() if total)
     printer.note(counts or "Nothing waits for review.")
@@ -409,6 +418,7 @@ async def export(
     cause: tuple[WaitCause, ...],
     batch: str,
     pipeline: tuple[str, ...],
+    order: ReviewOrder,
 ) -> None:
     """Write the waiting items to a new CSV file.
 
@@ -416,7 +426,7 @@ async def export(
     Examples:
       agentraft review export items.csv --batch november
     """  # noqa: D301
-    exported = await export_items(client, ReviewFilter(cause, batch, pipeline), file)
+    exported = await export_items(client, ReviewFilter(cause, batch, pipeline, order), file)
     printer.result({"exported": exported}, f"Exported to {file}: {exported:,}")
 
 

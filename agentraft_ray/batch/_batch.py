@@ -424,7 +424,7 @@ class AsyncBatch:
             command.redo,
             is_chosen,
             has_bound=bool(runner and runner.compiled.plan.covered),
-            new_checks=NewChecks(self._client.logs, table, runner.compiled) if runner else None,
+            new_checks=await self._new_checks(table, runner, current),
             shows_progress=self.shows_progress,
         )
         with contextlib.closing(Planner(self._client.logs, table, head, request)) as planner:
@@ -519,6 +519,15 @@ class AsyncBatch:
         if progress is not None:
             progress(status)
         return status
+
+    async def _new_checks(
+        self, table: BatchTable, runner: CoordinatorPort | None, current: str
+    ) -> NewChecks | None:
+        logs = self._client.logs
+        if runner is not None:
+            return NewChecks(logs, table, PipelineVersion.of(runner.compiled), runner.compiled)
+        version = await PipelineVersion.read(table, current)
+        return None if version is None else NewChecks(logs, table, version, None)
 
     def _announce(self, plan: BatchPlan, on_plan: Callable[[BatchPlan], None] | None) -> None:
         reject(self.name, plan.stops)

@@ -57,7 +57,9 @@ class Generations:
 
     @cached_property
     def _new_checks(self) -> NewChecks:
-        return NewChecks(self.coordinator.client.logs, self.table, self.coordinator.compiled)
+        return NewChecks(
+            self.coordinator.client.logs, self.table, self.version, self.coordinator.compiled
+        )
 
     async def advance(self, entry: Entry, *, may_be_new: bool) -> Entry:
         """Reopen or fork a row's run, and return the row without its request.

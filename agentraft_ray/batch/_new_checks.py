@@ -22,16 +22,16 @@ class NewChecks:
 
     logs: RunLogs
     table: BatchTable
-    compiled: CompiledPipeline
+    version: PipelineVersion
+    compiled: CompiledPipeline | None  # None in a process that only queues rows
     _changes: dict[str, tuple[set[str], set[str]]] = field(default_factory=dict)
 
     async def _changed(self, ids: str) -> tuple[set[str], set[str]]:
         """Return the `changed_work` and the `changed_steps` since a row's version."""
         if ids not in self._changes:
-            version = PipelineVersion.of(self.compiled)
             self._changes[ids] = (
-                await version.changed_work(self.table, ids),
-                await version.changed_steps(self.table, ids),
+                await self.version.changed_work(self.table, ids),
+                await self.version.changed_steps(self.table, ids),
             )
         return self._changes[ids]
 
@@ -40,16 +40,17 @@ class NewChecks:
         if entry.input_changed or redo.fresh or redo.forgets or redo.has_undone:
             return None
         edited, parents = await self._changed(version_after(entry, state.versions))
-        unreadable = await unreadable_outputs(self.logs, state.run_id, self.compiled)
-        edited = {*edited, *unreadable, redo.step}
-        if entry.version == self.compiled.version and redo.discards:
+        edited = {*edited, redo.step}
+        if self.compiled is not None:
+            edited.update(await unreadable_outputs(self.logs, state.run_id, self.compiled))
+        if entry.version == self.version.id and redo.discards:
             edited.update(map(state.plan.name, state.proposed))  # A retry discards these outputs.
-        return kept_outputs(state, self.compiled.plan, edited, parents, redo.on_reject)
+        return kept_outputs(state, self.version.plan, edited, parents, redo.on_reject)
 
     async def is_only_checked(self, entry: Entry, redo: Redo) -> bool:
         """Return True if a queued row repeats no work, unless a new verifier rejects an output."""
-        plan = self.compiled.plan
-        if entry.version == self.compiled.version or redo.step:
+        plan = self.version.plan
+        if entry.version == self.version.id or redo.step:
             return False
         if redo.status == "succeeded" and (await self._changed(entry.version))[0]:
             return False  # This saves reading the logs after an edit of a prompt.

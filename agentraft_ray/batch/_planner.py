@@ -65,7 +65,7 @@ class PlanRequest:
         selection: The rows to run again as `redo` describes, or None to run the new rows.
         is_version_chosen: Whether the command itself asks for this version beside others.
         has_bound: Whether a step of the pipeline has an error bound.
-        new_checks: The comparison with the pipeline, or None if this process lacks the pipeline.
+        new_checks: The comparison with the pipeline, or None if its plan is unknown.
     """
 
     pipeline: str

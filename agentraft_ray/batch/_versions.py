@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from msgspec import msgpack
 
+from agentraft_ray._protocol.plan import Plan, PlanSpec, plan_of
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.checkpoint._batches.table import BatchTable, Entry, Transaction
 
@@ -27,10 +28,27 @@ class PipelineVersion:
     steps: dict[str, str]
     code: str
     work: dict[str, str]
+    plan: Plan
 
     @classmethod
     def of(cls, compiled: CompiledPipeline) -> PipelineVersion:
-        return cls(compiled.version, compiled.step_settings, compiled.code, compiled.work_settings)
+        return cls(
+            compiled.version,
+            compiled.step_settings,
+            compiled.code,
+            compiled.work_settings,
+            compiled.plan,
+        )
+
+    @classmethod
+    async def read(cls, table: BatchTable, version: str) -> PipelineVersion | None:
+        """Return a stored version without its `code`, or None if an earlier release stored it."""
+        fields = f"v{version}", f"w{version}", f"p{version}"
+        steps, work, spec = map((await table.read(fields))[1].get, fields)
+        if steps is None or spec is None:
+            return None
+        plan = plan_of(msgpack.decode(spec, type=PlanSpec))
+        return cls(version, msgpack.decode(steps), "", msgpack.decode(work or steps), plan)
 
     def added_to(self, ids: str) -> str:
         """Return the version of a row that has run under `ids`, and continues under this one."""
@@ -42,10 +60,11 @@ class PipelineVersion:
 
         async def write(transaction: Transaction) -> None:
             transaction.writes[field] = msgpack.encode(self.steps)
+            transaction.writes[f"p{self.id}"] = msgpack.encode(self.plan.spec)
             if self.work != self.steps:
                 transaction.writes[f"w{self.id}"] = msgpack.encode(self.work)
 
-        if not (await table.read([field]))[1]:
+        if not (await table.read([f"p{self.id}"]))[1]:
             await table.transact(write)
 
     async def changed_steps(self, table: BatchTable, ids: str) -> set[str]:

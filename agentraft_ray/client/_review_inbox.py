@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+from bisect import bisect_right
 from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass
-from typing import get_args
+from typing import Literal, get_args
 
 from agentraft_ray._protocol.records import WaitCause
 from agentraft_ray._util.identity import digest
@@ -20,7 +21,13 @@ from agentraft_ray.checkpoint._log.wait_index import (
 )
 from agentraft_ray.client._decisions import RunDecisions
 from agentraft_ray.client._held import HeldDecisions
-from agentraft_ray.client._review_items import ReviewEntry, ReviewItem, review_entry, review_item
+from agentraft_ray.client._review_items import (
+    ReviewEntry,
+    ReviewItem,
+    review_entry,
+    review_item,
+    scored_cursor,
+)
 from agentraft_ray.client._views import WaitView
 from agentraft_ray.errors import (
     AgentRaftError,
@@ -38,6 +45,10 @@ CAUSES: tuple[WaitCause, ...] = get_args(WaitCause)
 CLAIM_S = 300
 MAX_PAGE_ENTRIES = 100
 _READ_AHEAD = 8
+_INDEX_PAGE_ENTRIES = 5_000
+_MAX_KNOWN_SCORES = 100_000
+
+ReviewOrder = Literal["oldest", "score"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,16 +59,18 @@ class ReviewFilter:
         causes: The causes; see `WaitView.cause`.
         batch: The name of a batch.
         pipelines: The names of the waiting runs' pipelines.
+        order: "oldest" starts with the oldest run, and "score" with the most suspect output.
     """
 
     causes: Collection[WaitCause] = ()
     batch: str = ""
     pipelines: Collection[str] = ()
+    order: ReviewOrder = "oldest"
 
 
 @dataclass(frozen=True, slots=True)
 class ReviewPage:
-    """A page of the review inbox, oldest run first. It may be short even if more entries follow.
+    """A page of the review inbox. It may be short even if more entries follow.
 
     Attributes:
         entries: The waits that nobody has decided.
@@ -83,11 +96,15 @@ class ReviewInbox:
 
     def __init__(self, logs: RunLogs) -> None:
         self._logs = logs
+        self._scores: dict[str, float] = {}  # By cursor. The score of a wait never changes.
 
     async def page(
         self, wanted: ReviewFilter = _ALL, *, limit: int = 25, after: str | None = None
     ) -> ReviewPage:
-        """Return a page of waits. Its cost does not depend on the number of other waits.
+        """Return a page of waits.
+
+        In the default order, the cost does not depend on the number of other waits. The order
+        "score" reads the run of each selected wait once, and remembers its score.
 
         Args:
             wanted: The waits to list.
@@ -98,6 +115,8 @@ class ReviewInbox:
             raise InvalidConfig(f"limit must be 1 to {MAX_PAGE_ENTRIES}, got {limit}.")
         if not set(wanted.causes) <= set(CAUSES):
             raise InvalidConfig(f"causes must be among {CAUSES}, got {wanted.causes!r:.100}.")
+        if wanted.order not in get_args(ReviewOrder):
+            raise InvalidConfig(f"order must be 'oldest' or 'score', got {wanted.order!r:.100}.")
         store, cipher = self._logs.store, self._logs.cipher
         await store.check_key(records=False)  # With another key, every list would look empty.
         lists = {
@@ -106,15 +125,19 @@ class ReviewInbox:
             for pipeline in wanted.pipelines or [""]
             for name in list_names(cipher, cause, pipeline, wanted.batch)
         }
-        pages = await asyncio.gather(
-            *(store.list_waits(name, after or "", limit + 1) for name in lists)
-        )
+        if wanted.order == "score":
+            pages = await asyncio.gather(*map(self._whole_list, lists))
+        else:
+            start = (after or "").partition("~")[0]
+            pages = await asyncio.gather(*(store.list_waits(it, start, limit + 1) for it in lists))
         counts, names = dict.fromkeys(lists.values(), 0), dict[str, list[str]]()
         for name, (stored, total) in zip(lists, pages, strict=True):
             counts[lists[name]] += total
             for text in stored:
                 names.setdefault(text.removeprefix(name), []).append(name)
-        cursors, entries, ended = sorted(names)[:limit], list[ReviewEntry](), list[str]()
+        ordered = await self._by_score(names, after) if wanted.order == "score" else sorted(names)
+        cursors = [cursor.partition("~")[0] for cursor in ordered[:limit]]
+        entries, ended = list[ReviewEntry](), list[str]()
         for cursor, found in zip(
             cursors, await asyncio.gather(*map(self._at, cursors)), strict=True
         ):
@@ -133,7 +156,36 @@ class ReviewInbox:
         for entry in entries:
             counts[entry.wait.cause] -= entry.wait.id in held
         entries = [entry for entry in entries if entry.wait.id not in held]
-        return ReviewPage(tuple(entries), counts, cursors[-1] if len(names) > limit else None)
+        return ReviewPage(
+            tuple(entries), counts, ordered[limit - 1] if len(ordered) > limit else None
+        )
+
+    async def _whole_list(self, name: str) -> tuple[list[str], int]:
+        """Return all entries of a list in the index, and their number."""
+        found: list[str] = []
+        while True:
+            after = found[-1].removeprefix(name) if found else ""
+            stored, _ = await self._logs.store.list_waits(name, after, _INDEX_PAGE_ENTRIES)
+            found += stored
+            if len(stored) < _INDEX_PAGE_ENTRIES:
+                return found, len(found)
+
+    async def _by_score(self, cursors: Collection[str], after: str | None) -> list[str]:
+        """Return the `scored_cursor` of each index entry that follows `after`, highest first."""
+        scores = {cursor: self._scores[cursor] for cursor in cursors if cursor in self._scores}
+        unknown = [cursor for cursor in cursors if cursor not in scores]
+        for start in range(0, len(unknown), MAX_PAGE_ENTRIES):
+            chunk = unknown[start : start + MAX_PAGE_ENTRIES]
+            for cursor, found in zip(
+                chunk, await asyncio.gather(*map(self._at, chunk)), strict=True
+            ):
+                if found is not None:
+                    scores[cursor] = max((entry.score or 0.0 for entry in found), default=0.0)
+        if len(self._scores) > _MAX_KNOWN_SCORES:
+            self._scores.clear()
+        self._scores.update(scores)
+        ordered = sorted((scored_cursor(*item) for item in scores.items()), key=_rank)
+        return ordered[bisect_right(ordered, _rank(after), key=_rank) :] if after else ordered
 
     async def _read(self, run_id: str) -> RunDecisions | None:
         try:
@@ -249,6 +301,14 @@ class ReviewInbox:
         # Table names are not encrypted, and the id of a wait depends on its content.
         item = f"{wait.run_id}:{wait.position}:{wait.step}"
         return await claim_item(self._logs, item, reviewer, release=release)
+
+
+def _rank(scored: str) -> tuple[float, str]:
+    cursor, _, score = scored.partition("~")
+    try:
+        return -float(score or 0), cursor
+    except ValueError:
+        raise InvalidConfig(f"after must be the cursor of an item, got {scored!r:.100}.") from None
 
 
 async def claim_item(logs: RunLogs, item: str, reviewer: str, *, release: bool = False) -> bool:

@@ -124,6 +124,7 @@ class ReviewEntry:
         row_id: The id of the row in that batch.
         started_at: When the run was submitted, in seconds since the epoch.
         finding: The failed check or earlier decision that makes the output wait, or "".
+        score: How suspect the waiting output is, from 0 to 1, or None without a verdict.
         disputed: The names of up to 100 fields on which the voters did not agree.
         cursor: The `after` value that selects the following entries.
     """
@@ -136,6 +137,7 @@ class ReviewEntry:
     started_at: float
     finding: str
     disputed: tuple[str, ...]
+    score: float | None
     cursor: str
 
 
@@ -171,6 +173,11 @@ class ReviewItem(ReviewEntry):
     earlier_steps: tuple[EarlierStep, ...]
 
 
+def scored_cursor(cursor: str, score: float | None) -> str:
+    """Return a cursor of the index with the wait's score, so that it serves both orders."""
+    return f"{cursor}~{score!r}" if score else cursor
+
+
 async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> ReviewEntry:
     """Return the entry of a wait."""
     view = wait_view(state, wait)
@@ -182,6 +189,7 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
         findings.append(describe(earlier[-1], state.subject(wait.step)))
     findings += view.earlier_answers
     findings += map(describe_objection, state.objections())
+    score = None if verdict is None else verdict.score
     return ReviewEntry(
         wait=view,
         pipeline=state.plan.spec.name,
@@ -191,7 +199,8 @@ async def review_entry(logs: RunLogs, state: RunState, wait: OpenWait) -> Review
         started_at=state.admitted_at,
         finding="; ".join(findings + await inherited_objections(logs, state)),
         disputed=tuple(one.field for one in count.fields if not one.is_agreed) if count else (),
-        cursor=cursor_of(state.run_id, wait.entry(state)),
+        score=score,
+        cursor=scored_cursor(cursor_of(state.run_id, wait.entry(state)), score),
     )
 
 

@@ -14,6 +14,7 @@ from fastapi import APIRouter, Depends, Path, Query
 from fastapi.responses import FileResponse
 from pydantic import BaseModel, ConfigDict, Field
 
+from agentraft_ray._protocol.records import OnReject
 from agentraft_ray._protocol.waits import DecisionKind
 from agentraft_ray.batch import (
     BatchStatus,
@@ -56,7 +57,7 @@ batch_router = APIRouter(prefix="/v1/batches", tags=["batches"])
 class RowSelection(BaseModel):
     """The rows for an action, which must match every given field.
 
-    At least one of `positions`, `status` and `cause` is required.
+    At least one of `positions`, `status`, `cause` and `stale` is required.
     """
 
     model_config = ConfigDict(extra="forbid")
@@ -64,6 +65,9 @@ class RowSelection(BaseModel):
     positions: list[Position] | None = Field(None, max_length=_MAX_ROWS)
     status: list[RowStatus] | None = Field(None, max_length=10)
     cause: str | None = Field(None, max_length=_MAX_CAUSE_CHARS)
+    stale: Literal[True] | None = Field(
+        None, description="Selects the rows of other versions than the one that last ran the batch."
+    )
     start: Position = Field(0, description="The `next` value of the previous response.")
 
 
@@ -71,6 +75,9 @@ class RowRetry(RowSelection):
     """The rows to run again."""
 
     dry_run: bool = Field(False, description="Whether to only return the plan.")
+    on_reject: OnReject = Field(
+        "retry", description="Whether a stored output that a new verifier rejects goes to review."
+    )
 
 
 class RowDecision(RowSelection):
@@ -245,7 +252,8 @@ async def retry_batch_rows(
     An output or question that is waiting for a human is discarded. The process that is running the
     batch starts the rows within its limits. If no process is running it, the next
     `agentraft batch run` starts them. A held row must be selected by its position, and may also
-    have succeeded.
+    have succeeded. So may a stale row. If only verifiers have changed, they check its stored
+    outputs.
     """
     positions: list[int] = []
     is_named = selection.positions is not None
@@ -253,7 +261,7 @@ async def retry_batch_rows(
     async def collect(entry: Entry, run_id: str | None) -> str | None:
         if run_id is None and entry.status == "failed":
             return "The row is invalid. Correct the input, and run the batch again."
-        if entry.status == "succeeded" and not entry.input_changed:
+        if entry.status == "succeeded" and not (entry.input_changed or selection.stale):
             return "The row has succeeded."
         if is_held(entry, Redo(is_named=is_named)):
             return (
@@ -263,14 +271,18 @@ async def retry_batch_rows(
         return None
 
     among: tuple[RowStatus, ...] = ("waiting", "failed", "cancelled")
-    among += ("succeeded",) if is_named else ()
+    among += ("succeeded",) if is_named or selection.stale else ()
     result = await _for_each(services, principal, batch, selection, among, collect)
     plans: list[BatchPlan] = []
     if selection.dry_run:
         plans.append(await batch.plan("retry", positions=positions, status=among))
     else:
         await batch.retry(
-            by=principal.name, on_plan=plans.append, positions=positions, status=among
+            on_reject=selection.on_reject,
+            by=principal.name,
+            on_plan=plans.append,
+            positions=positions,
+            status=among,
         )
     return RowsQueued(**dict(result), plan=plans[0])
 
@@ -393,11 +405,14 @@ async def _for_each(
     `act` returns None, or the reason why it skipped the row.
     """
     filters = RowFilter(
-        positions=selection.positions, status=selection.status, cause=selection.cause
+        positions=selection.positions,
+        status=selection.status,
+        cause=selection.cause,
+        stale=selection.stale,
     )
     if all(value is None for value in filters.values()):
         raise Refusal(
-            422, "invalid", "The request must select rows with positions, status or cause."
+            422, "invalid", "The request must select rows with positions, status, cause or stale."
         )
     check_pipeline_access(principal, (await batch.status(refresh=False)).pipeline)
     skipped = []

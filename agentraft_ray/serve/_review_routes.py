@@ -18,7 +18,7 @@ from agentraft_ray.checkpoint._log.run_log import RunLogs
 from agentraft_ray.client import Decision, ReviewFilter, ReviewItem, ReviewPage
 from agentraft_ray.client._accepted import Offer
 from agentraft_ray.client._decisions import RunDecisions
-from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES
+from agentraft_ray.client._review_inbox import CLAIM_S, MAX_PAGE_ENTRIES, ReviewOrder
 from agentraft_ray.client._views import wait_view
 from agentraft_ray.serve._auth import Principal, check_pipeline_access
 from agentraft_ray.serve._form import (
@@ -57,13 +57,14 @@ class _Selection(BaseModel):
     cause: list[WaitCause] = Field([], max_length=10)
     batch: str = Field("", max_length=64)
     pipeline: str = Field("", max_length=500)
-    after: str | None = Field(None, max_length=200, description="The cursor to start after.")
+    order: ReviewOrder = Field("oldest", description="`score` starts with the most suspect output.")
+    after: str | None = Field(None, max_length=250, description="The cursor to start after.")
 
     def allowed(self, principal: Principal) -> ReviewFilter:
         if self.pipeline:
             check_pipeline_access(principal, self.pipeline)
         pipelines = [self.pipeline] if self.pipeline else principal.pipelines
-        return ReviewFilter(self.cause, self.batch, pipelines)
+        return ReviewFilter(self.cause, self.batch, pipelines, self.order)
 
 
 class _Listing(_Selection):

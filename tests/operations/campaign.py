@@ -30,6 +30,7 @@ from tests.operations.refusal_machine import RefusalOperations
 from tests.operations.rename_machine import RenameOperations
 from tests.operations.review_machine import ReviewOperations
 from tests.operations.rollbacks.machine import ROLLBACKS, RollbackOperations
+from tests.operations.rollbacks.new_checks import CheckOperations
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 
@@ -42,6 +43,7 @@ MACHINES = {
     "renames": RenameOperations,
     "blame": BlameOperations,
     "rollbacks": RollbackOperations,
+    "checks": CheckOperations,
 }
 # The subjects of consecutive seeds. Its length has no common factor with the rotation of stores.
 _ROTATION = (*MACHINES, *["rollbacks"] * 5)

@@ -132,7 +132,7 @@ class Agents:
             admitted, run="fork", plan=origin.plan.spec, forked_from=(run, 0), keys_of=run
         )
         for step in steps:
-            fork = forking._folded(*forking._shared(origin, records, admitted, step, ()))
+            fork = forking._folded(*forking._shared(origin, records, admitted, step, (), None))
             self.world.seen["fork after an effect"] += 1
             for name, effect in origin.effects.items():
                 if name not in fork.effects or (effect.is_over and not fork.effects[name].is_over):

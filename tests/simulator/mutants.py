@@ -660,7 +660,7 @@ BUGS: dict[str, Bug] = {
     "rollback_lists_too_little": planted((RunState, "dependents", forgets_a_dependent)),
     "rollback_keeps_a_dependent": planted((_APPLY, RolledBack, keeps_a_dependent)),
     "rollback_ignores_effects": planted((blame, "started_effects", always({}))),
-    "rollback_without_a_retry": planted((blame, "may_run_again", always(True))),
+    "rollback_without_a_retry": planted((RunState, "may_run_again", always(True))),
     "lineage_stays_after_rollback": planted((StepHistory, "start_lineage", same_lineage)),
     "attempts_restart_after_rollback": planted((StepHistory, "start_lineage", first_attempt_again)),
     "repeat_judged_alike": planted((verification, "verify", verifies_a_repeat_again)),
@@ -723,6 +723,7 @@ BUGS: dict[str, Bug] = {
     "parent_not_woken": planted((commands, "_take_wake", always(None))),
     "effects_undone_by_a_rejection": planted((_APPLY, AttemptRejected, forgets("effects"))),
     "effects_undone_by_a_rollback": planted((_APPLY, RolledBack, forgets("effects"))),
+    "new_check_runs_the_step": planted((RunState, "_restore_output", always(None))),
     "effects_undone_by_a_fork": planted((forking, "_later_effects", always([]))),
     "equal_calls_are_one": planted(
         (transitions.TRANSITIONS, (Phase.RUNNING, StepCalled), merges_equal_calls)

@@ -20,6 +20,7 @@ from tests.simulator.checkers import Checkers
 from tests.simulator.faults import NO_FAULTS, Faults
 from tests.simulator.flaky_store import FlakyStore
 from tests.simulator.loop import Clock, VirtualLoop, virtual_environment
+from tests.simulator.new_checks import check_new_verifier
 from tests.simulator.nodes import Node
 from tests.simulator.operators import Operators
 from tests.simulator.scenario import draw_child, draw_scenarios
@@ -224,6 +225,7 @@ class World:
                 )
             self.checkers.at_end(run, self.store.table.read(run))
             self.agents.check_forks(run, self.store.table.read(run))
+            self.seen.update(check_new_verifier(run, self.store.table.read(run), self.rng))
             self.seen[f"run {log.finished.outcome}"] += 1
             if log.finished.error is not None:
                 self.seen[f"error {log.finished.error.kind}"] += 1

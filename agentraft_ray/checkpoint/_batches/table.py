@@ -10,6 +10,7 @@
 | `s<page>` | the statuses of 1,024 rows, one byte each |
 | `v<version>` | the digests of the steps of a pipeline version |
 | `w<version>` | the same digests without the verifiers of declared children, if they differ |
+| `p<version>` | the plan of that version |
 | `audit.sample`, `audit.r<position>` | the sample of the audit, and its rows |
 | `layout` | the columns and types of the latest input |
 | `retention` | the plain `Retention` that its runs inherit |

@@ -51,7 +51,8 @@ __all__ = ["Audit"]
 
 _NO_FRESH_ROWS = (
     "The sample must have labelled rows that trained no verifier and were not labelled before the "
-    "pipeline changed, got none. Label more rows, or run new rows."
+    "pipeline changed, got none. Rows that were only checked again do not count. Label more rows, "
+    "or run new rows."
 )
 
 
@@ -401,6 +402,9 @@ class Audit:
     async def _certifying(self) -> tuple[Sample, list[AuditRow]]:
         sample, rows = await self._read()
         fresh = [row for row in rows if row.position not in sample.ledger.spent]
+        if any(row.is_rechecked for row in rows):
+            # The outcome of a row decides whether it is checked, so the rest is no fair sample.
+            fresh = [row for row in fresh if not row.is_older]
         rows = _counted([row for row in fresh if row.results != []])
         if any(row.results is None or (row.grades and not row.grades.is_final) for row in rows):
             raise InvalidConfig(

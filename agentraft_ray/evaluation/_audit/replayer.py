@@ -100,7 +100,9 @@ class Replayer:
         """
         logs = await self._generations(entry, row.run_id)
         covered = map(self._compiled.plan.name, (*self._ancestors, self._position))
-        if not logs[-1].state.rechecked.isdisjoint(covered):
+        row.is_rechecked = not logs[-1].state.rechecked.isdisjoint(covered)
+        row.is_older = logs[0].first_version != self._compiled.version
+        if row.is_rechecked:
             row.results = []
             return
         log, latest = await self._first_pass(entry, logs), logs[-1]

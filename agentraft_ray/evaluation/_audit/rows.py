@@ -233,5 +233,6 @@ def _inherit(row: AuditRow, old: AuditRow) -> None:
         row.value = old.value if len({*map(canonical_bytes, values)}) == 1 else None
     if row.run_id == old.run_id and old.results and not any(draw.failure for draw in old.draws):
         row.draws, row.digests, row.fleet = old.draws, old.digests, old.fleet
+        row.is_older = old.is_older
         for data in old.outputs.values():
             row.add(data)

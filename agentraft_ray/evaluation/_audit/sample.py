@@ -154,6 +154,8 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
         fleet: The versions of the deployed verifiers that passed the output.
         labeller: The author and the session of the label, or None if they are unknown.
         uncorrected: The run whose result an audit has corrected, and the earlier result.
+        is_rechecked: Whether new verifiers have run on the stored outputs of the row.
+        is_older: Whether the row first ran with another version of the pipeline.
     """
 
     position: int
@@ -179,6 +181,8 @@ class AuditRow(msgspec.Struct, omit_defaults=True):
     fleet: tuple[str, ...] = ()
     labeller: tuple[str, str] | None = None
     uncorrected: tuple[str, bytes] | None = None
+    is_rechecked: bool = False
+    is_older: bool = False
 
     @property
     def is_labelled_wrong(self) -> bool:

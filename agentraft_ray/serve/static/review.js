@@ -51,8 +51,8 @@ export async function keepBadgeCurrent(signal) {
   }
 }
 
-export async function reviewPage(main, signal, { run, wait, from, cause, batch, pipeline }) {
-  const inbox = new Inbox(main, signal, { cause, batch, pipeline }, from);
+export async function reviewPage(main, signal, { run, wait, from, cause, batch, pipeline, order }) {
+  const inbox = new Inbox(main, signal, { cause, batch, pipeline, order }, from);
   await inbox.work(() => (wait ? inbox.open({ run_id: run, id: wait }) : inbox.next()));
   for (await pause(POLL_MS, signal); !signal.aborted; await pause(POLL_MS, signal)) {
     if (!document.hidden) await inbox.poll();
@@ -72,7 +72,9 @@ class Inbox {
     this.queue = h("aside", { class: "card queue", "aria-label": "Queue" });
     this.stage = h("div", { class: "stage" });
     const search = (name) => h("input", { type: "search", id: name === "batch" ? "search" : null, placeholder: name, "aria-label": `Name of a ${name}`, value: filter[name], onchange: (event) => this.select({ [name]: event.target.value.trim() }) });
-    replace(main, h("div", { class: "filters inbox-filters" }, h("h1", {}, "Review"), this.chips, search("batch"), search("pipeline")),
+    const isByScore = filter.order === "score";
+    const order = h("button", { type: "button", id: "by-score", class: "chip", "aria-pressed": String(isByScore), onclick: () => this.select({ order: isByScore ? "" : "score" }) }, "most suspect first");
+    replace(main, h("div", { class: "filters inbox-filters" }, h("h1", {}, "Review"), this.chips, order, search("batch"), search("pipeline")),
       h("div", { class: "row last-decision" }, fromRun && h("a", { href: runLink(fromRun) }, `← ${fromRun}`), this.status, this.author),
       this.problem, this.nextStep, this.reminders, h("div", { class: "inbox" }, this.stage, this.queue));
     document.title = "Review · AgentRaft";
@@ -294,12 +296,12 @@ class Inbox {
     while (this.isStale && !this.signal.aborted) {
       this.isStale = false;
       try {
-        const { batch, pipeline, cause } = this.filter;
+        const { batch, pipeline, cause, order } = this.filter;
         // Decided items count until a page includes them.
         const all = await updateBadge(QUEUE_ITEMS);
         const selected = batch || pipeline ? await list({ batch, pipeline, limit: QUEUE_ITEMS }) : all;
         const after = this.skipped.at(-SKIPPED_SHOWN);
-        const page = cause || after ? await list({ ...this.filter, after, limit: QUEUE_ITEMS }) : selected;
+        const page = cause || order || after ? await list({ ...this.filter, after, limit: QUEUE_ITEMS }) : selected;
         keepingFocus(this.main, () => this.drawQueue(page, selected.counts));
         await this.checkSubmitted();
         notice(this.problem, "");
@@ -331,6 +333,7 @@ class Inbox {
     replace(this.queue, h("div", { class: "row" }, h("h2", { class: "grow" }, "Queue ", h("span", { class: "dim" }, number(this.total))), this.skipped.length > 0 && keyButton("p", "Previous", () => this.rewind(-1), { class: "plain" })),
       entries.map((entry) => h("button", { type: "button", class: "queued", "data-key": entry.wait.id, "aria-current": String(entry.wait.id === this.card?.wait.id), onclick: () => this.work(() => this.open(entry.wait)) },
         h("strong", {}, titleOf(entry)), !entry.disputed.length && causeBadge(entry.wait.cause),
+        this.filter.order === "score" && entry.score !== null && h("span", { class: "dim" }, `score ${entry.score.toFixed(2)}`),
         h("span", { class: "dim" }, (entry.disputed.map(fieldName).join(", ") || `${entry.wait.step}: ${entry.finding || entry.wait.question || entry.goal}`).slice(0, 100)))),
       next && h("p", { class: "dim meta" }, "More items follow."));
     const cleared = this.stage.querySelector("#cleared");

@@ -11,7 +11,7 @@ from unittest.mock import patch
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
-from agentraft_ray import Coordinator, Limits, RulesVerifier, RunResult, Task, wrap
+from agentraft_ray import Coordinator, Limits, Pipeline, RulesVerifier, RunResult, Task, wrap
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch
@@ -25,7 +25,7 @@ from tests.operations.world import Counts
 
 ROLLBACKS = "sequences with", "a rollback with effects or children"
 _MAX_ROUNDS = 60
-_DELAYS = (
+DELAYS = (
     "_protocol.stopping._POLL_S",
     "_worker.effects.accounting.POLL_S",
     "_worker.effects.child_call.POLL_S",
@@ -108,6 +108,9 @@ class Payables:
         await process.reach("lost reply")
         return receipt
 
+    def pipeline(self, process: Process) -> Pipeline:
+        return Application(self, process).pipeline()
+
     @asynccontextmanager
     async def process(self, trouble: Trouble = CALM) -> AsyncIterator[Coordinator]:
         """Yield a coordinator in a new process."""
@@ -126,7 +129,7 @@ class Payables:
 
         self.trouble, process.on_point = trouble, on_point
         coordinator = process.coordinators[None] = wrap(
-            Application(self, process).pipeline(),
+            self.pipeline(process),
             store=process.store,
             verifier=RulesVerifier(),
             failure_threshold=1_000,
@@ -276,7 +279,7 @@ class RollbackOperations(Machine):
     world: Payables
 
     def create_world(self, store: RunStore, counts: Counts) -> Payables:
-        for name in _DELAYS:
+        for name in DELAYS:
             self.stack.enter_context(patch(f"agentraft_ray.{name}", 0.002))
         return Payables(store, counts)
 
