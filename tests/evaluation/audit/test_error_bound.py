@@ -112,6 +112,8 @@ def moody(request: Any) -> VerificationResult:
         *(VerificationResult.ok(confidence=level) for level in (1, 0.8, 0.6)),
         VerificationResult.fail(ErrorType.CONTRADICTION, hint=f"Not {request.output}."),
         VerificationResult.abstain("Unsure."),
+        VerificationResult.ok(score=0.3, is_retryable=False),
+        VerificationResult.fail(ErrorType.CONTRADICTION, score=0.9, is_retryable=False),
     ]
     verdict = random.Random(f"{request.task.id}{request.output}").choice(verdicts)
     return replace(verdict, cost=Cost(usd=0.5))
@@ -450,9 +452,7 @@ async def test_stored_sample_keeps_its_calls_and_cost() -> None:
 async def test_threshold_covers_one_version_of_a_deployed_verifier() -> None:
     class Deployed(Verifier):
         async def verify(self, request: Any) -> VerificationResult:
-            return VerificationResult.ok(
-                verifier=f"fleet:judge:v{request.task.inputs['n'] // 10}:x"
-            )
+            return VerificationResult.ok(fleet=(f"fleet:judge:v{request.task.inputs['n'] // 10}",))
 
     step = Step("count", count, verifier=Deployed())
     async with audited([2, 4, 6], step) as (coordinator, audit):
