@@ -405,6 +405,7 @@ class VerificationResult:
             no hint or blame, no model reads its reasoning, and it never stops a human's value. On
             a pass, it applies if the threshold of a vote's error bound rejects the output.
         fleet: For internal use: the versions of the deployed verifiers that gave the verdict.
+        member_scores: For internal use: the id and score of each member whose score is above 0.
     """
 
     passed: bool
@@ -431,6 +432,7 @@ class VerificationResult:
     skipped: tuple[str, ...] = field(default=(), repr=False, compare=False)
     is_retryable: bool = field(default=True, repr=False)
     fleet: tuple[str, ...] = field(default=(), repr=False, compare=False)
+    member_scores: tuple[tuple[str, float], ...] = field(default=(), repr=False, compare=False)
 
     def __post_init__(self) -> None:
         if not self.is_retryable:

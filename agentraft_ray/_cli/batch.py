@@ -700,7 +700,7 @@ def rows_command(
 )
 @click.option("--step", "steps", multiple=True, help="Add a step's output. May be repeated.")
 @click.option("--explode", metavar="LIST", help="Write one row for each item of this list.")
-@click.option("--bookkeeping", is_flag=True, help="Add ids, costs, effects, runs and versions.")
+@click.option("--bookkeeping", is_flag=True, help="Add ids, scores, findings, costs and more.")
 @click.option(
     "--escape-formulas/--no-escape-formulas",
     default=True,

@@ -19,6 +19,7 @@ from agentraft_ray._protocol.records import (
     Certificate,
     CheckRequested,
     ChildCharged,
+    CommitBlamed,
     CostReported,
     OutputProposed,
     Record,
@@ -26,6 +27,7 @@ from agentraft_ray._protocol.records import (
     SampleRecorded,
     StepCommitted,
     SuspectCleared,
+    verdict_in,
 )
 from agentraft_ray.taxonomy import FREE, Cost, FailureCause
 
@@ -80,6 +82,7 @@ class Impact(msgspec.Struct, gc=False):
         replies: The first reply of each uncommitted step.
         steps: The strongest intervention in each step or its children, by position in the block.
         repeated: The steps under an error bound that an operator or reviewer has started again.
+        verdicts: The score and finding of each step's latest verdict, by position in the block.
     """
 
     baseline: FirstReply | None = None
@@ -88,6 +91,7 @@ class Impact(msgspec.Struct, gc=False):
     replies: dict[int, FirstReply] = {}
     steps: dict[int, str] = {}
     repeated: frozenset[int] = frozenset()
+    verdicts: dict[int, tuple[float | None, str]] = {}
 
     def add(self, record: Record, position: int, plan: Plan, before: Cost, after: Cost) -> None:
         """Account for a record that has changed the run's cost from `before` to `after`."""
@@ -109,8 +113,13 @@ class Impact(msgspec.Struct, gc=False):
             case CheckRequested():
                 is_extra = True
                 self.replies.setdefault(record.step, FirstReply(position, record.output.digest))
+            case CommitBlamed():
+                is_extra, finding = True, record.reasoning or record.hint
+                self.verdicts[record.accuser % plan.width] = record.score, finding
             case RolledBack():
                 is_extra, self.baseline = True, self.baseline or UNKNOWN_REPLY
+                for step, _ in record.removed:
+                    self.verdicts.pop(step % plan.width, None)
                 # A child's revision is part of its parent's retry, which the parent's bound covers.
                 if record.then != "revise" or record.suspect in plan.covered:
                     self.note(record.suspect, ROLLBACK, plan)
@@ -147,7 +156,9 @@ class Impact(msgspec.Struct, gc=False):
         self, record: StepCommitted | AttemptRejected | OutputProposed, position: int, plan: Plan
     ) -> bool:
         """Account for an output, and return True if its step has replied before."""
-        verdict = record.certificate
+        verdict = verdict_in(record) if isinstance(record, AttemptRejected) else record.certificate
+        if verdict is not None:
+            self.verdicts[verdict.step % plan.width] = verdict.score, verdict.finding
         if isinstance(record, OutputProposed):
             step, lineage, digest = record.step, record.lineage, record.output.digest
         else:

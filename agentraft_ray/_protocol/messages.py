@@ -675,6 +675,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
         position: The log position of the blame, which tells equal findings apart.
         recheck: See `Recheck`.
         decision: The id of the `HumanDecision` behind a reviewer's blame, or "".
+        is_retryable: See `VerificationResult`.
     """
 
     check: str
@@ -685,6 +686,7 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     position: int = 0
     recheck: Recheck = "never"
     decision: str = ""
+    is_retryable: bool = True
 
     @property
     def is_human(self) -> bool:
@@ -700,7 +702,11 @@ class Finding(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def verdict(self) -> VerificationResult:
         """The finding as a rejection of the blamed output."""
         return VerificationResult.fail(
-            ErrorType(self.error_type), hint=self.hint, reasoning=self.text, verifier=self.check
+            ErrorType(self.error_type),
+            hint=self.hint,
+            reasoning=self.text,
+            verifier=self.check,
+            is_retryable=self.is_retryable,
         )
 
 

@@ -24,7 +24,7 @@ from agentraft_ray._protocol.records import (
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._util.verdicts import with_findings
-from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult
+from agentraft_ray.taxonomy import ErrorType, VerdictKind, VerificationResult, score_of
 
 __all__ = ["blame", "blame_for_replacement", "is_settled", "needs_review", "with_standing"]
 
@@ -42,6 +42,9 @@ def with_standing(request: CheckRequested, new: VerificationResult) -> Verificat
     earlier = request.certificate
     if earlier is None or new.kind is VerdictKind.FAULT:
         return new
+    standing = {*request.passed, *request.undecided}
+    scores = {name: score for name, score in earlier.member_scores if name in standing}
+    score, members = max([score_of(new), *scores.values()]), (*scores.items(), *new.member_scores)
     if request.undecided:
         remarks = earlier.remarks or Remarks()
         finding = VerificationResult(
@@ -54,9 +57,11 @@ def with_standing(request: CheckRequested, new: VerificationResult) -> Verificat
             evidence=remarks.evidence,
             verifier=earlier.verifier,
             findings=earlier.findings,
+            score=earlier.score,
+            is_retryable=earlier.is_retryable,
         )
         new = replace(with_findings(finding, new), cost=new.cost)
-    return new
+    return replace(new, score=max(score, score_of(new)), member_scores=members)
 
 
 def needs_review(
@@ -67,6 +72,8 @@ def needs_review(
     if verdict.kind is not VerdictKind.REJECT or state.on_reject == "review":
         return True
     if check.is_kept or check.request.undecided or step in state.decisions.chosen:
+        return True
+    if not verdict.is_retryable and state.escalation(step) is None:
         return True
     if not check.request.is_committed:
         return not target.is_due and state.is_last_attempt(step)
@@ -101,6 +108,8 @@ def blame(
             child=target.child,
             recheck=recheck,
             decision=decision,
+            score=score_of(verdict),
+            is_retryable=verdict.is_retryable,
         )
     )
 

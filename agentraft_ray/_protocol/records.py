@@ -168,7 +168,7 @@ class Certificate(_Value, frozen=True):
             voters did not agree.
         tally: The votes on the output, if the step votes.
         is_held: Whether the output needs a human because of an earlier decision.
-        findings: See `VerificationResult`, also for `is_retryable` and `fleet`.
+        findings: See `VerificationResult`, also for `is_retryable`, `fleet` and `member_scores`.
         score: The result of `score_of`, or None in a log of release 0.5 or earlier.
     """
 
@@ -199,11 +199,20 @@ class Certificate(_Value, frozen=True):
     score: float | None = None
     is_retryable: bool = True
     fleet: tuple[str, ...] = ()
+    member_scores: tuple[tuple[str, float], ...] = ()
 
     @property
     def firm_findings(self) -> tuple[str, ...]:
         """The findings that can stop a human's value, unlike the doubts of classifiers."""
         return tuple(item for item in self.findings if not item.startswith(f"{DOUBT}:"))
+
+    @property
+    def finding(self) -> str:
+        """The verifier and its reason for not passing the output, or "" for a pass."""
+        if self.passed:
+            return ""
+        remarks = self.remarks or Remarks()
+        return f"{self.verifier}: {remarks.reasoning or remarks.hint or self.kind}"
 
     @property
     def has_fault(self) -> bool:
@@ -868,6 +877,7 @@ class CallDetails(_Value, frozen=True):
         extra: The `Impact.extra` of a child run that has ended, or None.
         blocked_before: For an effect, the digests of the arguments of the calls that its step has
             seen blocked before it.
+        score: The `RunTotals.score` of a child run that has ended.
     """
 
     kind: TraceKind
@@ -885,6 +895,7 @@ class CallDetails(_Value, frozen=True):
     child: ChildInfo | None = None
     extra: Cost | None = None
     blocked_before: tuple[bytes, ...] = ()
+    score: float | None = None
 
 
 class GuardVerdict(_Value, frozen=True):
@@ -1145,7 +1156,7 @@ class CheckRequested(_Record, frozen=True, tag="check.1"):
 class CommitBlamed(_Record, frozen=True, tag="blamed.1"):
     """The record of a blame by a step whose commit is being checked. See `Finding` for the fields.
 
-    `suspect` is that step itself, or one of its ancestors.
+    `suspect` is that step itself, or one of its ancestors. `score` is that of the verdict, if any.
     """
 
     accuser: int
@@ -1158,6 +1169,8 @@ class CommitBlamed(_Record, frozen=True, tag="blamed.1"):
     child: str = ""
     recheck: Recheck = "never"
     decision: str = ""
+    is_retryable: bool = True
+    score: float | None = None
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
@@ -1244,6 +1257,7 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
         is_start: Whether the step needs approval before it runs.
         children: The id and the waiting step of each child run down to the wait, outermost first.
         lease: The table and the id of the lease that holds an entity.
+        score: For the wait of a child run, its `RunTotals.score`.
     """
 
     kind: WaitKind
@@ -1254,6 +1268,7 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     is_start: bool = False
     children: tuple[tuple[str, str], ...] = ()
     lease: tuple[str, str] = ("", "")
+    score: float = 0.0
 
     def __str__(self) -> str:
         return (self.cause or self.kind) + (self.detail and f":{self.detail}")

@@ -199,6 +199,7 @@ class Effect(NamedTuple):
     run_id: str = ""
     undone: tuple[str, ...] = ()
     is_reviewed: bool = False  # whether a human has decided on an output of the child run
+    score: float | None = None  # see `CallDetails`
 
 
 class RunState:
@@ -1359,6 +1360,7 @@ class RunState:
             position=self.index,
             recheck=record.recheck,
             decision=record.decision,
+            is_retryable=record.is_retryable,
         )
         self._open(step).blame = blamed, finding
         self._advance(record.at)
@@ -1737,6 +1739,7 @@ class RunState:
             run_id=record.name if is_child else "",
             undone=child.undone if child else (),
             is_reviewed=record.details is not None and record.details.accepted == BY_HUMAN,
+            score=record.details.score if record.details else None,
         )
 
     def _forgotten(self, record: CallsForgotten) -> None:
@@ -1828,8 +1831,11 @@ class RunState:
         if record.then != "revise":  # The task of a child run has its parent's hint.
             history.add_finding(record, self.stage(step).voters)
             blamed = BlamedOutput(finding, trace.evidence, record.accuser)
-            history.blamed[context, self.output_digest(step)] = blamed
-        if record.then in ("retry", "revise") and not finding.is_human:
+            if record.certificate.is_retryable:  # A doubt is no reason to remember an output.
+                history.blamed[context, self.output_digest(step)] = blamed
+        if not record.certificate.is_retryable and (stage := self.escalation(step)):
+            history.rejections = stage
+        elif record.then in ("retry", "revise") and not finding.is_human:
             history.rejections += 1
 
     def _check_rollback(self, record: RolledBack) -> None:

@@ -41,6 +41,7 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             pipeline of one step.
         effect_decisions: The decisions on earlier effects, which also hold for the run's parent.
         has_used_keys: Whether the run or a child run may have acted with a step's idempotency key.
+        score: See `BatchRow`, also for `finding`.
     """
 
     log_index: int = 0
@@ -65,6 +66,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     steps: dict[str, str] = {}
     effect_decisions: tuple[HumanDecision, ...] = ()
     has_used_keys: bool = False
+    score: float | None = None
+    finding: str = ""
 
     @classmethod
     def of(cls, state: RunState) -> RunTotals:
@@ -76,6 +79,8 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             state.charged,
             state.inherited,
             versions=state.versions,
+            score=_score(state),
+            finding=_finding(state),
             refusals=tuple(decisions.refusals("action")),
             effect_decisions=decisions.on_effects,
             has_used_keys=bool(state.key_reads)
@@ -125,6 +130,19 @@ class RunTotals(msgspec.Struct, frozen=True, array_like=True, gc=False):
             if output is None or len(output) > MAX_OUTPUT_BYTES
             else msgspec.structs.replace(self, output=output)
         )
+
+
+def _score(state: RunState) -> float | None:
+    scores = [score for score, _ in state.impact.verdicts.values()]
+    scores += [it.score for key, it in state.started_children.items() if key in state.holders]
+    scores += [wait.score for wait in state.parked or () if wait.children and wait.cause]
+    return max((score for score in scores if score is not None), default=None)
+
+
+def _finding(state: RunState) -> str:
+    findings = [finding for _, finding in state.impact.verdicts.values()]
+    findings += [wait.message for wait in state.parked or () if wait.children and wait.cause]
+    return "; ".join(dict.fromkeys(filter(None, findings)))
 
 
 def _steps(state: RunState) -> dict[str, str]:

@@ -293,6 +293,12 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
     assert attempt.payload is not None
     if check := run.state.check_of(attempt.step, attempt.payload.digest):
         result = new_checks.with_standing(check, result)
+    _follow_verdict(run, attempt, result, is_stored=check is not None)
+
+
+def _follow_verdict(
+    run: Run, attempt: Attempt, result: VerificationResult, *, is_stored: bool
+) -> None:
     target = target_of(run.state, attempt.step, result)
     match result.kind:
         case VerdictKind.PASS | VerdictKind.REJECT | VerdictKind.ABSTAIN if _has_new_calls(
@@ -309,7 +315,7 @@ def verdict_returned(run: Run, attempt: Attempt, event: VerdictReturned) -> None
             why = f"{target.problem} The finding was: {result.reasoning or result.hint}"
             fault = VerificationResult.fault(why, verifier=result.verifier, skipped=result.skipped)
             verifier_failed(run, attempt, replace(fault, findings=(finding_id(fault),)))
-        case VerdictKind.REJECT | VerdictKind.ABSTAIN if check:
+        case VerdictKind.REJECT | VerdictKind.ABSTAIN if is_stored:
             _stored_output_failed(run, attempt, result, target)
         case _ if target.is_overruled or (
             target.is_due and _contradicts_human(run, attempt, result)
@@ -525,6 +531,7 @@ def certify(
         score=score_of(result),
         is_retryable=result.is_retryable,
         fleet=result.fleet,
+        member_scores=result.member_scores,
     )
 
 

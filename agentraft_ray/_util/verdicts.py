@@ -92,6 +92,7 @@ def merged(
         if kind is VerdictKind.PASS
         else all(it.passed or it.is_retryable for it in verdicts),
         fleet=tuple(dict.fromkeys(version for it in verdicts for version in it.fleet)),
+        member_scores=tuple(item for it in verdicts for item in it.member_scores),
     )
     return _showing(verdict, [it for it in verdicts if verdict.passed or not it.passed])
 
@@ -106,6 +107,7 @@ def with_findings(
         _showing(verdict, [verdict, other]),
         cost=verdict.cost + other.cost,
         score=max(score_of(verdict), score_of(other)),
+        member_scores=verdict.member_scores + other.member_scores,
         is_retryable=verdict.is_retryable and other.is_retryable,
     )
 

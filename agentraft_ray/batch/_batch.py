@@ -1154,7 +1154,7 @@ class AsyncBatch:
             steps: Steps whose outputs to add as `steps_<name>`. Values other than text become JSON.
             explode: The dotted name of a list in the output, to write one row for each item. A row
                 without items is written once.
-            bookkeeping: Whether to add each row's id, cost, effects, run and version, and more.
+            bookkeeping: Whether to add each row's id, score, finding, cost, run and more.
             escape_formulas: Whether to put an apostrophe before CSV text that a spreadsheet would
                 evaluate.
             filters: See `RowFilter`.

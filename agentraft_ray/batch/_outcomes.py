@@ -167,6 +167,8 @@ def entry_with(entry: Entry, outcome: RunOutcome) -> Entry:
         kept=None if result.success else entry.kept,
         accepted=totals.accepted,
         steps=totals.steps,
+        score=totals.score,
+        finding=_short(totals.finding),
         edited_by=totals.edited_by,
         decided=totals.decided,
         extra=entry.earlier_extra + Amount.of(totals.extra),

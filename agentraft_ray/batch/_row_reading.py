@@ -59,6 +59,8 @@ def _row(table: BatchTable, entry: Entry, output: Any, task: TaskRecord | None) 
         edited_by=(result.edited_by or None) if result else None,
         pipeline_version=((result or entry).version or None) if run_id else None,
         code_digest=entry.code or None,
+        score=entry.score,
+        finding=entry.finding or None,
         inputs=None if task is None else decode_output(task.inputs),
         answer=None if entry.answer is None else decode_output(entry.answer),
     )

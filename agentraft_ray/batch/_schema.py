@@ -69,6 +69,8 @@ _BOOKKEEPING = {
     "accepted": "text",
     "edited_by": "text",
     "pipeline_version": "text",
+    "score": "float",
+    "finding": "text",
 }
 _OUTDATED = "The output is outdated, because the row's input has changed or it was run again."
 _STALE = "The output is from another version of the pipeline. Retry the stale rows."
@@ -346,6 +348,8 @@ def _bookkeeping(row: BatchRow) -> Record:
         "run_id": row.run_id,
         "input_changed": row.input_changed,
         "outdated": row.outdated,
+        "score": row.score,
+        "finding": row.finding,
         "accepted": row.accepted,
         "edited_by": row.edited_by,
         "pipeline_version": row.pipeline_version,

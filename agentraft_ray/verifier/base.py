@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, overload
 
 from agentraft_ray._util.blocking import awaited, in_thread, user_threads
+from agentraft_ray._util.members import id_of
 from agentraft_ray._util.outages import outage_of
 from agentraft_ray._util.tracebacks import described, text_of
 from agentraft_ray._util.verdicts import finding_id
@@ -37,6 +38,7 @@ from agentraft_ray.taxonomy import (
     VerdictKind,
     VerificationResult,
     VerifierFault,
+    score_of,
 )
 from agentraft_ray.trace import TracedCall
 
@@ -719,6 +721,9 @@ def attributed(verdict: VerificationResult, verifier: Verifier) -> VerificationR
     """Return a valid verdict of `verifier` with its name, and with the id of its finding."""
     if not verdict.verifier:
         verdict = verdict.by(verifier.name)
+    if score := score_of(verdict):  # A later check may keep only some members' verdicts.
+        scores = dict(verdict.member_scores) | {id_of(verifier.identity): float(score)}
+        verdict = replace(verdict, member_scores=tuple(scores.items()))
     if verdict.passed or verdict.findings:
         return verdict
     verdict = replace(verdict, is_judged=verifier.is_judge or verdict.cost.tokens > 0)

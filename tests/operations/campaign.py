@@ -46,7 +46,7 @@ MACHINES = {
     "checks": CheckOperations,
 }
 # The subjects of consecutive seeds. Its length has no common factor with the rotation of stores.
-_ROTATION = (*MACHINES, *["rollbacks"] * 5)
+_ROTATION = (*MACHINES, *["rollbacks"] * 6)
 _SEQUENCES_PER_SEED = 50
 _MIN_ROLLBACK_SHARE = 0.3  # of a campaign over all subjects with at least _FULL_SIZE sequences
 _FULL_SIZE = 1_000

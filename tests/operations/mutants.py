@@ -17,6 +17,7 @@ from agentraft_ray._protocol.records import RolledBack
 from agentraft_ray._protocol.run import Run
 from agentraft_ray._protocol.state import RunState
 from agentraft_ray._worker import versions
+from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray._worker.effects.accounting import Accounting
 from agentraft_ray._worker.effects.child_call import ChildCall
 from agentraft_ray._worker.effects.effect_call import EffectCall
@@ -494,6 +495,18 @@ BUGS |= {
         Payer(),
         call("finish", "reverses early"),
         call("fork", "book", reverses=0),
+    ),
+    "new_check_repeats_the_others": Mutant(
+        "check",
+        planted(
+            (
+                CompiledPipeline,
+                "new_verifier_of",
+                lambda _: lambda it, step, standing: it.verifier_of(step),
+            )
+        ),
+        chain(call("start", Program()), call("add_check", "read"), call("add_check", "read")),
+        "checks",
     ),
     "changed_once_is_a_dead_end": in_rollback(
         "finish", planted((EffectHistory, "has_requested", always(True))), Payer("once")

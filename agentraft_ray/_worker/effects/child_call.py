@@ -416,7 +416,12 @@ class ChildCall(StepCall):
             await self._adopt_answers(result)
             await execution.request(ReportCost())
             waits = tuple(
-                replace(wait, step="", children=((run_id, wait.step), *wait.children))
+                replace(
+                    wait,
+                    step="",
+                    children=((run_id, wait.step), *wait.children),
+                    score=result.totals.score or 0.0,
+                )
                 for wait in result.waits
             )
             await execution.wait_outside(
@@ -478,6 +483,7 @@ class ChildCall(StepCall):
             self.details,
             actions=actions,
             accepted=accepted,
+            score=result.totals.score,
             extra=replace(result.totals.extra, seconds=0.0),
         )
         has_acted = bool(result.effects) or result.totals.has_used_keys

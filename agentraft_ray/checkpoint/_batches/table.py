@@ -373,6 +373,8 @@ class Entry(msgspec.Struct, frozen=True, omit_defaults=True):
     cause_kind: str = ""
     steps: dict[str, str] = {}
     is_unverified: bool = False
+    score: float | None = None
+    finding: str = ""
 
     @property
     def kind(self) -> str:

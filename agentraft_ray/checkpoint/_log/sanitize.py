@@ -170,6 +170,9 @@ def _plain(result: VerificationResult, cost: Cost, verifier: str) -> Verificatio
         score=None if result.score is None else _plain_share("score", result.score),
         is_retryable=bool(result.is_retryable),
         fleet=tuple(map(plain_text, result.fleet)),
+        member_scores=tuple(
+            (plain_text(name), _plain_share("score", score)) for name, score in result.member_scores
+        ),
     )
 
 

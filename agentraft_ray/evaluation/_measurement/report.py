@@ -17,7 +17,16 @@ from agentraft_ray._util.intervals import Estimate, Proportion
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["CHANCE", "MIN_GROUPS", "Label", "Ranking", "Scored", "VerifierReport", "check_plot", "report_of"]
+__all__ = [
+    "CHANCE",
+    "MIN_GROUPS",
+    "Label",
+    "Ranking",
+    "Scored",
+    "VerifierReport",
+    "check_plot",
+    "report_of",
+]
 
 CHANCE = 0.5
 """The AUROC of scores that know nothing."""

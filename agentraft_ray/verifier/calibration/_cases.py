@@ -18,9 +18,11 @@ from agentraft_ray.pipeline import Criticality, Step, StepContext, Task, Vote
 from agentraft_ray.trace import TracedCall
 from agentraft_ray.verifier.base import VerifyInput
 
-__all__ = ["UNLABELLED", "numbered_cases", 
+__all__ = [
     "AUDIT",
+    "UNLABELLED",
     "LabelledCase",
+    "numbered_cases",
     "placeholder_step",
     "read_cases",
     "with_attributes",
