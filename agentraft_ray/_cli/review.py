@@ -233,6 +233,7 @@ def web(
     port: int,
     no_open: bool,
     batch: str,
+    order: ReviewOrder,
     printer: Printer,
     deployment: ClusterSettings,
     **filters: tuple[str, ...],
@@ -246,6 +247,8 @@ def web(
     if any(values[1:] for values in filters.values()):
         raise click.UsageError("The monitor takes at most one --cause and one --pipeline.")
     add_project_to_path()
+    if order == "score":
+        filters["order"] = (order,)
     query = urlencode({"batch": batch or (), **filters}, doseq=True)
     route = f"#/review?{query}" if query else "#/review"
     run_monitor(printer, deployment, port, route, opens=not no_open)

@@ -117,16 +117,20 @@ class Impact(msgspec.Struct, gc=False):
                 is_extra, finding = True, record.reasoning or record.hint
                 self.verdicts[record.accuser % plan.width] = record.score, finding
             case RolledBack():
-                is_extra, self.baseline = True, self.baseline or UNKNOWN_REPLY
-                for step, _ in record.removed:
-                    self.verdicts.pop(step % plan.width, None)
-                # A child's revision is part of its parent's retry, which the parent's bound covers.
-                if record.then != "revise" or record.suspect in plan.covered:
-                    self.note(record.suspect, ROLLBACK, plan)
+                is_extra = True
+                self._add_rollback(record, plan)
             case _:
                 is_extra = isinstance(record, SuspectCleared) or bool(self.replies)
         if is_extra and after != before:
             self.extra = self.extra + after.less(before)
+
+    def _add_rollback(self, record: RolledBack, plan: Plan) -> None:
+        self.baseline = self.baseline or UNKNOWN_REPLY
+        for step, _ in record.removed:
+            self.verdicts.pop(step % plan.width, None)
+        # A child's revision is part of its parent's retry, which the parent's bound covers.
+        if record.then != "revise" or record.suspect in plan.covered:
+            self.note(record.suspect, ROLLBACK, plan)
 
     def _add_call(self, record: CallRecorded, plan: Plan) -> bool:
         """Account for a call, and return True unless it is part of its step's first reply."""

@@ -392,6 +392,7 @@ def mapped(office: Office, verifier: Any, depth: int) -> list[Step]:
 @pytest.mark.parametrize("on_reject", ["retry", "review"])
 async def test_declared_child_is_checked(office: Office, depth: int, on_reject: str) -> None:
     await office.run(mapped(office, None, depth))
+    assert (await office.results())[0] == "booked 10"
     plan = await office.check(mapped(office, is_small, depth), on_reject=on_reject)
     assert plan.checked == 2
     is_retried = on_reject == "retry"
