@@ -26,6 +26,7 @@ from agentraft_ray.batch import AsyncBatch, BatchPlan, BatchRow
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.client import Client, Decision, ReviewFilter, WaitView
 from agentraft_ray.errors import InvalidConfig
+from agentraft_ray.evaluation import Audit
 from agentraft_ray.verifier import CallableVerifier, QuorumVerifier
 
 
@@ -376,7 +377,7 @@ def mapped(office: Office, verifier: Any, depth: int) -> list[Step]:
             return [total, 0]
 
         async def add(ctx: StepContext) -> int:
-            parts = await ctx.call(split, ctx.task.inputs["total"])
+            parts = await ctx.call(split, ctx.task.inputs["total"], name="split")
             return sum([await ctx.run(child, {"total": part}) for part in parts])
 
         return Step(name, add, children=[child])
@@ -417,3 +418,48 @@ async def test_expired_row_runs_again(office: Office) -> None:
 async def test_invalid_options(office: Office, options: Any) -> None:
     with pytest.raises(InvalidConfig, match="on_reject must be"):
         await (await office.open(office.steps())).retry(stale=True, **options)
+
+
+@pytest.mark.slow
+async def test_labels_and_the_estimate_survive(office: Office) -> None:
+    office.totals = [10, 20, 30]
+    await office.run(office.steps())
+    audit = Audit(office.coordinators[0], "invoices")
+    await audit.draw()
+    labels = {"10": {"label": "right"}, "20": {"value": "booked 20"}, "30": {"label": "wrong"}}
+    for item in await audit.unlabelled(None):
+        await audit.label(item.run_id, **labels[item.row_id])
+
+    async def labelled() -> Any:
+        rows = await office.batch.rows()
+        reviewed = await office.client.labelled_cases([row.run_id for row in rows])
+        counts = len(await audit.cases()), len(reviewed)
+        return (await audit.estimate()).rate, counts, [(row.output, row.cause) for row in rows]
+
+    before = await labelled()
+    await office.check([replace(step, verifier=office.counted("new")) for step in office.steps()])
+    audit = Audit(office.coordinators[0], "invoices")
+    await audit.draw(again=True)
+    assert (await labelled(), office.calls) == (before, {"new": 6})
+
+
+@pytest.mark.slow
+async def test_checked_rows_are_outside_any_bound(office: Office) -> None:
+    async def calibrate() -> Any:
+        audit = Audit(office.coordinators[0], "invoices")
+        await audit.draw(office.coordinators[0], again=True)
+        for item in await audit.unlabelled(None):
+            await audit.label(item.run_id, "right")
+        return await audit.calibrate(max_error_rate=0.5)
+
+    office.totals, vote = [1, 2], Vote([["mini", "flash"]])
+    await office.run(office.steps(None, "", vote=vote, version="1"))
+    await office.check(steps := office.steps(is_small, "", vote=vote, version="1"))
+    with pytest.raises(InvalidConfig, match="only checked again"):
+        await calibrate()
+    office.totals = [*range(1, 20)]
+    await office.run(steps)
+    bound = (await calibrate()).bound
+    assert bound.review.of == 17
+    await office.check([replace(steps[0], vote=replace(vote, calibration=bound))])
+    assert [row.id for row in await office.batch.rows() if row.accepted == "redrawn"] == ["1", "2"]

@@ -40,6 +40,7 @@ async def ship(ctx) -> str:
 
 pipeline = Pipeline([Step("ship", ship)], name="orders")
 twin = Pipeline([Step("ship", ship)], name="orders")
+checked = Pipeline([Step("ship", ship, verifier=lambda output: "1" not in output)], name="orders")
 other = Pipeline([Step("ship", lambda ctx: "by air", version="2")], name="orders")
 """
 
@@ -387,3 +388,14 @@ def test_erased_row_does_not_fail_the_command(agentraft: Agentraft, project: Pat
     for row, code in [("e0", 1), ("broken", 0)]:
         agentraft("erase", "--batch", "erasure", "--row", row, "--yes")
         agentraft(*command, code=code)
+
+
+@pytest.mark.slow
+def test_new_check_sends_stored_outputs_to_review(agentraft: Agentraft, project: Path) -> None:
+    agentraft(*run_command(project, "checked", 3))
+    retry = "batch", "retry", "checked", "--stale", "--pipeline", "orders:checked"
+    assert "3 only to check" in agentraft(*retry, "--dry-run").out
+    status = agentraft(*retry, "--on-reject", "review", "--json", code=3).document
+    assert (status["waiting"], status["cost"]["tokens"]) == (1, 300)
+    listed = agentraft("review", "list", "--batch", "checked", "--order", "score").out
+    assert "row checked1  score 1.00" in listed

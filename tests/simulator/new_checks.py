@@ -25,9 +25,11 @@ _VERDICTS = (
 
 
 def check_new_verifier(run: str, stored: list[bytes], rng: Random) -> list[str]:
-    """Verify the stored outputs of an ended run, and return the names of the added records."""
+    """Verify the stored outputs of an ended run, and return the names of the checks' records."""
     origin = fold(run, stored)
-    log = _fork(origin, stored, rng)
+    old = origin.plan
+    own = tuple(rng.choice(("new", old.verifiers(step)[1])) for step in range(old.width))
+    log = fork_with_verifiers(origin, stored, own)
     if not log or origin.committed < origin.plan.size:
         return []
     state = fold("fork", log)
@@ -53,12 +55,15 @@ def check_new_verifier(run: str, stored: list[bytes], rng: Random) -> list[str]:
     else:
         if state.finished is None or state.cost.tokens > origin.cost.tokens:
             raise Violation(_RULE, f"a fork of {run} has passed, but is unfinished or costs more")
-    return [type(decode_record(data)).__name__ for data in log[len(stored) :]]
+    names = (type(decode_record(data)).__name__ for data in log[len(stored) :])
+    return [name for name in names if name in ("CheckRequested", "CommitBlamed")]
 
 
-def _fork(origin: RunState, stored: list[bytes], rng: Random) -> list[bytes]:
+def fork_with_verifiers(
+    origin: RunState, stored: list[bytes], own: tuple[str, ...], run: str = "fork"
+) -> list[bytes]:
+    """Return the log of a fork whose steps have these verifiers, or [] if it must run a step."""
     old, records = origin.plan, list(map(decode_record, stored))
-    own = tuple(rng.choice(("new", old.verifiers(step)[1])) for step in range(old.width))
     plan = plan_of(
         replace(old.spec, policies=replace(old.policies, step_verifiers=own, budget=None))
     )
@@ -67,7 +72,7 @@ def _fork(origin: RunState, stored: list[bytes], rng: Random) -> list[bytes]:
         return []
     admitted = replace(
         records[0],
-        run="fork",
+        run=run,
         plan=plan.spec,
         fingerprint=plan.fingerprint,
         keys_of=origin.run_id,

@@ -98,7 +98,12 @@ class AuditReader:
                 for it in replies
                 if it.is_replaced or (it.verdict and it.verdict.passed and it.verdict.is_held)
             )
-            output = row.uncorrected[1] if row.uncorrected[0] == run_id else next(held, output)
+            corrected_run, original = row.uncorrected
+            # A run that only checks the stored outputs has copied the correction.
+            is_copied = any(
+                it.data == original and it.verdict and it.verdict.passed for it in replies
+            )
+            output = original if corrected_run == run_id or is_copied else next(held, output)
         row.is_result = output is not None
         if shown := output or next((one.data for one in reversed(replies) if one.data), None):
             row.add(shown)

@@ -185,6 +185,8 @@ class _Reader:
                 self.version = code.version
             case _ if self._is_uncovered:
                 pass
+            case StepCommitted() if state.has_commit(record.certificate.step):
+                pass  # A new check has passed the same output.
             case StepCommitted(certificate=Certificate(step=step)) if step in self._ancestors:
                 self.earlier[step] = record.output
                 self.versions[state.plan.name(step)] = self.version
