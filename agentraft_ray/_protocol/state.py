@@ -25,7 +25,7 @@ from agentraft_ray._protocol.decisions import Decisions
 from agentraft_ray._protocol.effect_answers import answers_to, as_decision
 from agentraft_ray._protocol.history import BlamedOutput, StepHistory
 from agentraft_ray._protocol.impact import BY_HUMAN, REDRAWN, Impact
-from agentraft_ray._protocol.journal import CLARIFICATION, Journal, repeat_id
+from agentraft_ray._protocol.journal import CLARIFICATION, Journal, enclosing_paths, repeat_id
 from agentraft_ray._protocol.legacy_text import asked_action
 from agentraft_ray._protocol.messages import CommandReceived, Finding
 from agentraft_ray._protocol.plan import (
@@ -1312,8 +1312,18 @@ class RunState:
         self.checks[step] = PendingCheck(record, self.history(step).attempt, chosen)
         self._restore_output(step)
         if record.replays:
-            self._open(step).proposal, self._open(step).is_recalled = None, False
-            self.committed_traces.pop(step, None)
+            self._prepare_replay(step)
+
+    def _prepare_replay(self, step: int) -> None:
+        """Let a committed step request its child runs again, including those inside its calls."""
+        progress, journal = self._open(step), self._journal(step)
+        progress.proposal, progress.is_recalled = None, False
+        self.committed_traces.pop(step, None)
+        children = [
+            path for path, use in journal.effects.items() if use.id in self.started_children
+        ]
+        outer = {it for path in children for it in enclosing_paths(path)} - journal.effects.keys()
+        journal.forget(tuple(sorted(outer)), self.index)
 
     def _renew_retries(self, step: int) -> None:
         """Give fresh retries to the steps that a new check may blame. A vote keeps its stage."""

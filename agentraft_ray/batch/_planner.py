@@ -145,11 +145,11 @@ class Planner:
             async for entries in self._table.scan():
                 for entry in entries:
                     if not entry.is_gone and not entry.is_erased:
-                        if self._request.selection and entry.is_stale(self._request.version):
-                            return False  # Its log may have expired.
                         if not entry.log_index and entry.status not in idle:
                             return False
                         found.add_entry(entry)
+                if self._request.selection and await self._expired_among(entries):
+                    return False
                 advance(len(entries))
         return bytes(found) == known[1]
 
@@ -296,16 +296,26 @@ class Planner:
         elif self._has_reference and not self._unreadable:
             self._counts["ignored"] += self._differs_from_reference(old, row)
 
-    async def _count_queued_rows(self) -> None:
-        entries, self._queued_rows = self._queued_rows, []
-        stale = [it for it in entries if it.log_index and it.version != self._request.version]
+    def _of_other_versions(self, entries: Sequence[Entry]) -> list[Entry]:
+        return [it for it in entries if it.log_index and it.version != self._request.version]
+
+    async def _expired_among(self, entries: Sequence[Entry]) -> set[int]:
+        """Return the positions of the unchanged rows of other versions whose logs have expired."""
+        stale = [it for it in self._of_other_versions(entries) if not it.input_changed]
         metas = await self._logs.store.metas([*map(self._table.run_id, stale)]) if stale else []
+        expired = set()
         for entry, meta in zip(stale, metas, strict=True):
             if isinstance(meta, StoreError):
                 raise meta
-            if (meta is None or meta.expired) and not entry.input_changed:
-                self._expired.add(entry.position)
-                self._counts["expired"] += 1
+            if meta is None or meta.expired:
+                expired.add(entry.position)
+        return expired
+
+    async def _count_queued_rows(self) -> None:
+        entries, self._queued_rows = self._queued_rows, []
+        self._expired |= await self._expired_among(entries)
+        self._counts["expired"] = len(self._expired)
+        stale = self._of_other_versions(entries)
         reads, checks = asyncio.Semaphore(_MAX_READS), self._request.new_checks
 
         async def is_only_checked(entry: Entry) -> bool:

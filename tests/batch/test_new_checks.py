@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator
 from dataclasses import replace
@@ -378,7 +379,13 @@ def mapped(office: Office, verifier: Any, depth: int) -> list[Step]:
 
         async def add(ctx: StepContext) -> int:
             parts = await ctx.call(split, ctx.task.inputs["total"], name="split")
-            return sum([await ctx.run(child, {"total": part}) for part in parts])
+
+            async def read_part(part: int) -> int:
+                return await ctx.run(child, {"total": part})
+
+            nested = ctx.call(read_part, parts[0], name="part")
+            total = sum(await asyncio.gather(nested, read_part(parts[1])))
+            return (await ctx.call(split, total, name="summary"))[0]
 
         return Step(name, add, children=[child])
 
@@ -397,7 +404,7 @@ async def test_declared_child_is_checked(office: Office, depth: int, on_reject: 
     plan = await office.check(mapped(office, is_small, depth), on_reject=on_reject)
     assert plan.checked == 2
     is_retried = on_reject == "retry"
-    assert office.calls == ({"read": 1, "book": 1} if is_retried else {})
+    assert office.calls == ({"read": 1, "book": 1, "split": depth} if is_retried else {})
     await office.check(mapped(office, [is_small, office.counted("next")], depth))
     if not is_retried:
         await office.decide("accept")

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 import ray.data
 
-from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, wrap
+from agentraft_ray import Budget, Cost, NonRetryableError, Pipeline, Step, StepContext, wrap
 from agentraft_ray.cluster import Cluster
 
 # Ray Data warns about its own defaults.
@@ -98,3 +98,46 @@ def test_batch_accepts_dataset_with_mixed_block_types(cluster: Cluster) -> None:
     assert sorted([(row.id, row.output) for row in batch.rows()], key=str) == sorted(
         expected, key=str
     )
+
+
+def page(ctx: StepContext) -> str:
+    ctx.spend(tokens=10)
+    return "blank" if ctx.task.inputs["id"] == 1 and not ctx.hint else "text"
+
+
+def is_open(folder: str, task: Any) -> bool:
+    return task.id == "1" or not Path(folder, "closed").exists()
+
+
+def is_read(output: str) -> bool:
+    return output != "blank"
+
+
+def reading(*checks: Any) -> Pipeline:
+    child = Step("page", page, verifier=list(checks) or None)
+
+    async def appendix(ctx: StepContext) -> str:
+        return await ctx.run(child, {"id": ctx.task.inputs["id"] - 1})
+
+    cover = Step("cover", page, verifier=[is_open, *checks])
+    return Pipeline(
+        [
+            cover,
+            Step("appendix", appendix, children=[child], after=[]),
+            Step("end", page, after=["cover", "appendix"]),
+        ],
+        "reading",
+    )
+
+
+UNCHECKED, CHECKED = reading(), reading(is_read)
+
+
+def test_new_checks_run_on_the_stored_outputs(cluster: Cluster, tmp_path: Path) -> None:
+    rows = [{"id": number, "folder": str(tmp_path)} for number in range(3)]
+    with wrap("tests.ray.test_batch:UNCHECKED", cluster=cluster) as coordinator:
+        batch = coordinator.batch(rows, name=uuid.uuid4().hex, id_column="id", goal="Read")
+        assert batch.run().succeeded == 3
+        (tmp_path / "closed").touch()
+        assert batch.retry(stale=True, pipeline="tests.ray.test_batch:CHECKED").succeeded == 3
+        assert [row.cost.tokens for row in batch.rows()] == [30, 50, 50]

@@ -11,7 +11,7 @@ from collections.abc import (
 from typing import Any
 
 from agentraft_ray._protocol.plan import Plan
-from agentraft_ray._protocol.records import SampleRecorded
+from agentraft_ray._protocol.records import CheckRequested, SampleRecorded
 from agentraft_ray._values.codec import decode_output
 from agentraft_ray._worker.compiled_pipeline import CompiledPipeline
 from agentraft_ray.batch._batch import AsyncBatch
@@ -30,7 +30,7 @@ from agentraft_ray.errors import (
     RunNotFound,
 )
 from agentraft_ray.evaluation._audit.audit import Audit
-from agentraft_ray.evaluation._faults.recording import read_recording
+from agentraft_ray.evaluation._faults.recording import Recording, read_recording
 from agentraft_ray.evaluation._faults.rows import (
     Case,
     TaskResult,
@@ -75,11 +75,32 @@ class StoredRuns:
             stopped = TaskResult.unusable(run_id, "The stored run has not succeeded.", status)
             return Case(run_id, run.state.task, assessed=stopped, answer=answer)
         try:
-            recording = run.under(plan).encode()
+            recording = (await self._before_checks(run)).under(plan).encode()
         except FingerprintMismatch as error:
             return Case.unusable(run_id, f"The stored run cannot be used: {error}.", status)
         self.tools |= run.tools
         return Case(run_id, recording=recording, answer=answer)
+
+    async def _before_checks(self, run: Recording) -> Recording:
+        """Return the run that has produced the outputs, if this run has only checked them.
+
+        A trial cuts the log at a step, which requires its commit to precede its dependents.
+        """
+
+        def outputs(recording: Recording) -> list[bytes]:
+            state = recording.state
+            return [*map(state.output_digest, filter(state.is_committed, range(state.plan.size)))]
+
+        first = run
+        while first.state.forked_from and any(
+            isinstance(it, CheckRequested) for it in first.records
+        ):
+            origin = first.state.forked_from[0]
+            first = await self.call(read_recording(self.client.logs, origin, is_simulated=False))
+        if outputs(first) != outputs(run):
+            message = "its outputs have changed after a new check"
+            raise FingerprintMismatch(message, run_id=run.run_id, changed="outputs")
+        return first
 
     async def rows(self, batch: str, plan: Plan) -> AsyncIterator[Case]:
         """Yield a case for each row of a batch."""
