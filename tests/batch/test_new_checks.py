@@ -27,7 +27,7 @@ from agentraft_ray.batch import AsyncBatch, BatchPlan, BatchRow
 from agentraft_ray.checkpoint import InMemoryCheckpointStore
 from agentraft_ray.client import Client, Decision, ReviewFilter, WaitView
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.evaluation import Audit
+from agentraft_ray.evaluation import Audit, evaluate
 from agentraft_ray.verifier import CallableVerifier, QuorumVerifier
 
 
@@ -470,3 +470,12 @@ async def test_checked_rows_are_outside_any_bound(office: Office) -> None:
     assert bound.review.of == 17
     await office.check([replace(steps[0], vote=replace(vote, calibration=bound))])
     assert [row.id for row in await office.batch.rows() if row.accepted == "redrawn"] == ["1", "2"]
+
+
+@pytest.mark.slow
+async def test_evaluation_uses_the_runs_before_the_check(office: Office) -> None:
+    await office.run(office.steps())
+    await office.check(steps := office.steps(is_small))
+    report = await evaluate(Pipeline(steps), office.batch, faults=[], controls=0)
+    skipped = ["after a new check" in repr(run) for run in report.evaluation.clean_runs]
+    assert skipped == [False, True]

@@ -11,7 +11,16 @@ from unittest.mock import patch
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
-from agentraft_ray import Coordinator, Limits, Pipeline, RulesVerifier, RunResult, Task, wrap
+from agentraft_ray import (
+    Coordinator,
+    Limits,
+    Pipeline,
+    RulesVerifier,
+    RunResult,
+    Task,
+    Verifier,
+    wrap,
+)
 from agentraft_ray.checkpoint._run_store import RunStore
 from agentraft_ray.client import Client
 from agentraft_ray.errors import AgentRaftError, FingerprintMismatch
@@ -111,6 +120,9 @@ class Payables:
     def pipeline(self, process: Process) -> Pipeline:
         return Application(self, process).pipeline()
 
+    def verifier(self) -> Verifier:
+        return RulesVerifier()
+
     @asynccontextmanager
     async def process(self, trouble: Trouble = CALM) -> AsyncIterator[Coordinator]:
         """Yield a coordinator in a new process."""
@@ -131,7 +143,7 @@ class Payables:
         coordinator = process.coordinators[None] = wrap(
             self.pipeline(process),
             store=process.store,
-            verifier=RulesVerifier(),
+            verifier=self.verifier(),
             failure_threshold=1_000,
             limits=Limits(replay_idle_s=0.01, lease_ttl_s=600, max_claims=100),
         )

@@ -11,7 +11,7 @@ from hypothesis.stateful import initialize
 
 from agentraft_ray import OutputRejected, Pipeline, VerifyInput
 from agentraft_ray.checkpoint._run_store import RunStore
-from agentraft_ray.verifier import CallableVerifier
+from agentraft_ray.verifier import AllOf, CallableVerifier, Verifier
 from tests.operations.machine import Machine, operation, picks
 from tests.operations.oracle import require
 from tests.operations.process import Process
@@ -42,13 +42,20 @@ class CheckedPayables(Payables):
             steps.append(replace(step, verifier=own or None))
         return Pipeline(steps, "invoices")
 
+    def verifier(self) -> Verifier:
+        """Return the pipeline's verifier, which also checks the child runs."""
+        shared = [self._check(at) for at, it in enumerate(self.checks) if it[0] == "all"]
+        return AllOf(super().verifier(), *shared)
+
     def _check(self, number: int) -> CallableVerifier:
         step, is_strict = self.checks[number]
 
         def check(request: VerifyInput) -> bool:
             self.asked.add(number)
+            if not is_strict:
+                return True
             reading = request.output if step == "read" else dict(request.history)["read"]
-            if is_strict and reading != self.invoice.total:
+            if reading != self.invoice.total:
                 self.invoice.object_to(reading)
                 raise OutputRejected(HINT, blame="read")
             return True
@@ -117,7 +124,7 @@ class CheckOperations(Machine):
         await self.world.advance()
 
     @operation(
-        step=st.sampled_from(("read", "read", "pay_0", "audit", "book")),
+        step=st.sampled_from(("read", "read", "pay_0", "audit", "book", "all")),
         is_strict=st.booleans(),
         on_reject=st.sampled_from(("retry", "review")),
         trouble=crashes,
@@ -125,7 +132,7 @@ class CheckOperations(Machine):
     async def add_check(
         self, step: str, is_strict: bool = False, on_reject: str = "retry", trouble: Trouble = CALM
     ) -> None:
-        await self.world.add_check(step, is_strict, on_reject, trouble)
+        await self.world.add_check(step, is_strict and step != "all", on_reject, trouble)
 
     @operation(habit=st.sampled_from(HABITS[:3]), pick=picks, trouble=crashes)
     async def answer(self, habit: str, pick: int = 0, trouble: Trouble = CALM) -> None:
