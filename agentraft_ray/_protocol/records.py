@@ -44,9 +44,11 @@ __all__ = [
     "CallsEstimated",
     "CallsForgotten",
     "Certificate",
+    "CheckRequested",
     "ChildCharged",
     "ChildInfo",
     "CommandTaken",
+    "CommitBlamed",
     "CostBooked",
     "CostReported",
     "DecisionApplied",
@@ -62,6 +64,7 @@ __all__ = [
     "HumanDecision",
     "ListedCall",
     "ListedEffect",
+    "OnReject",
     "OutputProposed",
     "OwnerClaimed",
     "OwnerCode",
@@ -165,7 +168,7 @@ class Certificate(_Value, frozen=True):
             voters did not agree.
         tally: The votes on the output, if the step votes.
         is_held: Whether the output needs a human because of an earlier decision.
-        findings: See `VerificationResult`, also for `is_retryable` and `fleet`.
+        findings: See `VerificationResult`, also for `is_retryable`, `fleet` and `member_scores`.
         score: The result of `score_of`, or None in a log of release 0.5 or earlier.
     """
 
@@ -196,6 +199,7 @@ class Certificate(_Value, frozen=True):
     score: float | None = None
     is_retryable: bool = True
     fleet: tuple[str, ...] = ()
+    member_scores: tuple[tuple[str, float], ...] = ()
 
     @property
     def firm_findings(self) -> tuple[str, ...]:
@@ -206,6 +210,14 @@ class Certificate(_Value, frozen=True):
     def is_doubt(self) -> bool:
         """Whether the output has findings, and none of them is among the `firm_findings`."""
         return bool(self.findings) and not self.firm_findings
+
+    @property
+    def finding(self) -> str:
+        """The verifier and its reason for not passing the output, or "" for a pass."""
+        if self.passed:
+            return ""
+        remarks = self.remarks or Remarks()
+        return f"{self.verifier}: {remarks.reasoning or remarks.hint or self.kind}"
 
     @property
     def has_fault(self) -> bool:
@@ -419,6 +431,10 @@ class Rerun(IntEnum):
         return cls.ALL if discards or is_fresh else cls.NONE
 
 
+OnReject = Literal["retry", "review"]
+"""The action after a new verifier rejects a stored output: run its step again, or ask a human."""
+
+
 class _Record(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The base class of all records."""
 
@@ -439,6 +455,10 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
         discards: The user's `discard` argument.
         repeated: See `Impact.repeated`.
         reruns: The children that a fork runs again, by `StepSpec.name`. The default is `CODE`.
+        rechecked: The steps whose stored outputs or samples have received other verifiers, in this
+            run or its origins.
+        former_policies: The policy digests of those steps in the copied records.
+        on_reject: See `OnReject`.
     """
 
     run: str
@@ -457,6 +477,9 @@ class RunAdmitted(_Record, frozen=True, tag="admitted.1"):
     discards: tuple[str, ...] = ()
     repeated: tuple[int, ...] = ()
     reruns: dict[str, Rerun] = {}
+    rechecked: tuple[str, ...] = ()
+    former_policies: tuple[bytes, ...] = ()
+    on_reject: OnReject = "retry"
 
 
 class OwnerCode(_Value, frozen=True):
@@ -859,6 +882,7 @@ class CallDetails(_Value, frozen=True):
         extra: The `Impact.extra` of a child run that has ended, or None.
         blocked_before: For an effect, the digests of the arguments of the calls that its step has
             seen blocked before it.
+        score: The `RunTotals.score` of a child run that has ended.
     """
 
     kind: TraceKind
@@ -876,6 +900,7 @@ class CallDetails(_Value, frozen=True):
     child: ChildInfo | None = None
     extra: Cost | None = None
     blocked_before: tuple[bytes, ...] = ()
+    score: float | None = None
 
 
 class GuardVerdict(_Value, frozen=True):
@@ -1090,6 +1115,7 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
             a repeat. "review" passes the output to a human now. "restart" occurs only in logs of
             release 0.4, and resets the step's retries. "redo" runs a step again, committed or
             not, because it has received an undone effect. It uses no retry.
+            "replace" keeps the output that the step has proposed in place of its commit.
         child: The name of the step's only child run that receives the hint, or "".
         keeps_keys: False in the logs of 0.4 and 0.5, whose rollbacks changed idempotency keys.
         recheck: When a repeated output is first committed, so that the accuser tests it again.
@@ -1103,10 +1129,53 @@ class RolledBack(_Record, frozen=True, tag="rolledback.1"):
     cost: Cost
     at: float
     is_fact: bool = False
-    then: Literal["retry", "revise", "review", "restart", "redo"] = "restart"
+    then: Literal["retry", "revise", "review", "restart", "redo", "replace"] = "restart"
     child: str = ""
     keeps_keys: bool = False
     recheck: Recheck = "never"
+
+
+class CheckRequested(_Record, frozen=True, tag="check.1"):
+    """The record of a stored output that a fork must verify with the step's new verifiers.
+
+    Attributes:
+        certificate: The latest verdict on the output, or None.
+        cost: The cost of the output, which is already charged.
+        is_committed: Whether the output was committed, and not only waiting.
+        passed: The ids of the verifiers that have passed the output, or that a human has overruled.
+        undecided: The ids of the verifiers behind a `certificate` that still needs a human.
+        replays: Whether the step replays its calls first, so that its child runs are checked.
+    """
+
+    step: int
+    output: Payload
+    certificate: Certificate | None
+    cost: Cost
+    is_committed: bool
+    passed: tuple[str, ...] = ()
+    undecided: tuple[str, ...] = ()
+    replays: bool = False
+    at: float = 0.0
+
+
+class CommitBlamed(_Record, frozen=True, tag="blamed.1"):
+    """The record of a blame by a step whose commit is being checked. See `Finding` for the fields.
+
+    `suspect` is that step itself, or one of its ancestors. `score` is that of the verdict, if any.
+    """
+
+    accuser: int
+    suspect: int
+    check: str
+    error_type: str
+    hint: str
+    reasoning: str
+    at: float
+    child: str = ""
+    recheck: Recheck = "never"
+    decision: str = ""
+    is_retryable: bool = True
+    score: float | None = None
 
 
 class SuspectCleared(_Record, frozen=True, tag="cleared.1"):
@@ -1193,6 +1262,7 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
         is_start: Whether the step needs approval before it runs.
         children: The id and the waiting step of each child run down to the wait, outermost first.
         lease: The table and the id of the lease that holds an entity.
+        score: For the wait of a child run, its `RunTotals.score`.
     """
 
     kind: WaitKind
@@ -1203,6 +1273,7 @@ class Wait(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
     is_start: bool = False
     children: tuple[tuple[str, str], ...] = ()
     lease: tuple[str, str] = ("", "")
+    score: float = 0.0
 
     def __str__(self) -> str:
         return (self.cause or self.kind) + (self.detail and f":{self.detail}")
@@ -1495,6 +1566,8 @@ Record = (
     | CallsForgotten
     | RolledBack
     | SuspectCleared
+    | CheckRequested
+    | CommitBlamed
     | CommandTaken
     | RunParked
     | RunResumed

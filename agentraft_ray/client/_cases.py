@@ -238,6 +238,8 @@ class _Reader:
         elif record.certificate.verifier.startswith(HUMAN):  # A corrected result.
             self._labels[self._key(step, previous[1])] = _DENIED
             origin = "log:corrected"
+        elif previous[1] == record.output.digest and self._origin(key) == "log:denied":
+            return  # A new check that passes the same output does not overrule a human's label.
         elif (origin := self._origin(key)) not in _ACCEPTED:
             origin = "log:committed" if record.certificate.passed else ""
         self._disputed.pop(step, None)

@@ -30,6 +30,7 @@ from tests.operations.refusal_machine import RefusalOperations
 from tests.operations.rename_machine import RenameOperations
 from tests.operations.review_machine import ReviewOperations
 from tests.operations.rollbacks.machine import ROLLBACKS, RollbackOperations
+from tests.operations.rollbacks.new_checks import CheckOperations
 from tests.operations.routes import WAYS
 from tests.operations.world import Counts
 
@@ -42,9 +43,10 @@ MACHINES = {
     "renames": RenameOperations,
     "blame": BlameOperations,
     "rollbacks": RollbackOperations,
+    "checks": CheckOperations,
 }
 # The subjects of consecutive seeds. Its length has no common factor with the rotation of stores.
-_ROTATION = (*MACHINES, *["rollbacks"] * 5)
+_ROTATION = (*MACHINES, *["rollbacks"] * 6)
 _SEQUENCES_PER_SEED = 50
 _MIN_ROLLBACK_SHARE = 0.3  # of a campaign over all subjects with at least _FULL_SIZE sequences
 _FULL_SIZE = 1_000

@@ -9,6 +9,7 @@ import pytest
 from agentraft_ray import Pipeline, Step, Task
 from agentraft_ray.serve._auth import Approval, new_token
 from tests.batch.shop import Shop, batch_of, coordinator_of, tickets
+from tests.batch.test_new_checks import Office, classifier
 from tests.serve.batches import add_invalid_rows, plain, reviewed, run_orders
 from tests.serve.served import BOSS, READER, SENDER, TOKENS, Served, big, served
 
@@ -228,3 +229,19 @@ async def test_token_of_another_pipeline_reads_no_rows() -> None:
         await run_orders(server.services.client, Pipeline([Step("a", lambda ctx: 1)], "orders"), 1)
         for path, code in (("", 200), ("/rows", 403), ("/export", 403)):
             assert (await server.client.get(PATH + path)).status_code == code
+
+
+@pytest.mark.slow
+async def test_stale_rows_are_checked_and_listed_by_score() -> None:
+    async with served(drives=False) as server:
+        office = Office()
+        office.store, office.totals = server.services.client.store, [10, 30, 20]
+        await office.run(office.steps())
+        await office.run(office.steps(classifier(0.02)))
+        body = {"stale": True, "on_reject": "review"}
+        response = await server.client.post("/v1/batches/invoices/retry", json=body)
+        assert response.json()["plan"]["checked"] == 3
+        await office.batch.run()
+        await office.close()
+        entries = (await server.client.get("/v1/review?order=score")).json()["entries"]
+        assert ([entry["score"] for entry in entries], office.calls) == ([0.2, 0.03], {})
