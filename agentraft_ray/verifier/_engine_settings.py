@@ -12,26 +12,37 @@ from typing import Any, Literal, Protocol, TypedDict
 import msgspec
 
 from agentraft_ray.errors import InvalidConfig
-from agentraft_ray.taxonomy import VerifierFault
+from agentraft_ray.taxonomy import FaultKind, VerifierFault
 
 __all__ = [
+    "ENCODER_MODES",
     "MAX_PROMPT_TOKENS",
     "EngineOptions",
     "EngineSettings",
     "Engines",
+    "Input",
     "Mode",
     "Scaling",
     "Scores",
     "encode_ray_options",
+    "is_not_ready",
+    "not_ready",
 ]
 
-Mode = Literal["classify", "generate", "head"]
+Mode = Literal["classify", "embed", "generate", "head"]
 """The kind of request. See `EngineSettings`."""
+
+ENCODER_MODES = ("embed", "head")
+"""The modes of trained classifiers and heads."""
+
+Input = str | list[int]
+"""A text, or its token ids in `ENCODER_MODES`."""
 
 MAX_PROMPT_TOKENS = 8_192
 """The default limit on the length of a prompt, for models that accept longer ones."""
 
 _MIN_PROMPT_TOKENS = 128
+_RETRY_AFTER_S = 2.0
 _RAY_OPTIONS = (
     "accelerator_type",
     "fallback_strategy",
@@ -47,8 +58,8 @@ class Scaling(msgspec.Struct, frozen=True, kw_only=True):
     """The autoscaling settings for a model's replicas on a cluster.
 
     Attributes:
-        min_replicas: The number of replicas without load. With 0, the first verdict waits for a
-            server to start.
+        min_replicas: The number of replicas without load. By default, a deployed verifier keeps
+            one, and any other model releases its GPUs after the cluster's `group_idle_s`.
         max_replicas: The upper limit.
         target_queue_depth: The number of waiting and running requests that one replica should have.
         scale_up_after_s: How long the queue must stay too deep before replicas are added, in
@@ -60,16 +71,16 @@ class Scaling(msgspec.Struct, frozen=True, kw_only=True):
         InvalidConfig: A value is out of range.
     """
 
-    min_replicas: int = 1
+    min_replicas: int | None = None
     max_replicas: int = 1
     target_queue_depth: int = 32
     scale_up_after_s: float = 10.0
     scale_down_after_s: float = 120.0
 
     def __post_init__(self) -> None:
-        lowest = {"max_replicas": max(1, self.min_replicas), "target_queue_depth": 1}
+        lowest = {"max_replicas": max(1, self.min_replicas or 0), "target_queue_depth": 1}
         for name in self.__struct_fields__:
-            if not getattr(self, name) >= lowest.get(name, 0):
+            if not (getattr(self, name) or 0) >= lowest.get(name, 0):
                 raise InvalidConfig(
                     f"{name} must be at least {lowest.get(name, 0)}, got {getattr(self, name)}."
                 )
@@ -100,8 +111,9 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         model: A folder, a Hugging Face id, or the URL of an object store. For an adapter, its base
             model.
-        mode: "classify" for texts, "generate" for an instruct model,
-            or "head" for a token classifier whose logits are averaged over the output.
+        mode: "classify" for texts, "generate" for an instruct model, "embed" for the mean vector of
+            a classifier's encoder, or "head" for a token classifier whose logits are averaged over
+            the output.
         form: The name of a published judge's prompt format, or "".
         revision: The branch, tag or commit of a model from the hub.
         digest: The digest of the model's files. A server that finds other files does not start. ""
@@ -162,7 +174,7 @@ class EngineSettings(msgspec.Struct, frozen=True, kw_only=True):
             raise InvalidConfig(
                 f"gpus must be a fraction of one GPU or a whole number, got {self.gpus}."
             )
-        if self.mode in ("classify", "head") and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
+        if self.mode != "generate" and self.max_prompt_tokens < _MIN_PROMPT_TOKENS:
             raise InvalidConfig(
                 f"max_prompt_tokens must be at least {_MIN_PROMPT_TOKENS}, got "
                 f"{self.max_prompt_tokens}."
@@ -226,7 +238,7 @@ class Scores(msgspec.Struct, frozen=True, array_like=True):
     """A model's response.
 
     Attributes:
-        probabilities: For each input, the probability of each label.
+        probabilities: For each input, the probability of each label, or in mode "embed" its vector.
         tokens: The number of tokens read and written.
         engine: The server's release and settings, or its address.
         top_labels: In mode "classify", the server's name for the most probable label of each input.
@@ -238,13 +250,27 @@ class Scores(msgspec.Struct, frozen=True, array_like=True):
     top_labels: tuple[str, ...] = ()
 
 
+def not_ready(message: str, source: str = "vllm") -> VerifierFault:
+    """Return the outage of a server that is starting or waiting for a GPU."""
+    # AgentRaft runs this server, so the short timeout for a mistyped address does not apply.
+    return VerifierFault(FaultKind.BUSY, message, source, _RETRY_AFTER_S, has_answered=True)
+
+
+def is_not_ready(fault: VerifierFault) -> bool:
+    """Return whether a fault that a verifier has just returned is that of `not_ready`."""
+    return fault.kind is FaultKind.BUSY and fault.has_answered
+
+
 class Engines(Protocol):
     """The servers of a process or a cluster. A server starts when it is first needed."""
 
     async def score(
-        self, settings: EngineSettings, inputs: Sequence[str]
+        self, settings: EngineSettings, inputs: Sequence[Input]
     ) -> Scores | VerifierFault:
         """Score the inputs.
 
         The caller sets the timeout. Cancellation aborts the request in the server.
         """
+
+    def outage(self, settings: EngineSettings) -> VerifierFault | None:
+        """Return the reason why requests for a model are waiting, if its server is not ready."""

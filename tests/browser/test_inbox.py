@@ -17,6 +17,7 @@ from selenium.webdriver import Keys
 from agentraft_ray.client import Decision
 from agentraft_ray.client._review_inbox import CAUSES
 from agentraft_ray.serve._auth import new_token
+from tests.batch.test_new_checks import Office, classifier
 from tests.browser.chromium import chromium
 from tests.browser.conftest import READY, Page, Threaded
 from tests.browser.tickets import PIPELINES, run_tickets
@@ -211,3 +212,17 @@ def test_overruling_and_releasing_need_confirmation(
     page.wait_for_text("No items match these filters")
     press(page, "?")
     page.wait_for_text("undo the last decision")
+
+
+def test_most_suspect_item_comes_first(page: Page, serve: Callable[..., Threaded]) -> None:
+    threaded, office = serve(pipelines=PIPELINES), Office()
+    office.store, office.totals = threaded.server.services.client.store, [30, 40, 50]
+    threaded.run(office.run(office.steps(classifier(0.01))))
+    threaded.run(office.close())
+    open_inbox(page, threaded)
+    shown(page)
+    page.js("document.getElementById('by-score').click()")
+    page.until("return document.querySelector('.queued')?.textContent.includes('score 0.05')")
+    first = shown(page)
+    press(page, "s")
+    assert (first["row"], shown(page, first["id"])["row"]) == ("50", "40")

@@ -56,6 +56,7 @@ from agentraft_ray._protocol.waits import open_waits
 from agentraft_ray._util.identity import OwnerToken, digest
 from agentraft_ray.errors import ErrorType
 from agentraft_ray.taxonomy import Cost, FailureCause, VerificationResult
+from tests.simulator.new_checks import fork_with_verifiers
 
 RUN = "run-1"
 _DEFAULT_POLICIES = Policies(verifier="v1")
@@ -413,6 +414,16 @@ def lasting_decision() -> ScriptedRun:
     return run.compares().compares().passes()
 
 
+def new_check() -> ScriptedRun:
+    """Script new checks that pass the first stored output, and reject the second."""
+    run = ScriptedRun(read=None, book=None).commits("100").commits("booked")
+    run.log = fork_with_verifiers(run.machine.state, run.log, ("new", "new"), RUN)
+    run.claim()
+    rejection = VerificationResult.fail(ErrorType.INCOMPLETE, hint="Name the total.")
+    run.passes().feed(VerdictReturned(run._next(Verify).call, rejection))
+    return run.commits("booked 100")
+
+
 def journal_replay() -> ScriptedRun:
     """Script a crash between two calls, a lost effect result, and a repeated error.
 
@@ -465,6 +476,7 @@ SCRIPTED: dict[str, Callable[[], ScriptedRun]] = {
         repeated_output,
         manual_retry,
         lasting_decision,
+        new_check,
         journal_replay,
         questions,
     )

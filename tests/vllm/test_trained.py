@@ -13,10 +13,12 @@ import pytest
 
 from agentraft_ray.evaluation._training import train as training
 from agentraft_ray.evaluation._training.dataset import read_outputs
-from agentraft_ray.evaluation._training.gate import QualityGate, Scored, score
-from agentraft_ray.verifier import VLLMVerifier
+from agentraft_ray.taxonomy import score_of
+from agentraft_ray.verifier import TrainedVerifier, Verifier, VLLMVerifier, read_cases
+from agentraft_ray.verifier.calibration._measurement import verify_cases
 from agentraft_ray.verifier.vllm._server import local_engines
 from tests.evaluation.training.command import verifier_command
+from tests.evaluation.training.tickets import tickets, write_lines
 from tests.ray_head import RAY, ray_head
 from tests.release.test_wheel import UNTIL_DONE, UNTIL_SUBMITTED, run
 from tests.vllm import models
@@ -44,11 +46,11 @@ def row(number: int) -> dict[str, Any]:
 @pytest.fixture
 def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Train]:
     """Yield a function that trains a model, and returns the scores that its gate received."""
-    received: list[Scored] = []
+    received, measure = [], training.measure_scores
 
-    def gate(outputs: Any, model: Scored, baseline: Scored) -> QualityGate:
-        received.append(model)
-        return QualityGate(outputs, model, baseline)
+    def gate(cases: Any, scored: Any, *rest: Any) -> Any:
+        received.append(scored)
+        return measure(cases, scored, *rest)
 
     def scores_of(out: str, *options: str) -> list[float]:
         command = ["train", "train.jsonl", "--test=test.jsonl", "--force", "--out", out, *options]
@@ -56,7 +58,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Train]:
         return received[-1].scores
 
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(training, "QualityGate", gate)
+    monkeypatch.setattr(training, "measure_scores", gate)
     for name, numbers in (("train.jsonl", range(24)), ("test.jsonl", range(24, 34))):
         Path(name).write_text("".join(f"{json.dumps(row(number))}\n" for number in numbers))
     yield scores_of
@@ -65,12 +67,29 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Train]:
 
 def served_scores(verifier: VLLMVerifier) -> list[float]:
     asyncio.run(verifier.start())
-    return score(verifier, read_outputs(Path("test.jsonl"))).scores
+    return scores_on(verifier)
+
+
+def scores_on(verifier: Verifier) -> list[float]:
+    return list(map(score_of, asyncio.run(verify_cases(verifier, read_cases("test.jsonl")))))
+
+
+def test_classifier_has_the_same_scores_in_every_engine(train: Train) -> None:
+    rows = tickets(120, labelled=120)
+    rows[-1]["inputs"]["text"] += DENSE
+    rows[-2]["inputs"]["text"] += " [SEP] Grüße, 日本語"
+    write_lines(Path("train.jsonl"), rows[:60])
+    write_lines(Path("test.jsonl"), rows[60:])
+    expected = train("classifier")
+    assert min(expected) < 0.3 < 0.7 < max(expected)
+    assert scores_on(TrainedVerifier("classifier")) == pytest.approx(expected, abs=1e-4)
+    assert served_scores(VLLMVerifier("classifier")) == pytest.approx(expected, abs=1e-4)
 
 
 def test_head_matches_scikit_learn(train: Train) -> None:
     expected = train("head")
-    verifier = VLLMVerifier("head")
+    assert scores_on(TrainedVerifier("head")) == pytest.approx(expected, abs=1e-4)
+    verifier = VLLMVerifier("head", pass_threshold=0.5)
     assert served_scores(verifier) == pytest.approx(expected, abs=1e-3)
     for case, *_ in read_outputs(Path("test.jsonl"))[:4]:
         assert asyncio.run(verifier.verify(case.request)).error_type is case.expected

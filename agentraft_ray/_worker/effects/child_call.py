@@ -155,7 +155,7 @@ class ChildCall(StepCall):
         if record.kind != "run" or record.id not in self._history.known:
             return False
         revision = self._revision(record)
-        if revision.blame or revision.outdated or revision.undone:
+        if revision.blame or revision.outdated or revision.undone or revision.is_check:
             return True
         is_reopened = _is_exhausted(record) and not self._is_final(record)
         return (revision.is_needed or is_reopened) and not self._history.has_effect_after(position)
@@ -363,7 +363,8 @@ class ChildCall(StepCall):
                 run_id = run_id if self._replaces else earlier.name
             elif earlier.has_acted or (earlier.details and earlier.details.accepted == BY_HUMAN):
                 # Without the log, a new run would lose those effects or decisions.
-                if not (revision.changed or revision.blame or revision.rerun >= Rerun.ALL):
+                is_required = revision.changed or revision.blame or revision.is_check
+                if not (is_required or revision.rerun >= Rerun.ALL):
                     return False
                 await execution.abort_with(error)
         except AgentRaftError as error:
@@ -415,7 +416,12 @@ class ChildCall(StepCall):
             await self._adopt_answers(result)
             await execution.request(ReportCost())
             waits = tuple(
-                replace(wait, step="", children=((run_id, wait.step), *wait.children))
+                replace(
+                    wait,
+                    step="",
+                    children=((run_id, wait.step), *wait.children),
+                    score=result.totals.score or 0.0,
+                )
                 for wait in result.waits
             )
             await execution.wait_outside(
@@ -477,6 +483,7 @@ class ChildCall(StepCall):
             self.details,
             actions=actions,
             accepted=accepted,
+            score=result.totals.score,
             extra=replace(result.totals.extra, seconds=0.0),
         )
         has_acted = bool(result.effects) or result.totals.has_used_keys

@@ -226,6 +226,7 @@ class Execution:
         self._entries, self._unordered = _plan_replay(replay.entries)
         expected = [entry for path, entry in self._entries.items() if path not in self._unordered]
         self._order = DeliveryOrder(expected, self.idle_limit_s, self._warn_skipped)
+        self.outage_timeout_s = outage_timeout_s
         self._max_outage_wait_s = min(limits.outage_retry_s, outage_timeout_s)
         self._is_probing = replay.is_probing
         # Calls in progress, with the number of tasks that work on each.
@@ -736,8 +737,9 @@ class Execution:
             or self._is_probing
             or waited_s + delay_s > self._max_outage_wait_s
         ):
+            has_answered = outage.has_answered or name in self._succeeded
             self.note_failure(
-                b"", error, replace(outage, is_harmless=True, has_answered=name in self._succeeded)
+                b"", error, replace(outage, is_harmless=True, has_answered=has_answered)
             )
             await self.wait_outside(scope, Pause(error, waited_s))
         if outage.kind in OVERLOADS:

@@ -35,7 +35,7 @@ from agentraft_ray.evaluation._audit.policies import (
 from agentraft_ray.evaluation._audit.recorder import VoteRecorder
 from agentraft_ray.evaluation._audit.sample import AuditRow
 from agentraft_ray.evaluation._audit.step_log import StepLog, StoredReply, check_children, read_step
-from agentraft_ray.evaluation._audit.trained_rows import TrainedRows
+from agentraft_ray.evaluation._audit.trained_rows import TrainedRows, models_of
 from agentraft_ray.pipeline import Step
 from agentraft_ray.verifier._fleet import uses_fleet
 
@@ -100,6 +100,12 @@ class Replayer:
         A row that stopped at an earlier step has no draws, and counts as held under every policy.
         """
         logs = await self._generations(entry, row.run_id)
+        covered = map(self._compiled.plan.name, (*self._ancestors, self._position))
+        row.is_rechecked = not logs[-1].state.rechecked.isdisjoint(covered)
+        row.is_older = logs[0].first_version != self._compiled.version
+        if row.is_rechecked:
+            row.results = []
+            return
         log, latest = await self._first_pass(entry, logs), logs[-1]
         assert log.index is not None
         await check_children(
@@ -167,8 +173,9 @@ class Replayer:
         return True
 
     async def _is_trained(self, log: StepLog) -> bool:
-        verifier = self._compiled.verifier_of(self._position)
-        self._trained = self._trained or await TrainedRows.read(self._client.logs, verifier)
+        if self._trained is None:
+            verifiers = map(self._compiled.verifier_of, (*self._ancestors, self._position))
+            self._trained = await TrainedRows.read(self._client.logs, models_of(*verifiers))
         return await self._trained.includes(task_copy(log.state.task))
 
     def _has_same_code(self, entry: Entry, logs: Sequence[StepLog]) -> bool:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import random
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +18,17 @@ from agentraft_ray._util.intervals import Estimate, Proportion
 from agentraft_ray._util.terminal import table_text
 from agentraft_ray.errors import InvalidConfig
 
-__all__ = ["CHANCE", "MIN_GROUPS", "Label", "Ranking", "Scored", "VerifierReport", "check_plot", "report_of"]
+__all__ = [
+    "CHANCE",
+    "MIN_GROUPS",
+    "Label",
+    "Ranking",
+    "Scored",
+    "VerifierReport",
+    "auroc",
+    "check_plot",
+    "report_of",
+]
 
 CHANCE = 0.5
 """The AUROC of scores that know nothing."""
@@ -203,12 +214,26 @@ class _Curve:
         return (errors[at - 1] + part * (errors[at] - errors[at - 1])) / errors[-1]
 
 
+def auroc(right: Iterable[float], wrong: Iterable[float]) -> float:
+    """Return `Ranking.auroc` for two sets of scores, or NaN if either is empty.
+
+    >>> auroc([0.1, 0.5], [0.5, 0.9])
+    0.875
+    """
+    scored = [(score, Label(is_wrong=False, group="")) for score in right]
+    scored += [(score, Label(is_wrong=True, group="")) for score in wrong]
+    curve = _Curve(_ties(scored), {"": 1})
+    return curve.auroc if curve.pairs else math.nan
+
+
+def _ties(scored: Iterable[tuple[float, Label]]) -> list[list[Label]]:
+    by_score = itertools.groupby(sorted(scored, reverse=True), lambda item: item[0])
+    return [[label for _, label in equal] for _, equal in by_score]
+
+
 def _ranking(labels: Sequence[Label], scored: Scored) -> tuple[Ranking, list[float]]:
     """Return a ranking, and the AUROC of all outputs followed by that of each resample."""
-    ordered = sorted(zip(scored.scores, labels, strict=True), reverse=True)
-    ties = [
-        [label for _, label in equal] for _, equal in itertools.groupby(ordered, lambda it: it[0])
-    ]
+    ties = _ties(zip(scored.scores, labels, strict=True))
     groups = sorted({label.group for label in labels})
     whole = _Curve(ties, Counter(groups))
     kinds = Counter(label.is_wrong for label in set(labels))

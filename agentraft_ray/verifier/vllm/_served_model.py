@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 import os
 import time
@@ -10,16 +9,17 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
-from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope
+from agentraft_ray._providers.connections import VerdictScope, current_verdict_scope, has_fleet
 from agentraft_ray._providers.limited_calls import model_names
 from agentraft_ray._util.extras import describe_missing
 from agentraft_ray.errors import InvalidConfig, MissingExtra
 from agentraft_ray.limits import ProviderLimits
 from agentraft_ray.taxonomy import FaultKind, VerifierFault
 from agentraft_ray.verifier._engine_settings import (
+    ENCODER_MODES,
     EngineOptions,
-    Engines,
     EngineSettings,
+    Input,
     Scores,
     encode_ray_options,
 )
@@ -32,7 +32,12 @@ from agentraft_ray.verifier.vllm._models import (
     open_model,
 )
 from agentraft_ray.verifier.vllm._prompts import MAX_WINDOWS, Prompter
-from agentraft_ray.verifier.vllm._server import local_engines, probe_inputs
+from agentraft_ray.verifier.vllm._server import (
+    ask_engines,
+    current_engines,
+    local_engines,
+    probe_inputs,
+)
 
 __all__ = ["ServedModel"]
 
@@ -41,6 +46,7 @@ _DEFAULT_MAX_LORA_RANK = 64
 # Such weights fit this share of a 16 GB GPU, even after their conversion to float32.
 _SMALL_ENCODER_BYTES, _SMALL_ENCODER_GPUS = 1024**3, 0.25
 _SUM_TOLERANCE = 0.02
+_TIME_SHARE = 0.9  # A fault must arrive before the caller's own timeout, which names no cause.
 
 
 class ServedModel:
@@ -54,6 +60,8 @@ class ServedModel:
         settings: The settings of the model's server.
         form: The prompt format of a known third-party judge, or None.
     """
+
+    source = _SOURCE  # The start of the model's name.
 
     def __init__(
         self,
@@ -75,7 +83,7 @@ class ServedModel:
         self._served_name = served_name or os.fspath(model)
         self._alias = served_name
         self._api_key = api_key
-        self._limits = limits or ProviderLimits()
+        self._limits = limits or ProviderLimits(max_connections=self.settings.max_requests)
 
     @property
     def name(self) -> str:
@@ -83,7 +91,8 @@ class ServedModel:
         digests = "+".join(
             digest[:12] for digest in (self.settings.digest, self.settings.adapter_digest) if digest
         )
-        return f"vllm:{self.files.name}@{digests}" if digests else f"vllm:{self.files.name}"
+        name = f"{self.source}:{self.files.name}"
+        return f"{name}@{digests}" if digests else name
 
     @property
     def host(self) -> str:
@@ -120,6 +129,8 @@ class ServedModel:
 
     def missing(self) -> tuple[str, ...]:
         """Return a message if the vLLM server or client package is not installed."""
+        if has_fleet() and not self._base_url:
+            return ()  # The replica checks its own node.
         if self._base_url or self.settings.command:
             message = describe_missing(f"The verifier {self.name}", "vllm-client")
             return (message,) if message else ()
@@ -131,13 +142,13 @@ class ServedModel:
         )
 
     async def start(self) -> None:
-        """Start the server in this process and wait for it, instead of at the first request.
+        """Start the server and wait for it, instead of at the first request.
 
         Raises:
             InvalidConfig: The server cannot start, or cannot load the adapter.
         """
         if not self._base_url:
-            result = await local_engines().score(self.settings, probe_inputs(self.settings))
+            result = await current_engines().score(self.settings, probe_inputs(self.settings))
             if isinstance(result, VerifierFault):
                 raise InvalidConfig(result.message)
 
@@ -149,34 +160,27 @@ class ServedModel:
         if not self._base_url:
             local_engines().close(self.settings)
 
-    async def score(self, inputs: Sequence[str], timeout_s: float) -> Scores | VerifierFault:
+    async def score(self, inputs: Sequence[Input], timeout_s: float) -> Scores | VerifierFault:
         """Return valid probabilities for every input, or a fault."""
         scope = current_verdict_scope()
         with scope.waiting():
-            result = await (self._score_remotely if self._base_url else self._score_on_engines)(
-                scope, inputs, timeout_s
-            )
+            timeout_s *= _TIME_SHARE
+            if self._base_url:
+                result = await self._score_remotely(scope, inputs, timeout_s)
+            else:
+                result = await self._score_on_engine(inputs, timeout_s)
         flaw = self._flaw(result, len(inputs)) if isinstance(result, Scores) else ""
         return VerifierFault(FaultKind.MALFORMED, flaw, _SOURCE) if flaw else result
 
-    async def _score_on_engines(
-        self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float
+    async def _score_on_engine(
+        self, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
-        engines: Engines = scope.connections.engines or local_engines()
-        try:
-            async with asyncio.timeout(timeout_s) as timer:
-                return await engines.score(self.settings, inputs)
-        except TimeoutError:
-            if not timer.expired():
-                raise
-            return VerifierFault(
-                FaultKind.TIMEOUT,
-                f"the vLLM server did not respond within {timeout_s:.3g} s",
-                _SOURCE,
-            )
+        return await ask_engines(
+            self.settings, lambda engines: engines.score(self.settings, inputs), timeout_s
+        )
 
     async def _score_remotely(
-        self, scope: VerdictScope, inputs: Sequence[str], timeout_s: float
+        self, scope: VerdictScope, inputs: Sequence[Input], timeout_s: float
     ) -> Scores | VerifierFault:
         """Score the inputs on the user's server, with rate limits and a circuit breaker."""
         connections, started, endpoint = (
@@ -214,6 +218,10 @@ class ServedModel:
     def _flaw(self, scores: Scores, count: int) -> str:
         if len(scores.probabilities) != count:
             return f"the server returned {len(scores.probabilities)} results for {count} inputs"
+        if size := self.files.vector_size:
+            vectors = scores.probabilities
+            is_valid = all(len(row) == size and math.isfinite(sum(row)) for row in vectors)
+            return "" if is_valid else f"the model must return vectors of {size} finite numbers"
         for row in scores.probabilities:
             # This comparison also rejects NaN.
             if len(row) != len(self.labels) or not all(0.0 <= share < math.inf for share in row):
@@ -267,8 +275,8 @@ def _settings(files: ModelFiles, form: str, options: EngineOptions) -> EngineSet
                 f"max_lora_rank must be at least {adapter.rank} for {adapter.version}, got "
                 f"{values['max_lora_rank']}."
             )
-    if files.kind == "head":
-        values.setdefault("dtype", "float32")  # The head was fitted to exact vectors.
+    if files.kind in ENCODER_MODES:
+        values.setdefault("dtype", "float32")  # The layers were fitted to exact vectors.
     settings = EngineSettings(
         model=files.model, mode=files.kind, form=form, digest=files.digest, **values
     )

@@ -86,7 +86,7 @@ def test_head_is_saved_only_with_a_gain_or_by_force(
     assert list(out.parent.iterdir()) == [out] * (code == 0)
     if code == 0:
         assert VLLMVerifier(out)._model.labels == ("PASS", "CONTRADICTION", "INCOMPLETE", "FORMAT")
-        assert len(set(json.loads((out / "training.json").read_text())["trained_on"])) == 91
+        assert len(VLLMVerifier(out).training_rows()) == 91
         with pytest.raises(InvalidConfig, match="trained no verifier"):
             asyncio.run(measure_in_another_store(out))
 
