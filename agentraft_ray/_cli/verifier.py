@@ -18,7 +18,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation._measurement.measure import measure_verifier
 from agentraft_ray.evaluation._measurement.report import check_plot
 from agentraft_ray.evaluation._training.settings import BASE_MODELS, MAX_ROWS, Settings
-from agentraft_ray.evaluation._training.sources import Store
+from agentraft_ray.evaluation._training.sources import StoreAccess
 from agentraft_ray.evaluation._training.train import train
 from agentraft_ray.verifier.calibration._cases import read_cases
 from agentraft_ray.verifier.calibration._measurement import verifier_at
@@ -162,7 +162,7 @@ def train_command(
     settings = Settings(inputs=names, **options)
     if plot:
         check_plot(plot)
-    store = Store(partial(client_of, deployment), importable_coordinator)
+    store = StoreAccess(partial(client_of, deployment), importable_coordinator)
     result = asyncio.run(train(settings, store))
     echo(f"\n{result}")
     if plot and result.report:

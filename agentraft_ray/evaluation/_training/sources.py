@@ -28,7 +28,7 @@ from agentraft_ray.evaluation._training.stored_labels import BatchSample, review
 
 
 @dataclass(frozen=True)
-class Store:
+class StoreAccess:
     """Access to the store, which is opened only if training needs it.
 
     Attributes:
@@ -41,7 +41,7 @@ class Store:
 
 
 @dataclass
-class Sources:
+class TrainingSources:
     """The outputs of a training run, and the declarations of their step.
 
     Attributes:
@@ -55,7 +55,7 @@ class Sources:
     placeholders: Sequence[str] = ()
 
 
-async def read_sources(settings: Settings, store: Store) -> Sources:
+async def read_sources(settings: Settings, store: StoreAccess) -> TrainingSources:
     """Read the files and batches, or else the reviews of all finished runs."""
     outputs = [one for path in settings.files for one in read_outputs(path, settings.max_rows)]
     if not settings.files and not settings.batches:
@@ -63,7 +63,7 @@ async def read_sources(settings: Settings, store: Store) -> Sources:
             outputs = await reviewed_outputs(client)
     outputs = of_step(outputs, settings.step)
     if not settings.batches:
-        return Sources(_method(settings, is_class=_has_classes(outputs)), outputs)
+        return TrainingSources(_method(settings, is_class=_has_classes(outputs)), outputs)
     async with store.connect() as client:
         names = dict.fromkeys(settings.batches)
         samples = [await BatchSample.draw(client, name, settings.max_rows) for name in names]
@@ -78,7 +78,7 @@ async def read_sources(settings: Settings, store: Store) -> Sources:
                 outputs += of_step(await sample.labelled_outputs(pipeline), settings.step)
     if method == "head" and settings.method is None:
         _suggest_classifier(outputs, list(class_fields))
-    return Sources(method, outputs, class_fields, steps[-1].placeholders)
+    return TrainingSources(method, outputs, class_fields, steps[-1].placeholders)
 
 
 def _method(settings: Settings, *, is_class: bool) -> Method:
@@ -97,7 +97,7 @@ def _suggest_classifier(outputs: Sequence[LabelledOutput], class_fields: Sequenc
         print("If these outputs are classes, pass --method classifier, which finds more errors.")
 
 
-def training_data(sources: Sources, settings: Settings) -> ClassData | OutputData:
+def training_data(sources: TrainingSources, settings: Settings) -> ClassData | OutputData:
     """Return the data for the method, or raise InvalidConfig if they cannot train a model."""
     outputs, test = sources.outputs, None
     if settings.test:

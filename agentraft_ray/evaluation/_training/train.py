@@ -31,7 +31,12 @@ from agentraft_ray.evaluation._training.dataset import (
 )
 from agentraft_ray.evaluation._training.job import Trained, TrainingJob
 from agentraft_ray.evaluation._training.settings import MAX_ROWS, Method, Settings
-from agentraft_ray.evaluation._training.sources import Sources, Store, read_sources, training_data
+from agentraft_ray.evaluation._training.sources import (
+    StoreAccess,
+    TrainingSources,
+    read_sources,
+    training_data,
+)
 from agentraft_ray.evaluation._training.stored_labels import batches_of, mark_trained
 from agentraft_ray.taxonomy import MAX_SCORE
 from agentraft_ray.verifier._addresses import publish
@@ -180,7 +185,7 @@ async def train_verifier(
     async def pipeline_of(_client: Client, _batch: str) -> Coordinator | None:
         return None if isinstance(client, Client) else client
 
-    return await train(settings, Store(connect, pipeline_of))
+    return await train(settings, StoreAccess(connect, pipeline_of))
 
 
 def _listed(names: _Path | Sequence[_Path]) -> list[str]:
@@ -189,7 +194,7 @@ def _listed(names: _Path | Sequence[_Path]) -> list[str]:
     return list(map(os.fspath, [names] if isinstance(names, str | os.PathLike) else names))
 
 
-async def train(settings: Settings, store: Store) -> TrainingResult:
+async def train(settings: Settings, store: StoreAccess) -> TrainingResult:
     """Run `train_verifier` with these settings."""
     sources = await read_sources(settings, store)
     data: ClassData | OutputData = await in_thread(training_data, sources, settings)
@@ -259,7 +264,7 @@ def _right_scores(scored: Sequence[tuple[LabelledOutput, float]]) -> list[float]
 
 
 async def _measured(
-    sources: Sources, data: ClassData | OutputData, trained: Trained
+    sources: TrainingSources, data: ClassData | OutputData, trained: Trained
 ) -> TrainingResult:
     tested, threshold_scores, basis = _evidence(data, trained.scores)
     threshold, report = gate.pass_threshold(threshold_scores), None

@@ -16,7 +16,7 @@ from agentraft_ray.errors import InvalidConfig
 from agentraft_ray.evaluation import Audit
 from agentraft_ray.evaluation._training.class_examples import ClassData, Example
 from agentraft_ray.evaluation._training.settings import Settings
-from agentraft_ray.evaluation._training.sources import Store, read_sources, training_data
+from agentraft_ray.evaluation._training.sources import StoreAccess, read_sources, training_data
 from agentraft_ray.testing.model_server import ModelServer, Reply
 from tests.evaluation.training.tickets import (
     Team,
@@ -36,7 +36,7 @@ async def data_of(coordinator: Any = None, **options: Any) -> ClassData:
         return None
 
     settings = Settings(out=Path("unused"), batches=["b"] if coordinator else (), **options)
-    store = Store(lambda: nullcontext(coordinator.client), no_pipeline)
+    store = StoreAccess(lambda: nullcontext(coordinator.client), no_pipeline)
     data = training_data(await read_sources(settings, store), settings)
     assert isinstance(data, ClassData)
     return data

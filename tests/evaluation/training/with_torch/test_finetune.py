@@ -58,7 +58,15 @@ def test_invalid_base_model_is_rejected(tmp_path: Path, capsys: pytest.CaptureFi
     Path(outputs := f"{tmp_path}/outputs.jsonl").write_text("\n".join(map(json.dumps, rows)))
     assert (
         verifier_command(
-            ["train", outputs, "--model", str(tmp_path), "--out", str(tmp_path / "model")]
+            [
+                "train",
+                outputs,
+                "--method=head",
+                "--model",
+                str(tmp_path),
+                "--out",
+                str(tmp_path / "model"),
+            ]
         )
         == 2
     )
